@@ -215,3 +215,9 @@ SORRY: Final = DOOR.add("sorry", kinds.PAGE, None, """
 RETAIN: Final = NODE.add("retain", kinds.SIZE, None, """
     How much of what every consumer has had stays in this node's log at most, however young it is: up to twice that on the disk,
     beside `limits.backlog`. With it, [`limits.retention`](#limitsretention) is `"24 h"` by default. `crowd init` writes it.""")  # fmt: skip
+IDEMPOTENT: Final = CONSUMER.add("idempotent", kinds.FLAG, True, """
+    Whether the consumer may receive a POST or PATCH twice. With `false`, a request that it may have processed (a 500 or 504, a
+    timeout, a connection lost after sending) becomes a dead letter and is not retried. HTTP consumers only.""", since=3)  # fmt: skip
+DELIVERY_MEMORY: Final = LIMITS.add("delivery_memory", kinds.SIZE, "64 MiB", """
+    Total size of the messages that the leader has in flight to all consumers. Further deliveries wait. Each consumer can always
+    have one request in flight.""")  # fmt: skip

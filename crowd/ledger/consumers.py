@@ -87,8 +87,7 @@ class Consumer:
         """
         self.settled_bytes = 0
         """Bytes of its own messages settled by this ledger. Not state: for how fast it drains."""
-        self.passed = Passed()
-        """What an operator had it give up. Not state: for who holds positions."""
+        self._passed: Passed | None = Passed()  # not state; None until `passed` is read again
         self.news = 0
         """Counts what was applied that may concern it. Not state: for who delivers to it."""
         self._epochs = [_Epoch(from_position, routes)]
@@ -152,6 +151,18 @@ class Consumer:
         return Position(max(self.watermark, self.settled.previous_end(INTEGER_MAX) or 0))
 
     @property
+    def passed(self) -> Passed:
+        """A snapshot of the settled positions, replaced after every skip or erasure.
+
+        Delivery compares it by identity, and drops the messages in it. It is built on demand, so
+        applying an entry never copies anything, and its size does not grow with past erasures.
+        """
+        if self._passed is None:
+            settled = frozenset(self.settled.values(self.watermark, self.settled.count()))
+            self._passed = Passed(self.watermark, settled)
+        return self._passed
+
+    @property
     def backlog(self) -> int:
         """The number of its own messages that are not settled."""
         return self.own - self.done
@@ -183,15 +194,29 @@ class Consumer:
 
     def pass_over(self, through: Position, rows: Rows) -> None:
         """Skip all of its own up to `through` that are there, by an operator's order."""
-        self.passed |= Passed(min(through, rows.last))
+        self._passed = None
         self.skip(Position(1), through, rows)
 
     def erase(self, ranges: Iterable[tuple[int, int]], rows: Rows) -> None:
-        """Skip some messages that are there, wherever they stand: they were erased."""
+        """Skip the messages in these inclusive ranges, wherever they are in the backlog.
+
+        The cost depends on `ranges` only, not on earlier erasures. A range that is already settled
+        costs one binary search.
+        """
+        unsettled: list[tuple[Position, Position]] = []
         for first, last in ranges:
-            if last > self.watermark:
-                self.passed |= Passed(some=frozenset(range(first, last + 1)))
-                self.skip(Position(first), Position(last), rows)
+            if last <= self.watermark or (self.settled.end_of_range(first) or 0) >= last:
+                continue
+            is_adjacent = bool(unsettled) and unsettled[-1][1] + 1 == first
+            unsettled.append(
+                (unsettled.pop()[0] if is_adjacent else Position(first), Position(last))
+            )
+        if unsettled:
+            done = self.done
+            self.settle(unsettled, rows)
+            self.skipped += self.done - done
+            if self.done > done:
+                self._passed = None
 
     def skip(self, first: Position, last: Position, rows: Rows) -> None:
         """Settle what of its own is not settled within first-last, and count it as skipped."""

@@ -50,6 +50,12 @@ class RangeSet:
     def __repr__(self) -> str:
         return f"RangeSet({', '.join(f'{first}-{last}' for first, last in self)})"
 
+    def copy(self) -> RangeSet:
+        """Return an independent set with the same values."""
+        other = RangeSet()
+        other._bounds = self._bounds[:]
+        return other
+
     def add(self, first: int, last: int) -> None:
         """Add every value of the range. Costs a search, and moving what lies above."""
         assert 0 <= first <= last, (first, last)

@@ -49,7 +49,7 @@ ERASED = (
     ),
     Mutation(
         "attempt what was erased", "an erasure reaches what a lane holds", LEDGER + "consumers.py",
-        "                self.passed |= Passed(some=frozenset(range(first, last + 1)))\n", "",
+        "            if self.done > done:\n", "            if False:\n",
         profile="erased", seeds=100,
     ),
 )  # fmt: skip

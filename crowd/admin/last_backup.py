@@ -1,0 +1,42 @@
+"""The time of the last verified backup that this node served, kept across restarts.
+
+It backs the metric ``crowd_last_backup_timestamp_seconds``. Serving a backup does not set it: only the
+command knows whether the copy reached its disk, so the command reports that afterwards.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from pathlib import Path
+from typing import Final
+
+FILE_NAME: Final = "last-backup"
+
+
+class LastBackup:
+    """The file ``last-backup`` in a node's directory: microseconds since 1970, in decimal."""
+
+    def __init__(self, directory: str) -> None:
+        self._path = Path(directory) / FILE_NAME
+        self._writing = threading.Lock()
+        try:
+            self._taken_us = max(0, int(self._path.read_text("ascii")))
+        except (OSError, ValueError):
+            self._taken_us = 0  # unknown, so the alert fires until the next backup
+
+    def timestamp_s(self) -> float:
+        """Return when the last verified backup was taken, in seconds since 1970; 0 if none is known."""
+        return self._taken_us / 1e6
+
+    def record(self, taken_us: int) -> None:
+        """Store the time durably. Blocks, and may be called from any thread. Raises OSError."""
+        temporary = self._path.with_suffix(".new")
+        with self._writing:
+            with temporary.open("w", encoding="ascii") as file:
+                file.write(f"{taken_us}\n")
+                file.flush()
+                # No fsync of the directory: a power cut can only bring back the previous time.
+                os.fsync(file.fileno())
+            temporary.replace(self._path)
+            self._taken_us = taken_us

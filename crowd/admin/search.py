@@ -52,6 +52,9 @@ TURN_S: Final = 0.005
 
 TELL_EVERY_S: Final = 1.0
 
+DURABLE_POLL_S: Final = 0.01
+"""A follower can apply an entry before its own fsync, which takes about this long."""
+
 
 State: TypeAlias = tuple[str, str, int | None]
 """A consumer's name, what became of a message for it, and the message's letter, if it is one."""
@@ -160,11 +163,9 @@ class EngineSearch:
         self._clock, self._engine, self._letters = searches.clock, searches.engine, searches.letters
         self._ledger = ledger = searches.engine.ledger
         self._start, self._wanted, self._left, self._say = searches.start, wanted, limit, say
-        self._consumers, gone = self._meant()
+        self._consumers, self._gone = self._meant()
         self._in_log = wanted.state != "dead" and bool(self._consumers or wanted.consumer is None)
         self._numbers: list[int] = []
-        if wanted.state != "delivered":
-            self._numbers = ledger.letters_in_order([*self._consumers, *gone])
         self._looked_at = 0  # of those letters
         self._lettered = self._through = wanted.after
         self._to: int = ledger.tip
@@ -270,11 +271,13 @@ class EngineSearch:
             self._kill = self._start(self._link)
         except OSError as error:
             raise self._broken(f"no process can be started: {error}") from error
-        journal, first = self._engine.journal, self._ledger.first_known
-        self._log_from = first
+        self._log_from = first = self._first_in_log()
+        self._list_letters()
         if first <= self._to:
-            index = max(self._ledger.place(Position(first)).index, journal.first_index)
-            self._reaches_us = (await self._ask(index, 0, index)).from_us
+            index = self._ledger.place(Position(first)).index
+            await self._wait_until_durable(index)
+            if index >= self._engine.journal.first_index:
+                self._reaches_us = (await self._ask(index, 0, index)).from_us
         if self._in_log:
             earliest = self._ledger.position_before(self._wanted.since_us)
             after = max(self._through, earliest, first - 1)
@@ -284,6 +287,35 @@ class EngineSearch:
                 after = span[1]
         await self._look_at_letters(self._to + 1)
         self._through = self._to
+
+    def _first_in_log(self) -> int:
+        """Return the lowest position that can be read from this node's log.
+
+        The ledger forgets positions in chunks, so it may still know some that compaction has removed.
+        """
+        first: int = self._ledger.first_known
+        first_index = self._engine.journal.first_index
+        if first <= self._ledger.tip and self._ledger.place(first).index < first_index:
+            first = self._ledger.position_from(first_index, 0)
+        return first
+
+    def _follow_compaction(self) -> None:
+        """Search the letters for whatever compaction has removed since the search began."""
+        first = self._first_in_log()
+        if first > self._log_from:
+            self._log_from = first
+            self._lettered = max(self._lettered, self._through)
+            self._list_letters()
+
+    def _list_letters(self) -> None:
+        self._looked_at = 0
+        if self._wanted.state != "delivered":
+            self._numbers = self._ledger.letters_in_order([*self._consumers, *self._gone])
+
+    async def _wait_until_durable(self, index: int) -> None:
+        """Wait until an entry is in the log's files, which is all that the search process reads."""
+        while index > self._engine.journal.durable_index:
+            await self._wait(lambda: self._clock.callLater(DURABLE_POLL_S, self._go_on, None))
 
     async def _span(self, after: int) -> tuple[int, int] | None:
         """Return the next positions that may be meant, the first and the last; None if there are none."""
@@ -310,14 +342,17 @@ class EngineSearch:
     async def _look_through(self, first: int, last: int) -> bool:
         """Look at the messages of these positions that the log has; return whether all later ones are too late."""
         ledger, journal = self._ledger, self._engine.journal
-        first = max(first, ledger.first_known)  # more may have been let go meanwhile
+        self._follow_compaction()
+        first = max(first, self._log_from)
         if first > last:
             return False
         begin, end = ledger.place(first), ledger.place(last)
         index, skipped = begin.index, begin.offset
-        while index <= min(end.index, journal.durable_index):
+        while index <= end.index:
+            await self._wait_until_durable(index)
             await self._breathe()
             if index < journal.first_index:
+                self._follow_compaction()
                 index, skipped = journal.first_index, 0
                 continue
             told = await self._ask(index, skipped, end.index)

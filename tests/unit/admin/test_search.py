@@ -38,6 +38,7 @@ class World:
         self.clock, self.ledger = self.cluster.clock, self.cluster.ledger
         self.ledger._rows._chunk_rows = 1  # a row is let go once its entry is
         self.first_index = 2
+        self.unsynced_entries = 0
         self.journal = self
         self.asked = []
         self.processes = 0
@@ -48,7 +49,7 @@ class World:
 
     @property
     def durable_index(self):
-        return self.ledger.applied_index
+        return self.ledger.applied_index - self.unsynced_entries
 
     def stretch(self, index, last_index, bytes_max):
         assert self.first_index <= index <= last_index
@@ -172,6 +173,35 @@ def test_letters_are_found_once_whether_or_not_the_log_has_them(world):
     assert world.find(after=2)[0] == [4, 7, 8]
     assert world.find(state="dead", consumer="two")[0] == [2]
     assert world.find(state="waiting", consumer="one")[0] == [4, 7, 8]
+
+
+@pytest.mark.parametrize("steps_before_compaction", range(8))
+def test_a_letter_is_found_whenever_compaction_removes_its_entry(world, steps_before_compaction):
+    """The ledger still knows the position: it forgets in chunks, later than the log."""
+    for k in range(12):
+        world.cluster.accept(b"x%d" % k)
+    _, lines = world.begin()
+    world.bury("one", 8)
+    for _ in range(steps_before_compaction):
+        world.clock.advance(TAKES_S)
+    world.first_index = world.ledger.place(Position(11)).index
+    while not lines or lines[-1] is not None:
+        world.clock.advance(TAKES_S)
+    found = [each["position"] for each in map(json.loads, lines[:-1]) if "id" in each]
+    assert found[-2:] == [11, 12]
+    assert found.count(8) == 1
+    found, looked = world.find()
+    assert found == [8, 11, 12]
+    assert looked["log_from_us"] == world.first_index * 1_000_000
+
+
+def test_a_search_waits_for_applied_entries_to_reach_the_disk(world):
+    for _ in range(6):
+        world.cluster.accept(b"x")
+    world.unsynced_entries = 4
+    assert world.find(within_s=1)[1]["end"] == "time"
+    world.clock.callLater(0.5, setattr, world, "unsynced_entries", 0)
+    assert world.find()[0] == [1, 2, 3, 4, 5, 6]
 
 
 def test_a_removed_consumers_letters_are_found_by_its_name(world):

@@ -135,7 +135,7 @@ class AccessCheck:
 
 
 def openly(consumer: dict[str, Any]) -> dict[str, Any]:
-    """Return what who shows no token sees of a consumer: of its `url` the host, no path, no user."""
+    """Return what who shows no token sees of a consumer: of its `url` the host, no path, user or search text."""
     seen = dict(consumer)
     if "url" in seen:
         seen["url"] = origin_of(seen["url"])
@@ -143,8 +143,8 @@ def openly(consumer: dict[str, Any]) -> dict[str, Any]:
         seen["definition"] = definition = openly(seen["definition"])
         if definition.get("path") is not None:
             definition["path"] = HIDDEN
-        if "auth.user" in definition.get("options", {}):
-            definition["options"] = definition["options"] | {"auth.user": HIDDEN}
+        for name in definition.get("options", {}).keys() & {"auth.user", "replay.text"}:
+            definition["options"] = definition["options"] | {name: HIDDEN}
     return seen
 
 

@@ -25,8 +25,8 @@ TEXT_MAX: Final = 200
 _MEANT: Final = ("letters", "consumer", "all", "reason", "state", "since", "until", "to", "rate")
 """What a body says of which letters are meant. What else one says may be secret, or stands in the answer."""
 
-_HUSHED: Final = {"text"}
-"""Of answers: what somebody looks for in messages is as secret as they are."""
+_HUSHED: Final = {"text", "again", "warnings"}
+"""Of answers: what somebody looks for in messages is as secret as they are. ``again`` repeats it."""
 
 _READS: Final = {b"GET", b"HEAD"}
 _OF_PROBLEMS: Final = {"type", "title", "status"}

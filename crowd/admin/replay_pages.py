@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.logger import Logger
 
-from crowd.admin.access_check import answered, told, wrong
+from crowd.admin.access_check import HIDDEN, answered, told, wrong
 from crowd.admin.consumer_pages import Nothing
 from crowd.admin.replays import ReplayRequest
 from crowd.http.server.problems import NOT_FOUND
@@ -36,9 +36,12 @@ class ReplayPages:
         self._access_check = access_check
 
     def show(self, request: Any) -> Reply:
-        """Answer ``GET /api/replays``."""
-        del request
-        return told(200, self._replays.describe())
+        """Answer ``GET /api/replays``. Search texts are shown only with the token."""
+        found = self._replays.describe()
+        if not self._access_check.knows(request):
+            for replay in found["replays"]:
+                replay["text"] = replay["text"] and HIDDEN
+        return told(200, found)
 
     def count(self, request: Any) -> Reply | Deferred[Reply]:
         """Answer ``POST /api/replays/count``, which changes nothing, in some seconds at most."""
@@ -56,7 +59,8 @@ class ReplayPages:
 
         def ask() -> Reply:
             begun = self._replays.begin(self._wanted(request))
-            self._log.info("an operator asks: replay {begun}", begun=begun)
+            public = {name: value for name, value in begun.items() if name != "text"}
+            self._log.info("an operator asks: replay {begun}", begun=public)
             return told(202, {"asked": "replay", **begun})
 
         return answered(ask)

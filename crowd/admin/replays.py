@@ -336,8 +336,9 @@ def _checked(text: str | None) -> str | None:
         except ValueError:
             is_short = False
         if not is_short:
+            # Without the text itself: the error is written to the node's log.
             raise ValueError(
-                f"found text {text[:80]!a}; expected one line of 1 to {TEXT_MAX - 2} characters"
+                f"found a text of {len(text)} characters; expected one line of 1 to {TEXT_MAX - 2} printable characters"
             )
     return text
 

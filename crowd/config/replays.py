@@ -21,6 +21,27 @@ AT_ONCE_SHARE: Final = 4
 
 _OWN: Final = (options.REPLAY_OF.name, options.REPLAY_TEXT.name, options.REPLAY_THROUGH.name)
 
+_ERASED_TEXT: Final = '"^" '
+"""An erased search text, as JSON padded with spaces to the original length. No encoder writes the padding."""
+
+
+def has_erased_text(definition: ConsumerDefinition) -> bool:
+    """Return whether a replay's search text was erased from the log entry that defines it."""
+    return dict(definition.options).get(options.REPLAY_TEXT.name, "").startswith(_ERASED_TEXT)
+
+
+def without_text(definition: ConsumerDefinition) -> ConsumerDefinition:
+    """Return a definition of the same encoded length with its search text erased.
+
+    A text of one byte has no room for the marker, and stays.
+    """
+    found = dict(definition.options)
+    size_bytes = len(found.get(options.REPLAY_TEXT.name, "").encode())
+    if size_bytes < len(_ERASED_TEXT):
+        return definition
+    found[options.REPLAY_TEXT.name] = _ERASED_TEXT.ljust(size_bytes)
+    return msgspec.structs.replace(definition, options=tuple(found.items()))
+
 
 def is_replay(definition: ConsumerDefinition) -> bool:
     """Return whether a consumer is a replay for another one."""

@@ -76,6 +76,8 @@ class Consumer:
         self.watermark = from_position
         self.settled = RangeSet()
         self.paused = False
+        self.is_restored = False
+        """Whether it was loaded from a checkpoint, so that its defining entry is unknown. Not state."""
         self.own = 0
         self.done = 0
         self.skipped = 0
@@ -385,6 +387,7 @@ class Consumer:
 
         Raises MalformedError if it cannot be: this object is of no use then.
         """
+        self.is_restored = True
         self.watermark, self.paused = part.watermark, part.paused
         self.own, self.done, self.skipped = part.own, part.done, part.skipped
         self.backlog_bytes = part.backlog_bytes

@@ -9,6 +9,9 @@ consumer may still begin with are remembered.
 Entries that were erased in a node's log are applied again after a start, and by who lagged behind. They have blanks
 then, so a ledger differs from the others' until it comes to the `Erase` (`is_whole`). That one begins the chain of
 messages' hashes anew, and takes the letters away. So from there on all are the same again.
+
+A replay's search text is as private as the messages that it selects, so it is erased from the log when the replay
+ends. The same rule applies: a ledger that applies the erased definition differs until it reaches the `Dismiss`.
 """
 
 from __future__ import annotations
@@ -17,18 +20,22 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from crowd.config import options
+from crowd.config.replays import has_erased_text
 from crowd.ledger.ranges import RangeSet
 from crowd.model.blank import is_blank
+from crowd.model.command import Define, Once
 from crowd.model.errors import MalformedError
 from crowd.model.idempotency import MISMATCH, Grouped, left_out_spans
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Sequence
 
+    from crowd.ledger.consumers import Consumer
     from crowd.ledger.rows import Rows
     from crowd.ledger.sessions import Session
-    from crowd.model.command import Accept, Burial, Index
+    from crowd.model.command import Accept, Burial, Command, Index
 
 ERASED_MAX: Final = 65_536
 """Stretches of erased messages that are remembered, a megabyte. Those that are released make room."""
@@ -39,6 +46,7 @@ class Erasure(msgspec.Struct, frozen=True):
 
     ``places`` says of entries where in them (from 0) they stand; copies may be in others. Of messages that
     have no row any more nobody knows the entry: all that stands below ``released_below`` goes then.
+    With ``is_of_texts`` no message is touched, only the search texts of replays that have ended.
     """
 
     first_index: int
@@ -46,6 +54,7 @@ class Erasure(msgspec.Struct, frozen=True):
     positions: frozenset[int]
     places: dict[int, set[int]]
     released_below: int = 0
+    is_of_texts: bool = False
 
 
 def positions_in(first: Position, count: int, left_out: bytes) -> list[int]:
@@ -70,6 +79,10 @@ class Erasures:
         self._is_hashed = False
         self._letters: set[int] = set()
         self._due: list[Erasure] = []
+        # Not state either: by a running replay's name, the entries with its search text; and the
+        # replays whose text was already erased when their definition was applied.
+        self._texts: dict[str, list[int]] = {}
+        self._erased_texts: set[str] = set()
 
     def __contains__(self, position: int) -> bool:
         return position in self._positions
@@ -77,7 +90,7 @@ class Erasures:
     @property
     def is_whole(self) -> bool:
         """Whether no blank was applied before the entry that is to explain it."""
-        return not (self._is_hashed or self._letters)
+        return not (self._is_hashed or self._letters or self._erased_texts)
 
     @property
     def has_room(self) -> bool:
@@ -136,6 +149,39 @@ class Erasures:
         self._letters.update(
             each.position for each in letters if is_blank(each.message) and is_kept(each.position)
         )
+
+    def applied(self, index: Index, command: Command, consumers: Container[str]) -> None:
+        """Record where a replay's search text is logged. `consumers` are the names after applying `command`.
+
+        A request can be logged twice, even after its replay has ended, or have no effect.
+        """
+        order = command.command if isinstance(command, Once) else command
+        for each in order.consumers if isinstance(order, Define) else ():
+            if options.REPLAY_TEXT.of(each) is None:
+                continue
+            if each.name not in consumers:
+                self._erase_texts(index, index)
+                continue
+            self._texts.setdefault(each.name, []).append(index)
+            if has_erased_text(each):
+                self._erased_texts.add(each.name)
+
+    def dismissed(self, index: Index, consumer: Consumer, rows: Rows) -> None:
+        """Schedule the erasure of a replay's search text: the entry at `index` ends the replay."""
+        name = consumer.definition.name
+        self._erased_texts.discard(name)
+        logged = self._texts.pop(name, [])
+        if consumer.is_choosy and consumer.is_restored:
+            # It was defined at some time after the last message that it takes.
+            last = options.REPLAY_THROUGH.of(consumer.definition) or 0
+            is_known = rows.first <= last <= rows.last
+            self._erase_texts(rows.place(Position(last)).index if is_known else 1, index)
+        else:
+            for each in logged:
+                self._erase_texts(each, each)
+
+    def _erase_texts(self, first_index: int, last_index: int) -> None:
+        self._due.append(Erasure(first_index, last_index, frozenset(), {}, is_of_texts=True))
 
     def again(self, index: Index, rows: Rows) -> None:
         """Have all that is remembered erased once more up to an entry that came from a peer: it may not have done it."""

@@ -9,6 +9,8 @@ Copies can be anywhere between a message's entry and the one that erases it. All
 Those that come later the ledger knows by itself. No checkpoint covers an `Erase` before all of that is done, so a node
 that ends meanwhile begins again with it.
 
+The search text of a replay that has ended is erased too, by every sweep that passes its definition.
+
 In the reactor only.
 """
 
@@ -16,10 +18,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 from twisted.logger import Logger
 
+from crowd.config.replays import without_text
 from crowd.model.blank import blank_letters, blank_messages
-from crowd.model.command import Accept, Bury, Index, encode_command, open_entry, read_command, stamp
+from crowd.model.command import (
+    Accept,
+    Bury,
+    Define,
+    Index,
+    Once,
+    encode_command,
+    open_entry,
+    read_command,
+    stamp,
+)
 from crowd.model.errors import DamagedEntryError
 from crowd.raft.ports import REGULAR
 
@@ -43,6 +57,8 @@ DAMAGED_S: Final = 60.0
 _KIND_AT: Final = len(REGULAR) + len(stamp(0)) + 1
 _WITH_MESSAGES: Final = (3, 13)
 """The kinds of entries that hold messages: `Accept` and `Bury`."""
+_ONCE: Final = 20
+"""The kind of an operator's request, which may define a replay."""
 
 
 class _Sweep:
@@ -54,6 +70,8 @@ class _Sweep:
         for erasure in erasures:
             for index, places in erasure.places.items():
                 self._places.setdefault(index, set()).update(places)
+        self.is_of_texts = all(each.is_of_texts for each in erasures)
+        self._kinds = (_ONCE,) if self.is_of_texts else (_ONCE, *_WITH_MESSAGES)
         self._released_below = max(each.released_below for each in erasures)
         self.next_index = min(each.first_index for each in erasures)
         if self._released_below:
@@ -63,7 +81,7 @@ class _Sweep:
     def blank(self, entry: Entry, ledger: Ledger) -> Entry | None:
         """Return an entry without what was erased; None if it says nothing of that."""
         command, index, term = entry
-        if len(command) <= _KIND_AT or command[_KIND_AT] not in _WITH_MESSAGES:
+        if len(command) <= _KIND_AT or command[_KIND_AT] not in self._kinds:
             return None
         log_time_us, body = open_entry(command, len(REGULAR))
         value = read_command(body)
@@ -74,6 +92,12 @@ class _Sweep:
                 value,
                 lambda position: index < self._released_below or position in self._positions,
             )
+        elif isinstance(value, Once) and isinstance(value.command, Define):
+            consumers = tuple(
+                without_text(each) if ledger.consumer_id(each.name) is None else each
+                for each in value.command.consumers
+            )
+            value = Once(value.order, msgspec.structs.replace(value.command, consumers=consumers))
         blank = REGULAR + stamp(log_time_us) + encode_command(value)
         assert len(blank) == len(command)
         return None if blank == command else (blank, index, term)
@@ -111,6 +135,7 @@ class Erasing:
         self._sweep: _Sweep | None = None
         self._timer: Timer | None = None
         self._damaged_since_s: float | None = None
+        self._unreadable: set[int] = set()
 
     @property
     def entries_left(self) -> int:
@@ -118,6 +143,11 @@ class Erasing:
         sweep = self._sweep
         left = 0 if sweep is None else sweep.last_index - sweep.next_index + 1
         return left + sum(each.last_index - each.first_index + 1 for each in self._due)
+
+    @property
+    def unreadable_entries(self) -> int:
+        """How many damaged entries were skipped, are still in the log, and may hold erased content."""
+        return sum(index >= self._journal.first_index for index in self._unreadable)
 
     def done_through(self, index: int) -> bool:
         """Tell whether all is erased that entries up to `index` ask for."""
@@ -150,12 +180,17 @@ class Erasing:
         if self._sweep is None:
             if not self._due:
                 return
-            self._sweep, self._due = _Sweep(self._due, self._journal.first_index), []
+            # Texts get sweeps of their own: they must not widen the range in which messages are blanked.
+            texts = [each for each in self._due if each.is_of_texts]
+            messages = [each for each in self._due if not each.is_of_texts]
+            chosen, self._due = (messages, texts) if messages else (texts[:1], texts[1:])
+            self._sweep = _Sweep(chosen, self._journal.first_index)
         if self._look(self._sweep):
             return
-        self._log.info(
-            "erased what was to be erased, up to entry {index}", index=self._sweep.last_index
-        )
+        if not self._sweep.is_of_texts:
+            self._log.info(
+                "erased what was to be erased, up to entry {index}", index=self._sweep.last_index
+            )
         self._sweep = None
         self._done()
         self._soon(0.0)
@@ -177,6 +212,7 @@ class Erasing:
         for entry in entries:
             if entry[1] > min(sweep.last_index, self._journal.durable_index):
                 break
+            self._unreadable.discard(entry[1])
             blank = sweep.blank(entry, self._ledger)
             if blank is not None:
                 self._journal.replace(blank, lambda is_whole: self._replaced(sweep, is_whole))
@@ -201,5 +237,6 @@ class Erasing:
                 "entry {index} is damaged, and may hold what was to be erased", index=error.index
             )
             self._damaged_since_s = None
+            self._unreadable.add(error.index)
             sweep.next_index += 1
         self._soon(AGAIN_S)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from twisted.logger import Logger
 
+from crowd.config.replays import has_erased_text
 from crowd.model.command import Dismiss
 
 if TYPE_CHECKING:
@@ -30,6 +31,10 @@ def ended_replays(ledger: Ledger, *, tight: bool) -> list[Dismiss]:
             continue
         if not known.backlog and not _has_letters(ledger, known):
             found.append(Dismiss(consumer=known.id, backlog="refuse"))
+        elif has_erased_text(known.definition):
+            # Only in a restored backup that has the erased definition but not the entry that ended the replay.
+            _log.warn("{name} ends because its search text was erased", name=known.definition.name)
+            found.append(Dismiss(consumer=known.id, backlog="drop"))
         elif known.backlog and tight:
             _log.warn(
                 "{name} ends with {left} messages left, as the disk is nearly full",

@@ -24,7 +24,8 @@ ERASED = (
     ),
     Mutation(
         "a checkpoint of a ledger that is not whole", "none is taken before the erasure that explains it",
-        "crowd/ledger/erasures.py", "        return not (self._is_hashed or self._letters)\n",
+        "crowd/ledger/erasures.py",
+        "        return not (self._is_hashed or self._letters or self._erased_texts)\n",
         "        return True\n", profile="erased", seeds=200,
     ),
     Mutation(

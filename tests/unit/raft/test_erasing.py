@@ -213,6 +213,7 @@ def test_a_damaged_entry_does_not_hold_it_up_for_ever():
     assert engine.erasing.entries_left
     cluster.run(DAMAGED_S + 2, step=0.1)
     assert not engine.erasing.entries_left
+    assert engine.erasing.unreadable_entries == 1
     assert engine.message(engine.ledger.place(3).index, 0) == bytes(len(SECRET))
 
 

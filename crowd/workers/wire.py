@@ -244,7 +244,7 @@ class Ended(Value, frozen=True, tag=24):
     """
 
     number: Counted
-    state: Literal["delivered", "dead", "settled", "unknown"]
+    state: Literal["delivered", "rejected", "dead", "settled", "unknown"]
     status: Annotated[int, Meta(ge=0, le=999)]
     headers: tuple[tuple[bytes, bytes], ...]
     body: bytes

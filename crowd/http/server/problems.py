@@ -99,6 +99,13 @@ UPSTREAM_HEAD_TOO_LARGE: Final = Problem(
     502, "upstream-head-too-large", "The head of the upstream's answer is over the limit"
 )
 UPSTREAM_TOO_SLOW: Final = Problem(504, "upstream-too-slow", "The upstream did not answer in time")
+RESPONSE_UNAVAILABLE: Final = Problem(
+    502, "response-unavailable", "The API responded, but crowd cannot return the response"
+)
+DEAD_LETTER: Final = Problem(502, "dead-letter", "The write failed and is kept as a dead letter")
+NO_RESPONSE: Final = Problem(
+    504, "no-response", "The API may have processed the write, but did not respond"
+)
 LOOP: Final = Problem(508, "loop", "This came through crowd before")
 UNCHECKED: Final = Problem(503, "unchecked", "Not stored: this node cannot check signatures now")
 NOT_HERE: Final = Problem(503, "not-here", "This node does not have the message")
@@ -114,7 +121,7 @@ PROBLEMS: Final = (
     NO_CREDENTIAL, UNKNOWN_CREDENTIAL, FOREIGN_PAGE, MALFORMED_BODY,
     UNSUPPORTED_TYPE, UNSUPPORTED_CODING, SCHEMA_MISMATCH, TOO_MANY, WRONG_SIGNATURE, WRONG_CERTIFICATE,
     UNCHECKED,
-    KEY_REUSED, UNKNOWN_MESSAGE, MESSAGE_GONE,
+    KEY_REUSED, UNKNOWN_MESSAGE, MESSAGE_GONE, RESPONSE_UNAVAILABLE, DEAD_LETTER, NO_RESPONSE,
 )  # fmt: skip
 
 # The first class that fits decides, so the special ones stand before the general ones.

@@ -176,6 +176,16 @@ class ProducerAPI:
                 self._answers[route.path] = answers
                 self._add(route.path, ["OPTIONS"], f"{route.path} asked", self._asked(answers))
 
+    def add_pass_through(
+        self, path: str, methods: Sequence[str] | None, handler: Callable[..., Any]
+    ) -> None:
+        """Register a route that stores nothing. `methods` is None for every method.
+
+        Its handler also gets the CORS preflights for its requests on paths that it shares with a stored route.
+        """
+        self._add(path, methods, path, handler)
+        self._answers[path] = handler
+
     def _taker(self, path: str, door: Door | None) -> Callable[..., Any]:
         def take(request: Request, **_: object) -> None:
             self._take(path, door, request)
@@ -183,7 +193,7 @@ class ProducerAPI:
         return take
 
     def _add(
-        self, path: str, methods: Sequence[str], endpoint: str, take: Callable[..., Any]
+        self, path: str, methods: Sequence[str] | None, endpoint: str, take: Callable[..., Any]
     ) -> None:
         for rule, name in rules_of(path, endpoint):
             self.app.route(rule, methods=methods, endpoint=name, strict_slashes=False)(take)

@@ -19,7 +19,7 @@ from crowd.model.codec import head_of_array, head_of_bytes, pack, unpack
 from crowd.model.errors import MalformedError, MalformedMessageError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Container, Sequence
 
 Position = NewType("Position", int)
 """A message's number in the order of acceptance, counted from 1, without gaps.
@@ -69,16 +69,16 @@ _ID = re.compile(r"([0-9a-f]{8})-([0-9a-f]{16})\Z")
 
 
 class Passed(msgspec.Struct, frozen=True):
-    """Messages that an operator had a consumer give up: all ``through`` one that were skipped, and ``some`` that were erased."""
+    """Messages that need no more attempts: every position up to ``through``, and those in ``some``.
+
+    The ledger issues a new value when messages are skipped or erased. Each includes all earlier ones.
+    """
 
     through: Position = Position(0)
-    some: frozenset[int] = frozenset()
+    some: Container[int] = frozenset()
 
     def __contains__(self, position: int) -> bool:
         return 0 < position <= self.through or position in self.some
-
-    def __or__(self, other: Passed) -> Passed:
-        return Passed(max(self.through, other.through), self.some | other.some)
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):

@@ -330,7 +330,7 @@ DELIVERY = (
     ),
     Mutation(
         "attempt what was skipped", "skipped is settled", DELIVER + "planning/backlog.py",
-        "        self.passed |= passed\n", "        return\n", profile="operators",
+        "        self.passed = passed\n", "        return\n", profile="operators",
         seeds=300,
         also=(
             (

@@ -215,7 +215,7 @@ class Backlog:
 
         Costs some milliseconds for the most that may be held.
         """
-        self.passed |= passed
+        self.passed = passed
         if self.lines is not None:
             self.lines.pass_over(passed, self.holding)
         gone = [position for position in (*self.leapt, *self.fresh) if position in passed]

@@ -1029,7 +1029,7 @@ class PlanMachine(RuleBasedStateMachine):
         self.settled.update(range(1, through + 1))
         self.ended.update(range(1, through + 1))
         self.plan.applied(Position(self.watermark()), lambda p: p in self.settled)
-        self.plan.pass_over(Passed(Position(through)))
+        self.plan.pass_over(Passed(Position(self.watermark()), frozenset(self.settled)))
 
     @rule(data=st.data())
     def erase(self, data):
@@ -1040,7 +1040,7 @@ class PlanMachine(RuleBasedStateMachine):
             self.settled |= some
             self.ended |= some
             self.plan.applied(Position(self.watermark()), lambda p: p in self.settled)
-            self.plan.pass_over(Passed(some=frozenset(some)))
+            self.plan.pass_over(Passed(Position(self.watermark()), frozenset(self.settled)))
 
     @rule(data=st.data())
     def purge(self, data):

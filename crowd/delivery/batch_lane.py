@@ -54,7 +54,7 @@ class BatchLane(Lane):
     def start_one(self, now_s: float) -> bool:
         """Start one request if one is due, or gather for the next; return whether it did."""
         courier, plan = self._courier, self.plan
-        if courier is None:
+        if courier is None or not self._has_memory:
             return False
         if plan.hold.held:
             return super().start_one(now_s)
@@ -128,7 +128,9 @@ class BatchLane(Lane):
             for attempt in batch
             for position in (attempt.position,)
         ]
-        answered = courier.attempt_batch(items)
+        memory, size = self._around.memory, sum(len(message.body) for message, _ in items)
+        memory.reserve(self, size)
+        answered = courier.attempt_batch(items).addCallback(memory.release, self, size)
         began = self._around.clock.seconds(), [message.received_us for message, _ in items]
         positions = [each.position for each in batch]
         answered.addCallback(self._batch_answered, positions, began, awaited)

@@ -24,6 +24,7 @@ from crowd.delivery.awaited import Awaited
 from crowd.delivery.batch_lane import BatchLane
 from crowd.delivery.entries import Entries
 from crowd.delivery.lane import Counts, Lane, Surroundings
+from crowd.delivery.memory_budget import MemoryBudget
 from crowd.delivery.planning.attempts import Attempts
 from crowd.delivery.planning.outcome import in_words
 from crowd.delivery.planning.pace import TimeBudget
@@ -142,10 +143,11 @@ class Dispatcher(Service):
         self._entries = Entries(leadership.messages)
         self.awaited = Awaited()
         self.attempts = Attempts()
+        self.memory = MemoryBudget()
         self.awaited.is_put_off = self._puts_off
         self._around = Surroundings(
             clock, chance, ledger, leadership, self._entries, couriers, self.awaited, self.attempts,
-            self._wake, self._fail,
+            self.memory, self._wake, self._fail,
         )  # fmt: skip
         self._lanes: dict[ConsumerId, Lane] = {}
         self._leads = False
@@ -256,6 +258,7 @@ class Dispatcher(Service):
         for gone in self._lanes.keys() - self._ledger.consumers.keys():
             self._lanes.pop(gone).close()
             self.awaited.gone(gone)
+        self.memory.consumers = len(self._ledger.consumers)
         for consumer, known in self._ledger.consumers.items():
             lane = self._lanes.get(consumer)
             if lane is None:

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.awaited import Awaited, State
     from crowd.delivery.entries import Entries
+    from crowd.delivery.memory_budget import MemoryBudget
     from crowd.delivery.planning.attempts import Attempts
     from crowd.delivery.planning.outcome import Answer
     from crowd.delivery.planning.trial import Attempt, Remembered, Trial
@@ -100,6 +101,7 @@ class Surroundings(NamedTuple):
     couriers: CourierFactory
     awaited: Awaited
     attempts: Attempts
+    memory: MemoryBudget
     wake: Callable[..., None]
     fail: Callable[[FatalError], None]
 
@@ -338,7 +340,7 @@ class Lane:
     def start_one(self, now_s: float) -> bool:
         """Start one attempt if one is due; return whether one was."""
         courier = self._courier
-        if courier is None:
+        if courier is None or not self._has_memory:
             return False
         attempt = self.plan.next_attempt(now_s)
         if attempt is None:
@@ -349,10 +351,15 @@ class Lane:
             self._start(attempt, courier, now_s)
         return True
 
+    @property
+    def _has_memory(self) -> bool:
+        """Whether the memory budget allows a request. If not, one is in flight, and its end wakes the lane."""
+        return self._around.memory.allows(self)
+
     def next_due_s(self) -> float | None:
         """Return when a turn is wanted next, or None if only an event asks for one."""
         plan = self.plan
-        dues = [self._reports.due_s(), plan.next_due_s()]
+        dues = [self._reports.due_s(), plan.next_due_s() if self._has_memory else None]
         if self._more and not plan.paused and plan.has_room and plan.wants():
             dues.append(self._read_from_s)
         if self._keys_unknown:
@@ -589,7 +596,9 @@ class Lane:
         awaited = awaited and (
             attempt.number == 1 or self._around.awaited.asks(self.consumer, position)
         )
-        answered = ask(naming)
+        memory = self._around.memory
+        memory.reserve(self, len(stored))
+        answered = ask(naming).addCallback(memory.release, self, len(stored))
         own = naming.awaited and self._own.is_of(headers)
         if own:
             answered.addCallback(self._once_asked, position)

@@ -91,7 +91,7 @@ class Ends(Protocol):
 
     def ended_as(
         self, consumer: ConsumerId, position: Position
-    ) -> Literal["delivered", "dead", "settled"] | None:
+    ) -> Literal["delivered", "rejected", "dead", "settled"] | None:
         """Return how a message ended for a consumer, as far as that is kept; None if it did not."""
 
 
@@ -233,7 +233,7 @@ class Awaited:
         for position in ledger.settled_of(consumer, wanted) if wanted else ():
             end = ledger.ended_as(consumer, position)
             if end is not None:
-                self._shown(consumer, position, end)
+                self._shown(consumer, position, "settled" if end == "rejected" else end)
 
     def due_s(self, consumer: ConsumerId) -> float | None:
         """Return when `look` is to be called next, or None if only an entry asks for it."""

@@ -106,7 +106,7 @@ class LedgerView(Protocol):
 
     def ended_as(
         self, consumer: ConsumerId, position: Position
-    ) -> Literal["delivered", "dead", "settled"] | None:
+    ) -> Literal["delivered", "rejected", "dead", "settled"] | None:
         """Return how a message ended for a consumer, as far as that is kept; None if it did not."""
 
     def settled_of(

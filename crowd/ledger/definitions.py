@@ -54,11 +54,12 @@ class Route(msgspec.Struct, frozen=True, gc=False):
 
 
 class Starts(msgspec.Struct, frozen=True, gc=False):
-    """Where consumers may begin now: behind `beginning` or later, and times by `marks`."""
+    """Where consumers may begin now: behind `beginning` and `horizon`, and times by `marks`."""
 
     beginning: Position
     log_time_us: int
     marks: Marks
+    horizon: Position = Position(0)
 
     def resolve(self, text: str, tip: Position) -> Position:
         """Return the last position before a consumer whose ``from`` is `text`; `tip` is now's.
@@ -70,7 +71,7 @@ class Starts(msgspec.Struct, frozen=True, gc=False):
         if start.at == "now" or (start.at == "time" and start.value > self.log_time_us):
             return tip
         position = start.value - 1 if start.at == "position" else self.marks.before(start.value)
-        return Position(min(max(position, self.beginning), tip))
+        return Position(min(max(position, self.beginning, self.horizon), tip))
 
 
 class Gone(msgspec.Struct, frozen=True, gc=False):

@@ -104,7 +104,8 @@ class AppliedPart(_Part, frozen=True):
 class AcceptedPart(_Part, frozen=True):
     """What all accepted batches come to; which of their messages were erased (`RangeSet.to_bytes`).
 
-    ``origins`` are the clusters before this one, if a copy of one was founded anew.
+    ``origins`` are the clusters before this one, if a copy of one was founded anew. ``rejected`` is
+    the state of `crowd.ledger.rejections.Rejections`, from format 3 on.
     """
 
     tip: _Position
@@ -113,6 +114,7 @@ class AcceptedPart(_Part, frozen=True):
     refused: _Amount
     erased: bytes = b""
     origins: Annotated[tuple[Origin, ...], Meta(max_length=ORIGINS_MAX)] = ()
+    rejected: tuple[_Position, bytes] | None = None
 
 
 class ReleasedPart(_Part, frozen=True):

@@ -100,14 +100,18 @@ class KeyIndex:
 
     def drop(self, segment: int) -> None:
         """Drop a segment. Costs about a microsecond a key."""
-        parts, entry = self._parts, _ENTRY.pack
-        for row, hashed in enumerate(map(hash, names_of(self.segments.pop(segment)))):
-            part = parts[hashed % PARTS]
-            wanted = entry(hashed >> _PART_BITS & _TELLING, segment, row)
-            at = part.index(wanted)
-            while at % _ENTRY.size:
-                at = part.index(wanted, at + 1)
-            del part[at : at + _ENTRY.size]
+        for row, name in enumerate(names_of(self.segments.pop(segment))):
+            self.remove(name, segment, row)
+
+    def remove(self, name: bytes, segment: int, row: int) -> None:
+        """Remove the key of this row."""
+        hashed = hash(name)
+        part = self._parts[hashed % PARTS]
+        entry = _ENTRY.pack(hashed >> _PART_BITS & _TELLING, segment, row)
+        at = part.index(entry)
+        while at % _ENTRY.size:
+            at = part.index(entry, at + 1)
+        del part[at : at + _ENTRY.size]
 
 
 def names_of(records: bytes | bytearray) -> Iterator[bytes]:

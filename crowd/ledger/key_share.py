@@ -9,6 +9,7 @@ Invariant: positions rise from record to record and from segment to segment; so 
 from __future__ import annotations
 
 import hashlib
+from bisect import bisect_left
 from collections import deque
 from itertools import chain, pairwise
 from struct import Struct
@@ -101,6 +102,33 @@ class KeyShare:
         self._index.drop(oldest.number)
         return oldest
 
+    def release(self, position: int) -> None:
+        """Replace the key of the message at `position` by a tombstone, if it is in this share.
+
+        The record stays in place and expires with its segment, so counts and order do not change.
+        """
+        if (row := _row_of(self._open, position)) is not None:
+            self._overwrite(self._open, self._number, row, position)
+            return
+        place = bisect_left(
+            self.sealed, position, key=lambda each: position_of(each.section[-RECORD_BYTES:])
+        )
+        if place == len(self.sealed):
+            return
+        segment = self.sealed[place]
+        if (row := _row_of(segment.section, position)) is not None:
+            records = bytearray(segment.section)
+            self._overwrite(records, segment.number, row, position)
+            section = self._index.segments[segment.number] = bytes(records)
+            digest = hashlib.sha256(section).digest()
+            self.sealed[place] = KeySegment(segment.number, segment.last_us, section, digest)
+
+    def _overwrite(self, records: bytearray, segment: int, row: int, position: int) -> None:
+        name = slice(row * RECORD_BYTES, row * RECORD_BYTES + NAME_BYTES)
+        self._index.remove(bytes(records[name]), segment, row)
+        records[name] = tombstone = position.to_bytes(NAME_BYTES, "big")  # unique, and no digest
+        self._index.add(tombstone, segment, row)
+
     def seal_due_us(self, span_us: int) -> int:
         """Return the log time from which on the open segment's keys are of more than `span_us`."""
         return self._since_us + span_us if self._open else INTEGER_MAX
@@ -163,6 +191,17 @@ class KeyShare:
 def position_of(record: bytes | bytearray) -> int:
     """Return the position of the first message under a record's key."""
     return int.from_bytes(record[DIGESTS_BYTES:], "big")
+
+
+def _row_of(records: bytes | bytearray, position: int) -> int | None:
+    """Return the row of the record whose message is at `position`, or None."""
+
+    def position_at(row: int) -> int:
+        return position_of(records[row * RECORD_BYTES : (row + 1) * RECORD_BYTES])
+
+    count = len(records) // RECORD_BYTES
+    row = bisect_left(range(count), position, key=position_at)
+    return row if row < count and position_at(row) == position else None
 
 
 def _checked(records: bytes, before: int, known: set[bytes]) -> int:

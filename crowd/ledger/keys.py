@@ -170,6 +170,11 @@ class Keys:
         )
         return pack_left_out(left_out)
 
+    def release(self, position: int) -> None:
+        """Make the key of the message at `position` usable again, if it has one."""
+        for share in self._shares.values():
+            share.release(position)
+
     def known(self, packed: bytes, log_time_us: int) -> bytes:
         """Return what a batch with such keys would be left out of, if all of them are known; else nothing.
 

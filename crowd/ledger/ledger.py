@@ -66,6 +66,8 @@ from crowd.model.command import (
     Purge,
     RaiseFormat,
     Refound,
+    RefoundAt,
+    Reject,
     Release,
     Remember,
     Replay,
@@ -110,6 +112,8 @@ class Ledger(Questions):
             self._accept(command)
         elif isinstance(command, Settle):
             self._apply_to_one(command)
+        elif isinstance(command, Reject):
+            self._reject(command)
         else:
             if not isinstance(command, Once):
                 self._apply_rare(command)
@@ -173,18 +177,39 @@ class Ledger(Questions):
             self._mind_owners()
         elif isinstance(command, Conclude | Purge | Erase):
             self._let_go(command)
-        elif not isinstance(command, Accept | Once):
+        elif not isinstance(command, Accept | Once | Reject):
             self._apply_to_one(command)
 
     def _define(self, file: Define) -> None:
         if file.node not in self.members:
             return
+        last_consumer = self._definitions.last_consumer
         if not self._definitions.define(file, self._rows, self._starts, self.format, self.members):
             return
         if file.keys:
             self._keys.bound(file.keys, self.log_time_us)
         for consumer in self.consumers.values():  # a new one may begin before them
             consumer.erase(self._erasures.ranges(), self._rows)
+            if consumer.id > last_consumer:
+                consumer.settle(self._rejections.ranges_after(consumer.watermark), self._rows)
+
+    def _reject(self, command: Reject) -> None:
+        """Record rejected writes. A write that the consumer has already settled is unaffected."""
+        rejecting = self.consumers.get(command.consumer)
+        if rejecting is None:
+            return
+        for position in command.positions:
+            if position > self.tip:
+                break
+            if self.letter_at(rejecting.id, position) is None:
+                if rejecting.is_settled(position, self._rows):
+                    continue
+                for consumer in self.consumers.values():
+                    if not consumer.is_settled(position, self._rows):
+                        consumer.settle([(position, position)], self._rows)
+            rejecting.news += 1
+            self._rejections.add(position)
+            self._keys.release(position)
 
     def _apply_to_one(
         self, command: Settle | Control | Bury | Replay | Remember | Dismiss | Skip
@@ -201,6 +226,9 @@ class Ledger(Questions):
             self._memories.keep(command)
         elif isinstance(command, Replay):
             self._letters.replay(consumer.id, command.letters)
+            for number in command.letters:  # the operator overrides a rejection
+                if number in self._letters:
+                    self._rejections.discard(self._letters[number].position)
         elif isinstance(command, Control):
             for each in (consumer, *self._replays_of(consumer.definition.name)):
                 each.paused = command.action == "pause"
@@ -283,7 +311,11 @@ class Ledger(Questions):
             self._sessions.close_all(name)
             self._definitions.forget_node(name)
         assert self.tag is not None
-        origins = *self.ids.origins, Origin(self.tip, self.tag, self.applied_index)
+        through = self.tip
+        if isinstance(command, RefoundAt):
+            earlier = self.ids.origins[-1].through if self.ids.origins else 0
+            through = Position(max(earlier, min(command.through, through)))
+        origins = *self.ids.origins, Origin(through, self.tag, self.applied_index)
         self.ids = MessageIds(command.tag, origins[-ORIGINS_MAX:])
         self.cluster, self.tag = command.cluster, command.tag
         self._members.be_born([command.founder], self.applied_index, command.learners)
@@ -301,6 +333,7 @@ class Ledger(Questions):
             self.released_index, self.beginning = floor, through
             self._marks.forget(through)
             self._erasures.forget(through)
+            self._rejections.forget(through)
 
     def _accept(self, batch: Accept) -> None:
         session = self._sessions.get(batch.session)
@@ -402,10 +435,11 @@ class Ledger(Questions):
 
     def _more_of_messages(self) -> list[Any]:
         """Return what format 1 of the log has nothing of, as far as there is any."""
-        erased = self._erasures.state()
-        if self.ids.origins:
-            return [erased, list(map(msgspec.structs.astuple, self.ids.origins))]
-        return [erased] if erased else []
+        origins = list(map(msgspec.structs.astuple, self.ids.origins))
+        parts = [self._erasures.state(), origins, self._rejections.state()]
+        while parts and not parts[-1]:
+            parts.pop()
+        return parts
 
     def digest(self) -> bytes:
         """Return the SHA-256 of the state now: nodes at the same index have the same (I5)."""
@@ -479,6 +513,7 @@ class Ledger(Questions):
         self._marks.restore(head)
         self._heard.restore(head.heard)
         self._erasures.restore(head.accepted.erased)
+        self._rejections.restore(head)
         self.ids = MessageIds(head.tag or "", head.accepted.origins)
 
 

@@ -19,6 +19,7 @@ from crowd.ledger.letters import Letter, Letters, LetterTally, State
 from crowd.ledger.marks import Marks
 from crowd.ledger.members import Members, MemberState
 from crowd.ledger.memories import Memories
+from crowd.ledger.rejections import Rejections
 from crowd.ledger.rows import Place, Rows, Run
 from crowd.ledger.sessions import Sessions
 from crowd.model.command import Index, SessionId, Term
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition, KeyBounds
 
 
-End: TypeAlias = Literal["delivered", "dead", "settled"]
+End: TypeAlias = Literal["delivered", "rejected", "dead", "settled"]
 
 
 class Questions:
@@ -73,6 +74,7 @@ class Questions:
         self._heard = HeardOrders()
         self._keys = Keys()
         self._erasures = Erasures()
+        self._rejections = Rejections()
         self._history = bytes(32)  # a hash chain over every accepted batch
         self._bytes_below = (Position(0), 0)  # not state: a watermark and the bytes up to it
 
@@ -208,6 +210,18 @@ class Questions:
         """Return whether what a message says was erased; not known of those that were released since."""
         return position in self._erasures
 
+    def is_rejected(self, position: Position) -> bool:
+        """Return whether the API rejected a write while its client was waiting for the response."""
+        return position in self._rejections
+
+    @property
+    def replayable_after(self) -> Position:
+        """The last position that a new consumer or a replay cannot get.
+
+        This is `beginning`, unless the ledger had to drop the oldest rejections.
+        """
+        return max(self.beginning, self._rejections.horizon)
+
     def is_stored(self, index: Index, offset: int) -> bool:
         """Return whether the message at a place in the log has a position: it was no repeat."""
         position = self._rows.position_from(index, offset)
@@ -292,6 +306,7 @@ class Questions:
         ``delivered``, unless an operator had this consumer skip messages or gave letters of its
         up, or their age did, or it is a replay with a filter: then it is ``settled``, and no more is claimed; nor of a message that
         was released, or is not the consumer's, or may not have been as it took other routes.
+        A write whose client got the API's rejection is ``rejected`` for every consumer.
         KeyError if there is no such consumer. Costs some microseconds.
         """
         if position > self.tip:
@@ -302,10 +317,11 @@ class Questions:
         known = self.consumers[consumer]
         if not known.is_settled(position, self._rows):
             return None
-        if position <= known.routes_known_after:
-            return "settled"
+        if position in self._rejections:
+            return "rejected"
+        known_after = max(known.routes_known_after, self._rejections.horizon)
         try:
-            is_own = known.owns(position, self._rows)
+            is_own = position > known_after and known.owns(position, self._rows)
         except LookupError:
             return "settled"
         tally = self.letter_tally(consumer)
@@ -334,11 +350,12 @@ class Questions:
         """Return a new consumer as it would begin now, which is none of the ledger's."""
         begun = self._definitions.begun(ConsumerId(0), definition, self._rows, self._starts)
         begun.erase(self._erasures.ranges(), self._rows)
+        begun.settle(self._rejections.ranges_after(begun.watermark), self._rows)
         return begun
 
     @property
     def _starts(self) -> Starts:
-        return Starts(self.beginning, self.log_time_us, self._marks)
+        return Starts(self.beginning, self.log_time_us, self._marks, self._rejections.horizon)
 
     @property
     def lowest_watermark(self) -> Position:

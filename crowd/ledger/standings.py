@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from crowd.ledger.questions import Questions
     from crowd.model.message import ConsumerId, Position
 
-State: TypeAlias = Literal["accepted", "delivered", "retrying", "dead", "settled"]
+State: TypeAlias = Literal["accepted", "delivered", "retrying", "rejected", "dead", "settled"]
 
-WORST_FIRST: Final[tuple[State, ...]] = ("dead", "retrying", "accepted", "settled")
+WORST_FIRST: Final[tuple[State, ...]] = ("dead", "rejected", "retrying", "accepted", "settled")
 
 
 class WithConsumer(msgspec.Struct, frozen=True):

@@ -50,17 +50,20 @@ Term = NewType("Term", int)
 SessionId = NewType("SessionId", int)
 """A proposal session's id: the index of the entry that opened it."""
 
-FORMAT: Final = 2
+FORMAT: Final = 3
 """The newest version of the ledger's state and of its commands that this code knows.
 
 docs/internals/log-format.md says what each brought, and when to raise this.
 """
 
-FORMAT_BEFORE: Final = 1
+FORMAT_BEFORE: Final = 2
 """What the released version before this one knows: a node can go back to it while the log has no later one."""
 
 ERASE_SINCE: Final = 2
 """The format that brought `Erase`. Messages that a batch leaves out don't count in the messages' hash from there on."""
+
+REJECT_SINCE: Final = 3
+"""The log format that introduced `Reject`."""
 
 FORMAT_AT_BIRTH: Final = 1
 """What a log begins with: `RaiseFormat` raises it when something is used that needs it."""
@@ -80,6 +83,9 @@ LETTERS_MAX: Final = 1_024
 
 ERASED_AT_ONCE: Final = 256
 """Messages in one `Erase`: with a thousand consumers that is a second of each node."""
+
+REJECTED_AT_ONCE: Final = 256
+"""Messages in one `Reject`. Each is settled for every consumer."""
 
 TRIALS_MAX: Final = 10_000
 """Waiting messages whose attempts are remembered. Of more, the leader says some."""
@@ -354,6 +360,27 @@ class Refound(Value, frozen=True, tag=23):
     learners: Annotated[tuple[tuple[Name, _Address], ...], Meta(max_length=MEMBERS_MAX - 1)] = ()
 
 
+class Reject(Value, frozen=True, tag=24):
+    """`consumer` rejected these writes, and their clients get that response. Positions ascend.
+
+    The writes are excluded from replays, and their idempotency keys are released. A write is
+    settled for every consumer, unless `consumer` has a dead letter of it.
+    """
+
+    consumer: _ConsumerId
+    positions: Annotated[tuple[_Position, ...], Meta(min_length=1, max_length=REJECTED_AT_ONCE)]
+
+
+class RefoundAt(Refound, frozen=True, tag=25):
+    """A `Refound` of a log whose last entries are not known to be committed (format 3).
+
+    Only messages up to position ``through`` keep their ids. The previous cluster may have assigned
+    the later ids to other messages, so those messages get ids with the new ``tag``.
+    """
+
+    through: Amount = 0
+
+
 class Once(Value, frozen=True, tag=20):
     """An operator's order: what it asks for has its effect the first time only.
 
@@ -386,6 +413,8 @@ Command: TypeAlias = (
     | Skip
     | Erase
     | Refound
+    | Reject
+    | RefoundAt
     | Once
 )
 _KINDS: Final[dict[object, type[Command]]] = by_kind(Command)
@@ -393,7 +422,7 @@ DEFINE_WITH_OPTIONS: Final = 21
 """The kind of a `Define` that `is_of_first_format` is not true of; format 2 of the log brought it."""
 _DEFINE: Final = 5
 _ONCE: Final = 20
-_KIND_MAX: Final = 23
+_KIND_MAX: Final = 25
 
 _STAMP_HEAD: Final = b"\x82\x1b"  # an array of two; an unsigned integer in eight bytes
 _STAMP_BYTES: Final = len(_STAMP_HEAD) + 8
@@ -496,9 +525,9 @@ def _check(command: Command) -> None:
             if not before < first <= last:
                 raise MalformedCommandError(f"range {first}-{last} after {before}")
             before = last
-    elif isinstance(command, Conclude | Replay | Purge | Erase):
+    elif isinstance(command, Conclude | Replay | Purge | Erase | Reject):
         _check_rising(
-            command.positions if isinstance(command, Erase) else command.letters, "number"
+            command.positions if isinstance(command, Erase | Reject) else command.letters, "number"
         )
     elif isinstance(command, Bury):
         _check_rising([letter.position for letter in command.letters], "position")

@@ -137,6 +137,10 @@ class EngineWaits:
         elif leader is not None:
             self._engine.send(leader, Await(position, consumer, 0))
 
+    def drain(self) -> None:
+        """End the waits of a node that is stopping."""
+        self.close()
+
     def close(self) -> None:
         """End all waits, and take no more: this node stops."""
         self._closed = True

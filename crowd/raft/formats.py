@@ -18,7 +18,16 @@ from typing import TYPE_CHECKING
 from twisted.logger import Logger
 
 from crowd.config import options
-from crowd.model.command import ERASE_SINCE, FORMAT, Define, Erase, Once, RaiseFormat
+from crowd.model.command import (
+    ERASE_SINCE,
+    FORMAT,
+    REJECT_SINCE,
+    Define,
+    Erase,
+    Once,
+    RaiseFormat,
+    Reject,
+)
 from crowd.model.definition import CONSUMERS_MAX, FIRST_FORMAT_MAX, ROUTES_MAX
 from crowd.model.idempotency import OWNERS_SINCE
 
@@ -37,6 +46,8 @@ def needs(command: Command) -> tuple[int, str]:
         return command.version, f"format {command.version} of the log"
     if isinstance(command, Erase):
         return ERASE_SINCE, "that messages are to be erased"
+    if isinstance(command, Reject):
+        return REJECT_SINCE, "a rejected write"
     needed = 0, ""  # any log may hold it, one before its birth too
     if isinstance(command, Define):
         if len(command.routes) > FIRST_FORMAT_MAX[0]:

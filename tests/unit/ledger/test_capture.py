@@ -302,7 +302,7 @@ def test_keys_that_cannot_be_are_refused_even_where_their_hashes_are_right(chang
 
 def test_a_newer_format_says_so_whatever_follows():
     ledger = scripted()
-    with pytest.raises(NeedsNewerCrowdError, match="format 3; this version knows 1-2"):
+    with pytest.raises(NeedsNewerCrowdError, match="format 4; this version knows 1-3"):
         ledger.restore([pack([FORMAT + 1, "another shape"]), b"whatever"])
     assert answers(ledger) == STATE
 

@@ -240,9 +240,9 @@ def test_arbitrary_fields_under_a_known_kind_are_a_command_or_its_one_error(kind
     assert encode_command(command) == data
 
 
-@pytest.mark.parametrize("kind", [24, 25, INTEGER_MAX])
+@pytest.mark.parametrize("kind", [99, 100, INTEGER_MAX])
 def test_a_kind_of_a_newer_crowd_says_so(kind):
-    with pytest.raises(NeedsNewerCrowdError, match="this version knows 1-23"):
+    with pytest.raises(NeedsNewerCrowdError, match=r"this version knows 1-\d+"):
         decode_command(pack([kind, "whatever"]))
 
 
@@ -409,4 +409,4 @@ def test_what_is_not_stamped_is_no_entry(payload):
 def test_a_command_cannot_be_changed():
     with pytest.raises(AttributeError):
         ACCEPT.number = 1
-    assert FORMAT == 2
+    assert FORMAT == 3

@@ -56,7 +56,7 @@ def formats(ledger):
 def test_what_an_older_member_lacks_waits_and_names_it(formats):
     """Whatever else is wanted goes on."""
     settle = Settle(1, ((1, 1),))
-    assert formats.fit([using("keep_host"), settle]) == [settle, RaiseFormat(FORMAT)]
+    assert formats.fit([using("keep_host"), settle]) == [settle, RaiseFormat(2)]
     formats.heard("b", 1)
     assert formats.objection(using("keep_host")) == (
         "found option keep_host of consumer audit; expected every member to know it, but b runs an "
@@ -185,10 +185,10 @@ def test_the_format_is_raised_when_any_member_uses_an_option(cluster):
     ask(cluster, cluster.followers[0])
     cluster.converge()
     for engine in cluster.engines.values():
-        assert engine.ledger.format == FORMAT
+        assert engine.ledger.format == 2
         definition = engine.ledger.consumers[engine.ledger.consumer_id("audit")].definition
         assert definition.options == (("keep_host", "true"),)
-    assert known(cluster, "a") == [RaiseFormat(FORMAT), using("keep_host")]
+    assert known(cluster, "a") == [RaiseFormat(2), using("keep_host")]
 
 
 def test_an_old_member_meets_nothing_that_it_does_not_know(cluster):
@@ -207,5 +207,5 @@ def test_an_old_member_meets_nothing_that_it_does_not_know(cluster):
     assert f"{old} is not connected" in cluster.engines[asked].formats.waiting
     cluster.start(old)
     cluster.converge(6)
-    assert known(cluster, old) == [RaiseFormat(FORMAT), using("keep_host")]
+    assert known(cluster, old) == [RaiseFormat(2), using("keep_host")]
     assert cluster.engines[asked].formats.waiting == ""

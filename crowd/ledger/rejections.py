@@ -1,0 +1,89 @@
+"""Positions of writes that the API rejected while their client was waiting for the response.
+
+A rejected write is never replayed and never reported as delivered.
+
+Invariant: every rejected position above `horizon` is in the set. Nothing is known about positions
+at or below it, so no consumer or replay may start there, and none is reported as delivered.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from crowd.ledger.head import expect
+from crowd.ledger.ranges import RangeSet
+from crowd.model.command import REJECT_SINCE
+from crowd.model.errors import MalformedError
+from crowd.model.message import Position
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from crowd.ledger.head import Head
+
+RANGES_MAX: Final = 131_072
+"""Ranges kept: 2 MiB in each checkpoint and digest. Beyond that the oldest are dropped."""
+
+DROPPED_AT_ONCE: Final = 64
+"""The set is an array, so dropping from its front moves the rest: do that rarely."""
+
+
+class Rejections:
+    """The rejected positions above `horizon`."""
+
+    def __init__(self, ranges_max: int = RANGES_MAX) -> None:
+        self.horizon = Position(0)
+        self._ranges_max = ranges_max
+        self._positions = RangeSet()
+
+    def __contains__(self, position: int) -> bool:
+        return position in self._positions
+
+    def add(self, position: Position) -> None:
+        """Record a rejection, dropping the oldest ones if the set is full."""
+        if position <= self.horizon:
+            return
+        self._positions.add(position, position)
+        if len(self._positions) > self._ranges_max:
+            self.forget(Position(self._positions.values(0, DROPPED_AT_ONCE)[-1]))
+
+    def discard(self, position: Position) -> None:
+        """Remove a rejection: an operator replays the write's dead letter."""
+        self._positions.discard(position, position)
+
+    def forget(self, through: Position) -> None:
+        """Drop the rejections up to `through`, and raise `horizon` to the last of them."""
+        last = through if through in self._positions else self._positions.previous_end(through)
+        if last is not None:
+            self.horizon = Position(last)
+            self._positions.discard_through(last)
+
+    def ranges_after(self, position: Position) -> Iterator[tuple[Position, Position]]:
+        """Yield the inclusive ranges that end above `position`, in ascending order."""
+        for first, last in self._positions:
+            if last > position:
+                yield Position(first), Position(last)
+
+    def state(self) -> list[Any]:
+        """Return the state as CBOR values; empty until the first rejection."""
+        if not (self.horizon or self._positions):
+            return []
+        return [self.horizon, self._positions.to_bytes()]
+
+    def restore(self, head: Head) -> None:
+        """Load the state from a checkpoint. Raises MalformedError if it is inconsistent."""
+        if not head.accepted.rejected:
+            return
+        part = head.accepted.rejected
+        try:
+            self.horizon, self._positions = part[0], RangeSet.from_bytes(part[1])
+        except ValueError as error:
+            raise MalformedError(f"rejected messages: {error}") from error
+        expect(
+            head.format >= REJECT_SINCE,
+            self.horizon <= head.accepted.tip,
+            not self._positions.meets(0, self.horizon),
+            self._positions.next_start(head.accepted.tip) is None,
+            head.accepted.tip + 1 not in self._positions,
+            what="rejections",
+        )

@@ -59,6 +59,9 @@ ANSWER_BYTES_MAX: Final = 1 << 20
 ANSWER_BYTES_BEFORE: Final = 64 << 10
 """What a node takes of its body that knows no log format above 1: 0.1.0."""
 
+RESPONSE_BYTES_MAX: Final = 16 << 20
+"""Largest response body that is returned to a waiting client, in parts."""
+
 TOLD_BYTES_MAX: Final = 2 << 20
 """What a leader tells at once: 1 024 consumers with 2 KiB each, though each may have longer words."""
 
@@ -221,17 +224,31 @@ class Await(Value, frozen=True, tag=32):
 
 
 class AwaitEnded(Value, frozen=True, tag=33):
-    """How the message that was asked for ended: ``delivered``, ``dead``, ``settled``, or ``unknown``.
+    """How the message that was asked for ended; ``rejected`` is sent only with format 3.
 
     `status` is 0 where no answer of the consumer's is passed back, and the rest is empty then.
     """
 
     position: Amount
     consumer: Amount
-    state: Literal["delivered", "dead", "settled", "unknown"]
+    state: Literal["delivered", "rejected", "dead", "settled", "unknown"]
     status: Annotated[int, Meta(ge=0, le=999)]
     headers: Annotated[tuple[tuple[bytes, bytes], ...], Meta(max_length=ANSWER_FIELDS_MAX)]
     body: Annotated[bytes, Meta(max_length=ANSWER_BYTES_MAX)]
+
+
+class ResponsePart(AwaitEnded, frozen=True, tag=40):
+    """One part of a response body of `total` bytes that is too large for `AwaitEnded` (format 3).
+
+    `body` starts at `offset`. The next part is sent when `AwaitPart` requests it.
+    """
+
+    total: Annotated[int, Meta(ge=1, le=RESPONSE_BYTES_MAX)]
+    offset: Annotated[int, Meta(ge=0, le=RESPONSE_BYTES_MAX)]
+
+
+class AwaitPart(Await, frozen=True, tag=41):
+    """Acknowledges a `ResponsePart` and requests the next one (format 3). `within_ms` is unused."""
 
 
 class Ask(Value, frozen=True, tag=34):
@@ -271,6 +288,8 @@ PeerMessage = (
     | LetterFetched
     | Await
     | AwaitEnded
+    | ResponsePart
+    | AwaitPart
     | Ask
     | Told
 )

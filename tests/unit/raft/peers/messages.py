@@ -12,6 +12,7 @@ from crowd.raft.wire import (
     Ask,
     Await,
     AwaitEnded,
+    AwaitPart,
     Fetch,
     Fetched,
     FetchLetter,
@@ -22,6 +23,7 @@ from crowd.raft.wire import (
     PreVote,
     PreVoteAnswer,
     RequestVote,
+    ResponsePart,
     ResponseVote,
     SnapshotPiece,
     SnapshotWanted,
@@ -142,6 +144,8 @@ EXAMPLES = (
     Told(7, b"[]"),
     AwaitEnded(9, 1, "delivered", 201, ((b"X-A", b"b"), (b"X-A", b"")), b"made"),
     AwaitEnded(9, 1, "unknown", 0, (), b""),
+    ResponsePart(9, 1, "rejected", 422, (), b"part", 2_000_000, 262_144),
+    AwaitPart(9, 1, 0),
 )
 """One or two of each kind."""
 

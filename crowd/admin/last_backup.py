@@ -7,7 +7,6 @@ command knows whether the copy reached its disk, so the command reports that aft
 from __future__ import annotations
 
 import os
-import threading
 from pathlib import Path
 from typing import Final
 
@@ -19,7 +18,6 @@ class LastBackup:
 
     def __init__(self, directory: str) -> None:
         self._path = Path(directory) / FILE_NAME
-        self._writing = threading.Lock()
         try:
             self._taken_us = max(0, int(self._path.read_text("ascii")))
         except (OSError, ValueError):
@@ -30,13 +28,12 @@ class LastBackup:
         return self._taken_us / 1e6
 
     def record(self, taken_us: int) -> None:
-        """Store the time durably. Blocks, and may be called from any thread. Raises OSError."""
+        """Store the time durably. Blocks; one call at a time, from any thread. Raises OSError."""
         temporary = self._path.with_suffix(".new")
-        with self._writing:
-            with temporary.open("w", encoding="ascii") as file:
-                file.write(f"{taken_us}\n")
-                file.flush()
-                # No fsync of the directory: a power cut can only bring back the previous time.
-                os.fsync(file.fileno())
-            temporary.replace(self._path)
-            self._taken_us = taken_us
+        with temporary.open("w", encoding="ascii") as file:
+            file.write(f"{taken_us}\n")
+            file.flush()
+            # No fsync of the directory: a power cut can only bring back the previous time.
+            os.fsync(file.fileno())
+        temporary.replace(self._path)
+        self._taken_us = taken_us

@@ -34,6 +34,7 @@ from pysyncobj.version import VERSION
 from crowd.model.errors import DamagedEntryError, FatalError, PeerRejectedError
 from crowd.raft.following import check_terms, take, where_to_join
 from crowd.raft.ports import HEARTBEAT_S, REGULAR, Role
+from crowd.raft.read_index import PROBE, PendingPreVotes, ReadRound
 from crowd.raft.replication import BATCH_BYTES_MAX, WINDOW, Replication, Window
 from crowd.raft.wire import (
     AppendEntries,
@@ -191,6 +192,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._votes: set[str] = set()
         self._stood_s = 0.0
         self._pre_votes: set[str] = set()
+        self._pending_pre_votes = PendingPreVotes()
         self._pre_vote_term = 0
         self._pre_vote_until_s = 0.0
         self._heard_s = 0.0
@@ -403,6 +405,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def connected(self, name: str) -> None:
         """Note a link to a peer (again): nothing sent on the last one may be relied on."""
+        self._pending_pre_votes.reset(name)
         self._SyncObj__connectedNodes.add(_member(name))
         self._replication.connected(name)
         if self.is_leader:
@@ -410,6 +413,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def disconnected(self, name: str) -> None:
         """Note a lost link. A follower that lost its leader asks around soon."""
+        self._pending_pre_votes.reset(name)
         self._SyncObj__connectedNodes.discard(_member(name))
         self._replication.disconnected(name)
         kept = [(peer, message) for peer, message in self._held if peer != name]
@@ -486,6 +490,20 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             return None
         self._outbox.send(ready[0], TimeoutNow(term=self.term))
         return ready[0]
+
+    def begin_read(self) -> ReadRound:
+        """Ask the voters for an index that makes a read here linearizable; see ``read_index``."""
+        own, voters = self.selfNode.id, self._host.voters()
+        round_ = ReadRound(self.term, self.leader, voters)
+        commit_term = self._log.term_at(self.commit_index)
+        response = PreVoteAnswer(
+            term=self.term, granted=False, commit_index=self.commit_index, commit_term=commit_term
+        )
+        round_.record(own, response, is_voter=self._votes_itself())
+        for name in sorted(voters - {own}):
+            if self._outbox.send(name, PROBE):
+                self._pending_pre_votes.sent(name, round_)
+        return round_
 
     # --- Peers' messages ----------------------------------------------------------------------
 
@@ -644,6 +662,9 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._outbox.send(name, answer)
 
     def _on_pre_vote_answer(self, name: str, message: PreVoteAnswer) -> None:
+        if (round_ := self._pending_pre_votes.answered(name)) is not None:
+            round_.record(name, message, is_voter=self._host.is_voter(name))
+            return
         self.known_commit = max(self.known_commit, message.commit_index)
         self._believe(message.commit_index, message.commit_term)
         if message.granted and message.term == self._pre_vote_term == self.term + 1:
@@ -841,7 +862,8 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
                 roster=self._host.roster_index(),
             )
             for name in sorted(node.id for node in self._SyncObj__otherNodes):
-                self._outbox.send(name, question)
+                if self._outbox.send(name, question):
+                    self._pending_pre_votes.sent(name, None)
         return False
 
     def _stand(self) -> bool:

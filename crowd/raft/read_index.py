@@ -1,0 +1,68 @@
+"""Linearizable reads on any member: ReadIndex (Ongaro's dissertation, section 6.4).
+
+A member asks its peers for their term and commit index. If a majority of the voters is in no later term
+than the leader, no later leader had been elected when the round began. The leader's commit index then
+covers every write acknowledged before the round, provided that it has committed an entry of its own term.
+
+The question is a `PreVote` that cannot be granted. Every version answers it with exactly these facts and
+changes nothing. Responses carry no request id, so they are matched to requests by their order on the link.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from crowd.raft.wire import PreVote
+
+if TYPE_CHECKING:
+    from collections.abc import Set as AbstractSet
+
+    from crowd.raft.wire import PreVoteAnswer
+
+PROBE: Final = PreVote(term=1, last_index=0, last_term=0, roster=0)
+"""Never granted: every log is longer than this candidate's."""
+
+
+class ReadRound:
+    """One round of probes, begun while `leader` led `term` and `voters` voted."""
+
+    def __init__(self, term: int, leader: str | None, voters: AbstractSet[str]) -> None:
+        self._term = term
+        self._leader = leader
+        self._voters = voters
+        self._in_term: set[str] = set()
+        self._leader_commit: int | None = None
+
+    def record(self, name: str, response: PreVoteAnswer, *, is_voter: bool) -> None:
+        """Count a member's response; this member responds to itself in the same way."""
+        if is_voter and response.term <= self._term:
+            self._in_term.add(name)
+        if name == self._leader and response.term == response.commit_term == self._term:
+            self._leader_commit = response.commit_index
+
+    @property
+    def index(self) -> int | None:
+        """An index that covers all writes acknowledged before the round; None until that is proven."""
+        has_quorum = 2 * len(self._in_term & self._voters) > len(self._voters)
+        return self._leader_commit if has_quorum else None
+
+
+class PendingPreVotes:
+    """The unanswered `PreVote`s on each link, in order. A silent link is closed, which limits them."""
+
+    def __init__(self) -> None:
+        self._by_peer: dict[str, deque[ReadRound | None]] = {}
+
+    def sent(self, name: str, round_: ReadRound | None) -> None:
+        """Note a request: a probe of `round_`, or with None an election's pre-vote."""
+        self._by_peer.setdefault(name, deque()).append(round_)
+
+    def answered(self, name: str) -> ReadRound | None:
+        """Return the round that the peer's next response belongs to; None for an election's."""
+        pending = self._by_peer.get(name)
+        return pending.popleft() if pending else None
+
+    def reset(self, name: str) -> None:
+        """Forget the requests on a link that was closed or replaced."""
+        self._by_peer.pop(name, None)

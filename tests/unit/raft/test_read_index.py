@@ -1,0 +1,61 @@
+"""A read index covers every acknowledged write, and a member without a quorum gets none."""
+
+import pytest
+
+from crowd.raft.read_index import PendingPreVotes, ReadRound
+from crowd.raft.wire import PreVoteAnswer
+from tests.unit.raft.cluster import Cluster
+
+
+def started(size):
+    cluster = Cluster(size).start()
+    cluster.run_until(lambda: cluster.leader).run(1)
+    return cluster.fill(3)
+
+
+def response(term, commit_index=9, commit_term=None):
+    return PreVoteAnswer(term, False, commit_index, term if commit_term is None else commit_term)
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 5])
+def test_every_member_gets_the_leaders_commit_index_without_an_election(size):
+    cluster = started(size)
+    leader = cluster.engines[cluster.leader].raft
+    term, committed = leader.term, leader.commit_index
+    rounds = [engine.raft.begin_read() for engine in cluster.engines.values()]
+    cluster.run(2)
+    assert [each.index for each in rounds] == [committed] * size
+    assert (leader.is_leader, leader.term) == (True, term)
+
+
+def test_leader_and_follower_in_a_minority_get_no_index():
+    cluster = started(5)
+    minority = [cluster.leader, cluster.followers[0]]
+    cluster.wires.partition(*minority)
+    rounds = [cluster.engines[name].raft.begin_read() for name in minority]
+    cluster.run(3)
+    assert [each.index for each in rounds] == [None, None]
+
+
+def test_voter_in_a_later_term_and_learner_do_not_count():
+    round_ = ReadRound(4, "a", {"a", "b", "c"})
+    round_.record("a", response(4), is_voter=True)
+    round_.record("b", response(5), is_voter=True)
+    round_.record("c", response(4), is_voter=False)
+    assert round_.index is None
+
+
+def test_leader_must_have_committed_in_its_own_term():
+    round_ = ReadRound(4, "a", {"a"})
+    round_.record("a", response(4, commit_term=3), is_voter=True)
+    assert round_.index is None
+
+
+def test_response_to_an_earlier_request_does_not_count_for_a_round():
+    pending, round_ = PendingPreVotes(), ReadRound(4, "a", {"a", "b"})
+    pending.sent("a", None)
+    pending.sent("a", round_)
+    pending.sent("a", round_)
+    assert [pending.answered("a"), pending.answered("a")] == [None, round_]
+    pending.reset("a")
+    assert pending.answered("a") is None

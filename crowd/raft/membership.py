@@ -14,6 +14,12 @@ committed entries have demoted the old journal and promoted the new one.
 Founding: only the member whose name sorts first founds, and only while every other member is
 connected and says that it holds nothing. It makes the roster durable first; the others take
 it from its hello. Two rosters can therefore not come about at the same time.
+
+Identity: two clusters can have the same name, certificates, indexes and terms, for example before and
+after a restore. Their rosters tell them apart. A voter's seat holds a random journal id and the index at
+which the member joined, and a restore or recovery replaces every seat. So two nodes belong to the same
+cluster only if they know a common seat (`same_cluster`). This needs neither the log nor a new field in
+the hello, so it works from the first moment of a start and with peers of every version.
 """
 
 from __future__ import annotations
@@ -25,7 +31,7 @@ import msgspec
 
 from crowd.model.codec import pack, unpack
 from crowd.model.command import Demote, Index, Promote
-from crowd.model.errors import DamagedError, MalformedError
+from crowd.model.errors import DamagedError, MalformedError, PeerRejectedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -33,6 +39,11 @@ if TYPE_CHECKING:
     from crowd.raft.wire import Hello
 
 _FORMAT: Final = 1
+
+FOREIGN_CLUSTER: Final = (
+    "its data belongs to another cluster with the same name, for example from before a restore or "
+    "recovery; stop the outdated node and start it with an empty directory"
+)
 
 
 class MembershipState(enum.Enum):
@@ -119,6 +130,31 @@ def decode_roster(cluster: str, memory: bytes) -> Roster:
     return Roster(index, term, tuple(sorted(taken, key=lambda seat: seat.name)))
 
 
+def _votes(roster: Roster, journal_id: bytes) -> bool:
+    return any(seat.journal_id == journal_id for seat in roster.seats)
+
+
+def known_seats(roster: Roster, name: str, journal_id: bytes) -> frozenset[tuple[bytes, int]]:
+    """Return the (journal id, joining index) pairs that identify the cluster of the node with this roster.
+
+    They are the voters' and the node's own: a learner may have been promoted without knowing it yet.
+    """
+    voters = {(seat.journal_id, seat.since) for seat in roster.seats if seat.journal_id}
+    return frozenset(voters | {(journal_id, s.since) for s in roster.seats if s.name == name})
+
+
+def same_cluster(ours: frozenset[tuple[bytes, int]], theirs: frozenset[tuple[bytes, int]]) -> bool:
+    """Return whether two nodes' `known_seats` have a seat in common.
+
+    The founders' joining index is 0 until the first entry is applied, so 0 matches any index.
+    """
+    return any(
+        journal_id == other_id and (since == other_since or 0 in {since, other_since})
+        for journal_id, since in ours
+        for other_id, other_since in theirs
+    )
+
+
 class Membership:
     """One node's view of who counts. `configured` are the members of its file, with addresses."""
 
@@ -140,6 +176,7 @@ class Membership:
         self._configured = dict(configured)
         self._present: dict[str, bytes] = {}
         self._empty: set[str] = set()
+        self._peer_seats: dict[str, frozenset[tuple[bytes, int]]] = {}
         self._newest = Roster(0, 0, ())
         if memory:
             try:
@@ -152,6 +189,8 @@ class Membership:
         """Count by the newest roster: `memory` is durable now."""
         self.roster = roster = self._newest
         """The roster that is on disk, and in force."""
+        self.is_switching = False
+        """Whether the roster on disk is still another cluster's: no entry may be stored beside it."""
         self.voters = roster.voters
         self.followers = roster.names - {self._name}
         self._journals = {seat.name: seat.journal_id for seat in roster.seats}
@@ -210,25 +249,53 @@ class Membership:
             )
         )
 
-    def arrived(self, name: str, hello: Hello) -> bool:
+    def arrived(self, name: str, hello: Hello, *, is_blank: bool = False) -> bool:
         """Note a peer's hello. Return True if its roster was taken: make `memory` durable.
 
-        Raises MalformedError if its roster is not one of this cluster.
+        `is_blank` says that this node has no entries and has not heard from a leader. Its roster is then
+        provisional: it may have come from a leftover node of an earlier cluster, and gives way to the
+        roster of any peer that has data.
+
+        Raises MalformedError if the roster is invalid, and PeerRejectedError if it is another cluster's.
         """
         theirs = decode_roster(self._cluster, hello.founding) if hello.founding else None
+        seats = frozenset() if theirs is None else known_seats(theirs, name, hello.journal_id)
+        switches = False
+        if theirs is not None and self._newest.seats and not same_cluster(self._seats, seats):
+            is_provisional = is_blank and not _votes(self._newest, self._journal_id)
+            is_peer_provisional = hello.empty and not _votes(theirs, hello.journal_id)
+            if is_provisional == is_peer_provisional:
+                raise PeerRejectedError(FOREIGN_CLUSTER)
+            switches = is_provisional  # otherwise the peer switches, or closes the link
         self._present[name] = hello.journal_id
+        self._peer_seats[name] = seats
         if hello.empty and theirs is None:
             self._empty.add(name)
         else:
             self._empty.discard(name)
-        if self._newest.seats or theirs is None:
+        if theirs is None or (self._newest.seats and not switches):
             return False
         self._newest = theirs
+        self.is_switching = switches
         return True
+
+    @property
+    def _seats(self) -> frozenset[tuple[bytes, int]]:
+        return known_seats(self._newest, self._name, self._journal_id)
+
+    @property
+    def unverified(self) -> list[str]:
+        """The connected peers whose hello did not show that they belong to this node's cluster.
+
+        After this node has taken a roster they must reconnect: they may have joined another cluster.
+        """
+        ours = self._seats
+        return sorted(n for n, seats in self._peer_seats.items() if not same_cluster(ours, seats))
 
     def left(self, name: str) -> None:
         """Note that the link to a peer is gone."""
         self._present.pop(name, None)
+        self._peer_seats.pop(name, None)
         self._empty.discard(name)
 
     def found(self) -> bool:

@@ -717,7 +717,7 @@ class Engine(Service):
 
     def may_append(self) -> bool:
         """Tell whether a leader's entries may be taken now: not while too many wait for the disk."""
-        return self.room.for_entries
+        return self.room.for_entries and not self.membership.is_switching
 
     def has_letters(self) -> bool:
         """Tell whether this node has the bytes of every letter of its ledger."""
@@ -913,21 +913,33 @@ class Engine(Service):
             self._log.warn("refuses {name}: {why} (see `crowd repair`)", name=name, why=why)
             self._disconnect(name, why)
             return
+        is_blank = self.journal.last_index == 1 and not self.raft.known_commit
         try:
-            taken = self.membership.arrived(name, hello)
+            taken = self.membership.arrived(name, hello, is_blank=is_blank)
+        except PeerRejectedError as error:
+            self._log.warn("refuses {name}: {why}", name=name, why=str(error))
+            self._disconnect(name, str(error))
+            return
         except MalformedError as error:
             self._disconnect(name, str(error))
             return
         self.formats.heard(name, hello.format)
         self._tell_clock(name)
         self.raft.connected(name)
+        if self.membership.is_switching:
+            self._disconnect_unverified()
         if taken:
             self.changes.remember(self._joined)
         else:
             self._found()
         self.wake()
 
+    def _disconnect_unverified(self) -> None:
+        for name in self.membership.unverified:
+            self._disconnect(name, "this node joined a cluster, and says hello again")
+
     def _joined(self) -> None:
+        self._disconnect_unverified()  # until now this node's hello lacked the roster
         self._log.info(
             "joins the cluster {cluster} as {standing}",
             cluster=self.member.cluster,

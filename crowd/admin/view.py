@@ -54,6 +54,8 @@ class EngineView:
         """Whether the nodes' files agree, in words. To be set."""
         self.peer_certificate_ends: Callable[[], datetime] | None = None
         """When the certificate ends that proves this node to its peers. To be set in a cluster."""
+        self.last_backup_s: Callable[[], float] = lambda: 0.0
+        """When the last verified backup from this node was taken, in seconds since 1970. To be set."""
         self._waits = waits
         self._tls = tls
         self._wall = wall
@@ -227,6 +229,7 @@ class EngineView:
         values: dict[str, float | Timings] = {
             "crowd_node_ready": all(ok for _, ok, _ in self.readiness()),
             **of_node(self._engine, self._ingress.counters()),
+            "crowd_last_backup_timestamp_seconds": self.last_backup_s(),
             **of_waits(self._waits),
             **of_consumers(self._engine, self._dispatcher, self._oldest.ages_s()),
         }

@@ -160,8 +160,7 @@ class Consumer:
         applying an entry never copies anything, and its size does not grow with past erasures.
         """
         if self._passed is None:
-            settled = frozenset(self.settled.values(self.watermark, self.settled.count()))
-            self._passed = Passed(self.watermark, settled)
+            self._passed = Passed(self.watermark, self.settled.copy())
         return self._passed
 
     @property

@@ -29,8 +29,8 @@ class RangeSet:
     def __init__(self) -> None:
         self._bounds = array("Q")
 
-    def __contains__(self, value: int) -> bool:
-        return bisect_right(self._bounds, value) % 2 == 1
+    def __contains__(self, value: object) -> bool:
+        return isinstance(value, int) and bisect_right(self._bounds, value) % 2 == 1
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
         """Yield each range, rising. The set must not change meanwhile."""

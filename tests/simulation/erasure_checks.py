@@ -6,8 +6,9 @@ their own entry, in batches that were proposed again, posted again under a key, 
 
 from __future__ import annotations
 
+from crowd.config.replays import without_text
 from crowd.model.blank import is_blank
-from crowd.model.command import Accept, Bury, open_entry, read_command
+from crowd.model.command import Accept, Bury, Define, Once, open_entry, read_command
 from crowd.model.errors import DamagedEntryError
 from crowd.raft.ports import REGULAR
 from tests.simulation.check import Check
@@ -21,12 +22,22 @@ def same_entry(one, other):
         return False
     (us, first), (us_2, second) = (open_entry(each, 1) for each in (one, other))
     first, second = read_command(first), read_command(second)
-    if us != us_2 or type(first) is not type(second) or not isinstance(first, Accept | Bury):
+    if us != us_2 or type(first) is not type(second):
         return False
+    if not isinstance(first, Accept | Bury):
+        ours, theirs = _definitions(first), _definitions(second)
+        is_same = [*map(without_text, ours)] == [*map(without_text, theirs)]
+        return ours != theirs and first.order == second.order and is_same
     return all(
         ours == theirs or is_blank(ours) or is_blank(theirs)
         for ours, theirs in zip(_messages(first), _messages(second), strict=True)
     )
+
+
+def _definitions(value):
+    """Return the consumers that an operator's request defines."""
+    is_definition = isinstance(value, Once) and isinstance(value.command, Define)
+    return value.command.consumers if is_definition else ()
 
 
 def _messages(value):

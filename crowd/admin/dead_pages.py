@@ -16,8 +16,9 @@ import msgspec
 from msgspec import Meta
 
 from crowd.admin.access_check import AskedWrongError, answered, shown, told, wrong
-from crowd.admin.letters import Reason, Selection, State
-from crowd.admin.query import Query, asked_time_us
+from crowd.admin.letters import Reason, Selection
+from crowd.admin.query import Query, asked_period
+from crowd.admin.sought import State
 from crowd.http.server.problems import BAD_QUERY, NOT_HERE
 from crowd.model.body_text import DECODED_BYTES_MAX, coding_of
 from crowd.model.coding import TooLargeError, pieces
@@ -125,12 +126,12 @@ class DeadPages:
     def _page(self, request: Any) -> dict[str, Any]:
         self._access_check.check(request)
         asked = Query(request.args)
-        wanted = Selection(
-            consumer=asked.text("consumer"),
-            reason=asked.one_of("reason", get_args(Reason)),
-            state=asked.one_of("state", get_args(State)),
-            since_us=asked_time_us("since", asked.text("since"), 0),
-            until_us=asked_time_us("until", asked.text("until"), INTEGER_MAX),
+        wanted = self._selection(
+            asked.text("consumer"),
+            asked.one_of("reason", get_args(Reason)),
+            asked.one_of("state", get_args(State)),
+            asked.text("since"),
+            asked.text("until"),
         )
         after = asked.number("after", 0, 0, INTEGER_MAX)
         limit = asked.number("limit", PAGE_DEFAULT, 1, PAGE_MAX)
@@ -138,9 +139,27 @@ class DeadPages:
         letters, following = self._letters.page(wanted, after, limit)
         return {"letters": letters, "next": following}
 
+    def _selection(
+        self, consumer: str | None, reason: Reason | None, state: State | None,
+        since: str | None, until: str | None,
+    ) -> Selection:  # fmt: skip
+        period = asked_period(since, until, self._letters.position_of)
+        return Selection(consumer, reason, state, **msgspec.structs.asdict(period))
+
+    def _meant(self, wanted: OrderBody) -> tuple[int, ...] | Selection:
+        """Return which letters a body means; raise ValueError if that is not clear."""
+        filters = (wanted.consumer, wanted.reason, wanted.state, wanted.since, wanted.until)
+        if wanted.letters is not None:
+            if wanted.all or any(each is not None for each in filters):
+                raise ValueError("found numbers and a selection; expected one of the two")
+            return tuple(sorted(set(wanted.letters)))
+        if not wanted.all or wanted.consumer is None:
+            raise ValueError(f"found no letters; expected {_EXAMPLE}")
+        return self._selection(*filters)
+
     def _order(self, request: Any, kind: str) -> Reply:
         wanted = self._access_check.body(request, OrderBody, _EXAMPLE)
-        letters = _meant(wanted)
+        letters = self._meant(wanted)
         rate = None if wanted.rate is None else rate_per_s(wanted.rate)
         if rate is not None and rate > RATE_MAX:
             raise ValueError(f"rate: found {shown(wanted.rate or '')}; expected 1000000/s at most")
@@ -217,21 +236,3 @@ def _text_of(body: bytes, *, is_whole: bool = True) -> str | None:
     except UnicodeDecodeError:
         return None
     return None if _CONTROL.search(text) else text
-
-
-def _meant(wanted: OrderBody) -> tuple[int, ...] | Selection:
-    """Return which letters a body means; raise ValueError if that is not clear."""
-    filters = (wanted.consumer, wanted.reason, wanted.state, wanted.since, wanted.until)
-    if wanted.letters is not None:
-        if wanted.all or any(each is not None for each in filters):
-            raise ValueError("found numbers and a selection; expected one of the two")
-        return tuple(sorted(set(wanted.letters)))
-    if not wanted.all or wanted.consumer is None:
-        raise ValueError(f"found no letters; expected {_EXAMPLE}")
-    return Selection(
-        consumer=wanted.consumer,
-        reason=wanted.reason,
-        state=wanted.state,
-        since_us=asked_time_us("since", wanted.since, 0),
-        until_us=asked_time_us("until", wanted.until, INTEGER_MAX),
-    )

@@ -34,6 +34,15 @@ class EraseRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     messages: Annotated[list[str], Meta(min_length=1, max_length=ERASED_AT_ONCE)]
 
 
+def is_erasing(engine: Engine) -> bool:
+    """Return whether a node's log or letter store may still hold content that applied entries have erased."""
+    letters = engine.letters
+    # After a start or a snapshot, the letter store is reconciled with the ledger in the background.
+    is_reconciled = letters.whole or letters.lacking > 0
+    is_durable = letters.durable_through(engine.ledger.applied_index)
+    return bool(engine.erasing.entries_left) or not (is_reconciled and is_durable)
+
+
 class ErasePages:
     """Answers ``/api/erase``. In the reactor only."""
 
@@ -55,7 +64,8 @@ class ErasePages:
                     "found too many erased messages that the log still has; expected fewer: they go as it is released"
                 )
             waited = {position: self._waiting(position) for position in positions}
-            name = f"erasure from {positions[0]} on"
+            # A request replaces a pending one of the same name, so only identical ones may share it.
+            name = f"erasure of {positions}"
             order = self._operator_commands.ask(name, Erase(tuple(positions)))
             messages = [
                 {"id": self._engine.ledger.ids.of(each), "waits_for": waited[each]}
@@ -75,8 +85,13 @@ class ErasePages:
                 NOT_FOUND, "found no such order; expected one that POST /api/erase named"
             ).reply
         is_heard = self._engine.ledger.has_heard(name)
-        left = self._engine.erasing.entries_left
-        return told(200, {"heard": is_heard, "entries_left": left, "done": is_heard and not left})
+        return told(200, {
+            "heard": is_heard,
+            "entries_left": self._engine.erasing.entries_left,
+            "done": is_heard and not is_erasing(self._engine),
+            "unreadable_entries": self._engine.erasing.unreadable_entries,
+            "full": not self._engine.ledger.can_erase,
+        })  # fmt: skip
 
     def _position(self, name: str) -> Position:
         ledger = self._engine.ledger

@@ -16,11 +16,10 @@ from zope.interface import implementer
 
 from crowd.admin.access_check import answered, told, wrong
 from crowd.admin.dead_pages import shown_message
-from crowd.admin.query import Query, asked_time_us
+from crowd.admin.query import Query, asked_period
 from crowd.admin.sought import State, Wanted
 from crowd.http.server.problems import BAD_QUERY, NOT_HERE, TOO_MANY_READS, UNKNOWN_MESSAGE
 from crowd.model.quantity import duration_us
-from crowd.model.value import INTEGER_MAX
 
 if TYPE_CHECKING:
     from crowd.admin.access_check import AccessCheck
@@ -112,16 +111,18 @@ class FindPages:
     def _asked(self, request: Any) -> tuple[Wanted, int, float]:
         asked = Query(request.args)
         after = asked.text("after")
+        period = asked_period(asked.text("since"), asked.text("until"), self._position)
         wanted = Wanted(
             text=asked.text("text") or "",
             header=asked.text("header") or "",
             path=asked.text("path") or "",
             key=asked.text("key") or "",
-            since_us=asked_time_us("since", asked.text("since"), 0),
-            until_us=asked_time_us("until", asked.text("until"), INTEGER_MAX),
+            since_us=period.since_us,
+            until_us=period.until_us,
             state=asked.one_of("state", get_args(State)),
             consumer=asked.text("consumer"),
-            after=0 if after is None else self._position(after),
+            after=max(period.first - 1, 0 if after is None else self._position(after)),
+            before=period.end,
         )
         limit = asked.number("limit", LIMIT_DEFAULT, 1, LIMIT_MAX)
         within = asked.text("within")

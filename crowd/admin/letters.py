@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from crowd.admin.operator_commands import OperatorCommands
     from crowd.admin.orders import Orders, Slice
+    from crowd.admin.sought import State
     from crowd.ledger import Ledger
     from crowd.ledger.letters import Letter
     from crowd.model.clock import Clock
@@ -40,14 +41,14 @@ WAITING_MAX: Final = 64
 
 
 Reason: TypeAlias = Literal["answer", "attempts", "age", "undeliverable", "operator", "window"]
-State: TypeAlias = Literal["dead", "parked", "replay"]
 
 
 class Selection(msgspec.Struct, frozen=True):
     """Which letters are meant: those for which all that is given is true.
 
     Times are the log's, in microseconds since 1970: buried at or after ``since_us`` and before
-    ``until_us``.
+    ``until_us``. The message is at position ``first`` or later, and before ``end``. States are those
+    of `crowd find`: ``waiting`` selects parked and replayed letters, and no letter is ``delivered`` or ``rejected``.
     """
 
     consumer: str | None = None
@@ -55,6 +56,8 @@ class Selection(msgspec.Struct, frozen=True):
     state: State | None = None
     since_us: int = 0
     until_us: int = INTEGER_MAX
+    first: int = 0
+    end: int = INTEGER_MAX
 
 
 class EngineLetters:
@@ -97,6 +100,10 @@ class EngineLetters:
                 if len(found) == limit:
                     return found, number
         return found, numbers[-1] if len(numbers) == LOOKED_MAX else None
+
+    def position_of(self, message_id: str) -> int | None:
+        """Return a message's position; None if the id is of another cluster."""
+        return self._ledger.ids.position(message_id)
 
     def show(self, number: int) -> dict[str, Any]:
         """Return one letter. Raises UnknownLetterError."""
@@ -172,7 +179,9 @@ class EngineLetters:
             return (
                 (whose is None or letter.consumer in whose)
                 and wanted.reason in {None, letter.reason}
-                and wanted.state in {None, letter.state}
+                and wanted.state
+                in {None, letter.state, "dead" if letter.state == "dead" else "waiting"}
+                and wanted.first <= letter.position < wanted.end
                 and wanted.since_us <= letter.buried_us < wanted.until_us
             )
 
@@ -285,13 +294,23 @@ class _Replaying:
         self.slice = source.slice
         self._ledger = ledger
         self._target = target
+        self._orphaned = 0
+
+    @property
+    def problem(self) -> str | None:
+        """Which letters were left out, if any."""
+        if not self._orphaned:
+            return None
+        return f"{self._orphaned} more were not replayed because their consumer was removed; name another one with --to"
 
     def commands(self, part: Slice) -> list[Replay]:
         """Return one command for each consumer; parked letters are still tried anyway."""
         aims: dict[ConsumerId, list[int]] = {}
         for number, letter in part.items():
             aim = letter.consumer if self._target is None else self._target
-            if letter.state != "parked" and aim in self._ledger.consumers:
+            if aim not in self._ledger.consumers:
+                self._orphaned += 1
+            elif letter.state != "parked":
                 aims.setdefault(aim, []).append(number)
         return [
             Replay(consumer=aim, letters=tuple(sorted(numbers))) for aim, numbers in aims.items()
@@ -301,13 +320,15 @@ class _Replaying:
         """Return whether a letter waits for the consumer, or is gone: delivered, or died anew."""
         assert isinstance(command, Replay)
         letter = self._ledger.letters.get(number)
-        if letter is None or command.consumer not in self._ledger.consumers:
+        if letter is None:
             return True
         return letter.state == "replay" and letter.target == command.consumer
 
 
 class _Purging:
     """Letters are given up for good."""
+
+    problem = None
 
     def __init__(self, source: _Source, ledger: Ledger) -> None:
         self.slice = source.slice

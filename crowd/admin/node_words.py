@@ -35,6 +35,10 @@ class NodeWord(msgspec.Struct, frozen=True):
     disk_bytes: int
     disk_free_bytes: int
     disk_floor_bytes: int
+    erasing: bool | None = None
+    """Whether applied erasures have yet to reach its files. None from release 0.2, which does not report it."""
+    unerased_entries: int = 0
+    """Damaged log entries that an erasure had to skip."""
 
 
 class NodeWords:

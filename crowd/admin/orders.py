@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 from twisted.logger import Logger
 
 from crowd.admin.operator_commands import PATIENCE_S
+from crowd.model.command import Replay
 from crowd.model.errors import ChangeRefusedError, UnknownOrderError
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from crowd.admin.operator_commands import OperatorCommands
     from crowd.ledger.letters import Letter
     from crowd.model.clock import Clock, Timer
-    from crowd.model.command import Purge, Replay
+    from crowd.model.command import Purge
 
 SLICE_MAX: Final = 500
 """Letters of one slice. Looking at one costs some ten microseconds, and a slice is one turn's."""
@@ -41,6 +42,10 @@ Slice: TypeAlias = "dict[int, Letter]"
 
 class OrderWork(Protocol):
     """What an order does, of which letters."""
+
+    @property
+    def problem(self) -> str | None:
+        """Which letters were left out, if any. An order that left some out has not succeeded."""
 
     def slice(self, after: int, limit: int) -> tuple[Slice, int | None]:
         """Return letters behind the first `after`, of at most `limit` that are looked at.
@@ -136,7 +141,7 @@ class Orders:
         if order.commands:
             self._ask(order, order.commands.popleft())
         elif order.after is None:
-            self._end(order, None)
+            self._end(order, order.work.problem)
         else:
             order.timer = self._clock.callLater(0, self._go_on, order)
 
@@ -162,6 +167,11 @@ class Orders:
             order.done += count
             pace_s = 0.0 if order.rate is None else count / order.rate
             order.timer = self._clock.callLater(max(0.0, pace_s - waited_s), self._go_on, order)
+        elif (
+            isinstance(command, Replay)
+            and command.consumer not in self._operator_commands.consumers
+        ):
+            self._end(order, "the consumer was removed")
         elif waited_s >= PATIENCE_S:
             self._end(order, f"not done within {PATIENCE_S:g} s; ask again")
         else:

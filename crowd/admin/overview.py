@@ -13,6 +13,7 @@ from twisted.internet.defer import gatherResults
 
 from crowd import __version__
 from crowd.admin.dead_reasons import DeadReasons
+from crowd.admin.erase_pages import is_erasing
 from crowd.admin.node_words import NodeWord, NodeWords
 from crowd.admin.oldest import Oldest
 from crowd.node.alerts import (
@@ -179,4 +180,6 @@ class Overview:
             disk_bytes=space.total_bytes,
             disk_free_bytes=space.free_bytes,
             disk_floor_bytes=engine.room.floor(space),
+            erasing=is_erasing(engine),
+            unerased_entries=engine.erasing.unreadable_entries,
         )

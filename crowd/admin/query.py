@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
 
 from crowd.admin.access_check import shown
+from crowd.model.message import parse_message_id
+from crowd.model.value import INTEGER_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -48,6 +55,37 @@ class Query:
         for key in self._values:
             known = ", ".join(self._known)
             raise ValueError(f"{shown(key)}: found an unknown key; expected one of {known}")
+
+
+class Period(msgspec.Struct, frozen=True):
+    """Messages from ``since_us`` to before ``until_us``, and from position ``first`` to before ``end``."""
+
+    since_us: int
+    until_us: int
+    first: int
+    end: int
+
+
+def asked_period(
+    since: str | None, until: str | None, position_of: Callable[[str], int | None]
+) -> Period:
+    """Parse ``since`` and ``until``, each a time or a message id. Raises ValueError."""
+
+    def bound(key: str, text: str | None, default: int) -> tuple[int, int]:
+        try:
+            parse_message_id(text or "")
+        except ValueError:
+            return asked_time_us(key, text, default), default
+        position = position_of(text or "")
+        if position is None:
+            raise ValueError(f"{key}: found {text}; expected the id of a message of this cluster")
+        return default, position
+
+    (since_us, first), (until_us, end) = (
+        bound("since", since, 0),
+        bound("until", until, INTEGER_MAX),
+    )
+    return Period(since_us, until_us, first, end)
 
 
 def asked_time_us(key: str, text: str | None, default: int) -> int:

@@ -7,13 +7,14 @@ one is defined to ``crowd/config/replays``, what it takes to the ledger, and del
 from __future__ import annotations
 
 import json
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.admin.consumers import consumer_of
+from crowd.admin.replay_risks import ReplayRisks
 from crowd.admin.sought import Wanted
 from crowd.config import options
 from crowd.config.options import TEXT_MAX
@@ -92,44 +93,49 @@ class EngineReplays:
     # --- Asked for ----------------------------------------------------------------------------------
 
     def count(self, wanted: ReplayRequest) -> dict[str, Any]:
-        """Return how many messages a replay would have, and from when on the log has any."""
-        return self._foreseen(self._definition(wanted))
+        """Return how many messages a replay would have, its risks, and how far back the log goes."""
+        return self._foreseen(wanted, self._definition(wanted))
 
     def counted(self, wanted: ReplayRequest) -> Deferred[dict[str, Any]]:
-        """Fire with what `count` returns and, of a filter, how many it means, if that is known soon."""
+        """Fire with what `count` returns, for only the messages that match the text if they are found in time."""
         definition = self._definition(wanted)
-        found = self._foreseen(definition)
+        found = self._foreseen(wanted, definition)
         if wanted.text is None or not found["messages"]:
             return succeed(found)
 
-        def with_those(meant: int | None) -> dict[str, Any]:
-            if meant is not None:
-                sending_s = meant / rate_per_s(found["rate"])
-                found["meant"] = meant
-                found["takes_s"] = max(sending_s, found["messages"] / LOOKED_THROUGH_PER_S)
-            return found
+        def with_matches(matches: list[int] | None) -> dict[str, Any]:
+            if matches is None or self._engine.ledger.consumer_id(wanted.consumer) is None:
+                return found
+            sending_s = len(matches) / rate_per_s(found["rate"])
+            return found | self._risks(wanted, definition, matches) | {
+                "meant": len(matches),
+                "takes_s": max(sending_s, found["messages"] / LOOKED_THROUGH_PER_S),
+            }  # fmt: skip
 
-        return self._meant(definition, wanted.text).addCallback(with_those)
+        return self._matches(definition, wanted.text).addCallback(with_matches)
 
-    def _meant(self, definition: ConsumerDefinition, text: str) -> Deferred[int | None]:
-        """Fire with how many messages of a replay have a text; None if they are too many to be counted soon."""
+    def _matches(self, definition: ConsumerDefinition, text: str) -> Deferred[list[int] | None]:
+        """Fire with the positions of a replay that contain a text; None if the search does not finish in time."""
         ledger, routes = self._engine.ledger, definition.routes
         after, last = ledger.foreseen(definition).watermark, options.REPLAY_THROUGH.of(definition)
         assert last is not None, "a replay has an end"
-        done: Deferred[int | None] = Deferred()
-        count, is_whole = 0, False
+        done: Deferred[list[int] | None] = Deferred()
+        matches: list[int] = []
+        is_whole = False
 
         def say(line: bytes | None) -> None:
-            nonlocal count, is_whole
+            nonlocal is_whole
             if line is None:
-                done.callback(count if is_whole else None)
+                done.callback(matches if is_whole else None)
                 return
             told = json.loads(line)
             looked = told.get("looked")
             if looked is not None:
                 is_whole = looked["end"] == "all" and not looked["unread"]
             elif told["position"] <= last and told["route"] is not None:  # or only a letter is left
-                count += not routes or told["route"] in routes
+                is_taken = not routes or told["route"] in routes
+                if is_taken and not ledger.is_rejected(told["position"]):
+                    matches.append(told["position"])
 
         until_us = self._accepted_us(last) + 1
         sought = Wanted(text=text, until_us=until_us, after=after)
@@ -145,7 +151,7 @@ class EngineReplays:
             raise ChangeRefusedError(
                 "found the disk nearly full; expected room, as the log keeps what is still to be replayed"
             )
-        foreseen = self._foreseen(definition)
+        foreseen = self._foreseen(wanted, definition)
         if not foreseen["messages"]:
             raise ChangeRefusedError(
                 f"found no message of that period that {wanted.consumer} is done with, and the log still has"
@@ -207,7 +213,9 @@ class EngineReplays:
             raise ChangeRefusedError(
                 f"found routes that {wanted.consumer} takes and others; expected a replay for each kind"
             )
-        first = ledger.beginning + 1 if wanted.since is None else self._position(wanted.since)
+        first = (
+            ledger.replayable_after + 1 if wanted.since is None else self._position(wanted.since)
+        )
         # What it is still to have comes anyway; of a route that it does not take, nothing does.
         last = int(ledger.tip if takes == {0} else of.last_settled)
         if wanted.until is not None:
@@ -231,7 +239,7 @@ class EngineReplays:
             if name not in known and ledger.consumer_id(name) is None:
                 return name
 
-    def _foreseen(self, definition: ConsumerDefinition) -> dict[str, Any]:
+    def _foreseen(self, wanted: ReplayRequest, definition: ConsumerDefinition) -> dict[str, Any]:
         ledger = self._engine.ledger
         replay, rate = ledger.foreseen(definition), definition.rate or RATE
         is_any = bool(replay.backlog)
@@ -246,13 +254,75 @@ class EngineReplays:
             "first": self._id(replay.watermark + 1) if is_any else None,
             "first_us": self._accepted_us(replay.watermark + 1) if is_any else None,
             "log_from_us": self._log_from_us,
+            **self._risks(wanted, definition),
         }
+
+    def _risks(
+        self,
+        wanted: ReplayRequest,
+        definition: ConsumerDefinition,
+        matches: list[int] | None = None,
+    ) -> dict[str, Any]:
+        """Return a replay's `ReplayRisks`, ready for JSON. `matches` are the positions that contain its text."""
+        ledger = self._engine.ledger
+        of = ledger.consumers[consumer_of(ledger, wanted.consumer)]
+        last = options.REPLAY_THROUGH.of(definition) or 0
+        first = matches[0] if matches else ledger.foreseen(definition).watermark + 1
+
+        def replayed_through(position: int) -> int:
+            if matches is not None:
+                return bisect_right(matches, position)
+            return self._replayable(of, definition.routes, first, min(position, last))
+
+        # `_definition` allows only routes that the consumer takes, or only others.
+        is_foreign = bool(wanted.routes) and not of.routes & ledger.mask_of(wanted.routes)
+        replayed = replayed_through(last)
+        before_it_existed = replayed_through(of.from_position)
+        maybe_new = (
+            replayed_through(max(of.from_position, of.routes_changed_after)) - before_it_existed
+        )
+        new = replayed - maybe_new if is_foreign else before_it_existed
+        own_first = max(first, of.from_position + 1)
+        had = self._replayable(of, of.definition.routes, own_first, of.last_settled)
+        risks = ReplayRisks(
+            new=new,
+            maybe_new=maybe_new,
+            later=had - (0 if is_foreign else replayed - before_it_existed) if replayed else 0,
+            is_estimate=wanted.text is not None and matches is None,
+            is_ordered=of.definition.order != "none",
+            is_truncated=self._starts_before_log(wanted.since),
+        )
+        return {
+            "new": risks.new,
+            "maybe_new": risks.maybe_new,
+            "later": risks.later,
+            "truncated": risks.is_truncated,
+            "warnings": risks.warnings(wanted.consumer) if replayed else [],
+        }
+
+    def _replayable(self, of: Consumer, routes: tuple[str, ...], first: int, last: int) -> int:
+        """Return how many messages from `first` to `last`, on `routes`, are neither erased nor rejected."""
+        if first > last:
+            return 0
+        replay = new_replay(of.definition, "count", routes, RATE, Position(first), Position(last))
+        return self._engine.ledger.foreseen(replay).backlog
+
+    def _starts_before_log(self, since: str | None) -> bool:
+        """Return whether messages from `since` on may already have left the log."""
+        ledger = self._engine.ledger
+        if since is None or not ledger.replayable_after:
+            return False
+        try:
+            return (ledger.ids.position(since) or 0) <= ledger.replayable_after
+        except ValueError:  # a time
+            return time_us(since) < (self._log_from_us or ledger.log_time_us)
 
     @property
     def _log_from_us(self) -> int | None:
         """When the oldest message came that is surely still there; None if there is none."""
         ledger = self._engine.ledger
-        return self._accepted_us(ledger.beginning + 1) if ledger.beginning < ledger.tip else None
+        first = ledger.replayable_after + 1
+        return self._accepted_us(first) if first <= ledger.tip else None
 
     def _position(self, text: str) -> int:
         """Return the first position from a time on, or that of a message's id."""
@@ -273,7 +343,7 @@ class EngineReplays:
         index, journal = self._engine.ledger.place(Position(position)).index, self._engine.journal
         if index < journal.first_index:
             raise ChangeRefusedError(
-                "found a node that began with a later copy; expected the leader"
+                "this node's log starts after that message; run the command against the leader"
             )
         try:
             command, _, _ = journal.entry(index)

@@ -55,6 +55,8 @@ TELL_EVERY_S: Final = 1.0
 DURABLE_POLL_S: Final = 0.01
 """A follower can apply an entry before its own fsync, which takes about this long."""
 
+_LETTER_STATES: Final = frozenset({"dead", "parked", "replay"})
+
 
 State: TypeAlias = tuple[str, str, int | None]
 """A consumer's name, what became of a message for it, and the message's letter, if it is one."""
@@ -164,11 +166,12 @@ class EngineSearch:
         self._ledger = ledger = searches.engine.ledger
         self._start, self._wanted, self._left, self._say = searches.start, wanted, limit, say
         self._consumers, self._gone = self._meant()
-        self._in_log = wanted.state != "dead" and bool(self._consumers or wanted.consumer is None)
+        is_taken = bool(self._consumers or wanted.consumer is None)
+        self._in_log = is_taken and wanted.state not in _LETTER_STATES
         self._numbers: list[int] = []
         self._looked_at = 0  # of those letters
         self._lettered = self._through = wanted.after
-        self._to: int = ledger.tip
+        self._to: int = max(0, min(ledger.tip, wanted.before - 1))
         self._log_from = self._reaches_us = self._through_us = self._unread = 0
         self._link: Any = None
         self._kill: Callable[[], None] = lambda: None
@@ -273,7 +276,7 @@ class EngineSearch:
             raise self._broken(f"no process can be started: {error}") from error
         self._log_from = first = self._first_in_log()
         self._list_letters()
-        if first <= self._to:
+        if first <= self._ledger.tip:
             index = self._ledger.place(Position(first)).index
             await self._wait_until_durable(index)
             if index >= self._engine.journal.first_index:
@@ -309,7 +312,7 @@ class EngineSearch:
 
     def _list_letters(self) -> None:
         self._looked_at = 0
-        if self._wanted.state != "delivered":
+        if self._wanted.state not in {"delivered", "rejected"}:
             self._numbers = self._ledger.letters_in_order([*self._consumers, *self._gone])
 
     async def _wait_until_durable(self, index: int) -> None:
@@ -428,7 +431,7 @@ class EngineSearch:
     def _is_apart(self, letter: Letter) -> bool:
         """Return whether a letter may be meant, and is not looked at in the log."""
         state = self._wanted.state
-        if state is not None and (letter.state == "dead") != (state == "dead"):
+        if state not in {None, letter.state, "dead" if letter.state == "dead" else "waiting"}:
             return False
         if not self._in_log or letter.position < self._log_from:
             return True
@@ -445,9 +448,13 @@ class EngineSearch:
         wanted, states = self._wanted, states_of(self._ledger, position)
         if wanted.state is not None or wanted.consumer is not None:
             meant = {wanted.state} | ({"settled"} if wanted.state == "delivered" else set())
+            letters = self._ledger.letters
             if not any(
-                wanted.consumer in {None, name} and (wanted.state is None or state in meant)
-                for name, state, _ in states
+                wanted.state is None
+                or state in meant
+                or (number and letters[number].state in meant)
+                for name, state, number in states
+                if wanted.consumer in {None, name}
             ):
                 return
         self._say_line({

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
     from crowd.model.message import Message
 
-State: TypeAlias = Literal["waiting", "delivered", "dead"]
+State: TypeAlias = Literal["waiting", "delivered", "rejected", "dead", "parked", "replay"]
+"""``parked`` and ``replay`` select those waiting messages that are letters in that state."""
 
 EXCERPT_BYTES: Final = 160
 _AHEAD_BYTES: Final = 40
@@ -42,7 +43,8 @@ class Wanted(msgspec.Struct, frozen=True, array_like=True):
 
     ``text`` is in the body, ``path`` in the target. ``header`` is a field's name, or ``name: text``. ``key`` is
     the whole Idempotency-Key. Accepted at or after ``since_us`` and before ``until_us``, in microseconds since
-    1970 of the log's time. In ``state`` for ``consumer``, or for any where none is named. Behind position ``after``.
+    1970 of the log's time. In ``state`` for ``consumer``, or for any where none is named. Behind position ``after``,
+    and below position ``before``.
     """
 
     text: str = ""
@@ -54,6 +56,7 @@ class Wanted(msgspec.Struct, frozen=True, array_like=True):
     state: State | None = None
     consumer: str | None = None
     after: int = 0
+    before: int = INTEGER_MAX
 
 
 class Found(msgspec.Struct, frozen=True, array_like=True):

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
 from crowd.model.errors import UsageError
-from crowd.model.quantity import counted, rate_per_s, time_us
+from crowd.model.quantity import counted
 from crowd.tools.arguments import (
+    LIMIT_DEFAULT,
+    STATES,
+    add_paging,
+    add_period,
+    add_reveal,
     add_shown,
     add_verb,
     add_verbs,
     add_wait,
     add_where,
     add_yes,
-    count,
     explain,
     named,
     ports_of,
-    text_of,
+    rate,
     wait_of,
 )
 from crowd.tools.terminal import complain, confirmed
@@ -28,7 +33,6 @@ if TYPE_CHECKING:
     from crowd.tools.dead import Filters
     from crowd.tools.shown import Shown
 
-STATES = ("dead", "parked", "replay")
 REASONS = ("answer", "attempts", "age", "undeliverable", "operator", "window")
 
 
@@ -46,16 +50,12 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         _list,
         "crowd dead list --consumer audit --watch",
     )
-    listing.add_argument(
-        "--limit", type=count, default=100, metavar="N", help="at most so many (default 100)"
-    )
-    listing.add_argument(
-        "--after", type=int, default=0, metavar="NUMBER", help="go on behind this letter"
-    )
+    add_paging(listing)
     showing = add_verb(
         verbs, "show", "show one letter with its message", _show, "crowd dead show 7"
     )
     showing.add_argument("number", type=int, metavar="NUMBER")
+    add_reveal(showing)
     orders = add_verb(
         verbs,
         "orders",
@@ -90,7 +90,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         )
         verb.add_argument(
             "--rate",
-            type=text_of(rate_per_s),
+            type=rate,
             metavar="RATE",
             help="at most so fast, such as 50/s (default some thousand a second)",
         )
@@ -105,10 +105,8 @@ def _add_filters(verb: argparse.ArgumentParser) -> None:
     add = verb.add_argument
     named(add("--consumer", metavar="NAME", help="letters of this consumer"), "consumers")
     add("--reason", choices=REASONS, help="why they became letters")
-    add("--state", choices=STATES, help="parked ones are still tried (default with --all: dead)")
-    a_time = text_of(time_us)
-    add("--since", type=a_time, metavar="TIME", help="letters since then (RFC 3339, with a zone)")
-    add("--until", type=a_time, metavar="TIME", help="letters before then")
+    add("--state", choices=STATES, help="waiting means parked or replay (default with --all: dead)")
+    add_period(verb, "became a letter")
 
 
 def _filters(options: argparse.Namespace) -> Filters:
@@ -118,28 +116,37 @@ def _filters(options: argparse.Namespace) -> Filters:
 
 
 def _list(options: argparse.Namespace) -> int:
-    from crowd.tools.dead import letter_lines, letters
+    from crowd.tools.admin_port import best_port
+    from crowd.tools.dead import last_letter_of, letter_lines, letters
+    from crowd.tools.freshness import warn_if_stale
     from crowd.tools.shown import Shown, show
 
     ports, filters = ports_of(options), _filters(options)
+    limit = options.limit or (sys.maxsize if options.json else LIMIT_DEFAULT)
+    after = options.after or 0
+    if isinstance(after, str):
+        after = last_letter_of(ports, after)
 
     def look() -> Shown:
-        found, following = letters(ports, filters, after=options.after, limit=options.limit)
+        port = best_port(ports)
+        is_stale = warn_if_stale(port)
+        found, following = letters(port, filters, after=after, limit=limit)
+        is_partial = is_stale or (following is not None and options.limit is None)
         value = {"letters": found, "next": following}
-        return Shown(value, letter_lines(found, following))
+        return Shown(value, letter_lines(found, following), int(is_partial))
 
     return show(options, look)
 
 
 def _show(options: argparse.Namespace) -> int:
-    from crowd.tools.dead import letter, whole_lines
+    from crowd.tools.dead import of_any, whole_lines
     from crowd.tools.shown import Shown, show
 
     ports = ports_of(options)
 
     def look() -> Shown:
-        found = letter(ports, options.number)
-        return Shown(found, whole_lines(found))
+        found, is_stale = of_any(ports, f"/api/dead/{options.number}")
+        return Shown(found, whole_lines(found, reveal=options.reveal), int(is_stale))
 
     return show(options, look)
 

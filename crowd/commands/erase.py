@@ -35,15 +35,15 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from crowd.tools.erase import erase, ids_in
+    from crowd.tools.erase import erase, read_ids
     from crowd.tools.terminal import say
 
     ports = ports_of(options)
-    ids = options.ids
+    ids, is_complete = options.ids, True
     if ids == ["-"]:
         if not options.yes:
             raise UsageError("found - without --yes; expected both, as nobody can be asked then")
-        ids = ids_in(sys.stdin)
+        ids, is_complete = read_ids(sys.stdin)
     if not ids:
         complain("found no message; nothing was erased")
         return 1
@@ -54,4 +54,8 @@ def _run(options: argparse.Namespace) -> int:
         if not confirmed("Erase them? Type yes: "):
             complain("nothing was erased")
             return 1
-    return erase(ports, ids, as_json=options.json)
+    status = erase(ports, ids, as_json=options.json)
+    if not is_complete:
+        complain("the search was incomplete, so more messages may match; run both commands again")
+        return 1
+    return status

@@ -7,7 +7,17 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from crowd.model.errors import UsageError
-from crowd.tools.arguments import add_json, add_where, explain, named, ports_of, typed_time
+from crowd.tools.arguments import (
+    STATES,
+    add_json,
+    add_paging,
+    add_period,
+    add_reveal,
+    add_where,
+    explain,
+    named,
+    ports_of,
+)
 
 if TYPE_CHECKING:
     import argparse
@@ -36,15 +46,11 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     add("--header", metavar="'NAME: TEXT'", help="in this header field; NAME alone: with any value")
     add("--path", metavar="TEXT", help="in the path or query")
     add("--key", help="the whole Idempotency-Key")
-    for name, words in (("--since", "accepted then or later"), ("--until", "accepted before then")):
-        add(name, type=typed_time, metavar="TIME", help=f"{words}: 10:03, RFC 3339, or 2h ago")
-    add(
-        "--state",
-        choices=["waiting", "delivered", "dead"],
-        help="its state for --consumer, or for any consumer",
-    )
+    add_period(command, "accepted")
+    add("--state", choices=STATES, help="its state for --consumer, or for any consumer")
     named(add("--consumer", metavar="NAME", help="messages of this consumer"), "consumers")
     add("--id", metavar="ID", help="show this message whole")
+    add_reveal(command)
     add_listing(command)
     add(
         "--within",
@@ -58,9 +64,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 def add_listing(command: argparse.ArgumentParser) -> None:
     """Add how much is listed, and how: as ASCII where it is JSON, so that a terminal shows it as it is."""
-    add = command.add_argument
-    add("--limit", metavar="N", type=int, default=100, help="at most so many (default 100)")
-    add("--after", metavar="ID", help="go on behind this message")
+    add_paging(command)
     add_json(command, "one JSON object a line")
 
 
@@ -75,9 +79,10 @@ def _run(options: argparse.Namespace) -> int:
         return find(ports, asked, as_json=options.json)
     if any(asked[name] is not None for name in _ASKED[:8]):
         raise UsageError("found --id beside what to look for; expected it alone")
-    whole = of_any(ports, f"/api/find/{quote(options.id, safe='')}")
+    whole, is_stale = of_any(ports, f"/api/find/{quote(options.id, safe='')}")
     if options.json:
         say(json.dumps(whole))
     else:
-        say("\n".join([states(whole["found"]), "", *message_lines(whole["message"])]))
-    return 0
+        lines = message_lines(whole["message"], reveal=options.reveal)
+        say("\n".join([states(whole["found"]), "", *lines]))
+    return int(is_stale)

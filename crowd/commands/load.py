@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from crowd.model.errors import UsageError
-from crowd.tools.arguments import add_json, explain, seconds
+from crowd.model.quantity import rate_per_s
+from crowd.tools.arguments import add_json, explain, rate, seconds
 
 if TYPE_CHECKING:
     from crowd.tools.load import LoadTarget
@@ -30,9 +31,9 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     )
     add(
         "--rate",
-        type=float,
+        type=_rate_per_s,
         default=500.0,
-        help="requests a second (default 500); 0: each connection sends when it has its answer",
+        help="requests a second, or a rate such as 30/min (default 500); 0: each connection sends when it has its answer",
     )
     add("--seconds", type=float, default=30.0, help="for how long (default 30)")
     add("--requests", type=int, help="end after so many, if that comes first")
@@ -92,6 +93,13 @@ def _target(text: str) -> LoadTarget:
         return parse_target(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def _rate_per_s(text: str) -> float:
+    try:
+        return float(text)  # may be 0, which no other command has a use for
+    except ValueError:
+        return rate_per_s(rate(text))
 
 
 def _header(text: str) -> tuple[str, str]:

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.errors import UsageError
-from crowd.model.message import parse_message_id
 from crowd.tools.arguments import (
+    add_period,
     add_shown,
     add_where,
     add_yes,
     explain,
     named,
     ports_of,
-    typed_time,
+    rate,
 )
 
 if TYPE_CHECKING:
@@ -36,11 +36,14 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     what = add("what", metavar="CONSUMER", help="who gets it; or list, pause, resume or cancel")
     named(what, "consumers")
     add("replay", metavar="REPLAY", nargs="?", help="with pause, resume and cancel: its name")
-    add("--since", type=typed_place, metavar="TIME", help="10:03, RFC 3339, 2h ago, or an ID")
-    add("--until", type=typed_place, metavar="TIME", help="up to then, and not further")
+    add_period(command, "accepted")
     add("--route", action="append", metavar="PATH", help="messages of this route; may be repeated")
     add("--text", help="only what has it in the body, as `crowd find` looks for it")
-    add("--rate", help="at most so fast, such as 50/s (default 100/s, or as the consumer has it)")
+    add(
+        "--rate",
+        type=rate,
+        help="at most so fast, such as 50/s (default 100/s, or as the consumer has it)",
+    )
     add_yes(command)
     add("--detach", action="store_true", help="do not wait for its end")
     add_shown(command, "with list: one JSON object")
@@ -48,17 +51,9 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     command.set_defaults(run=_run)
 
 
-def typed_place(text: str) -> str:
-    """Return where a period begins or ends: a message's id as it is, or a time."""
-    try:
-        parse_message_id(text)
-    except ValueError:
-        return typed_time(text)
-    return text
-
-
 def _run(options: argparse.Namespace) -> int:
     from crowd.tools.admin_port import best_port
+    from crowd.tools.freshness import warn_if_stale
     from crowd.tools.replay import begin, change, replay_lines, replays
     from crowd.tools.shown import Shown, show
 
@@ -71,8 +66,10 @@ def _run(options: argparse.Namespace) -> int:
     ports = ports_of(options)
 
     def look() -> Shown:
-        found = replays(best_port(ports))
-        return Shown(found, replay_lines(found))
+        port = best_port(ports)
+        is_stale = warn_if_stale(port)
+        found = replays(port)
+        return Shown(found, replay_lines(found), int(is_stale))
 
     if options.what == "list":
         return show(options, look)

@@ -7,10 +7,11 @@ complete there. Leaves everything else to each command in ``crowd/commands``.
 from __future__ import annotations
 
 import argparse
+import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from crowd.model.quantity import duration_us, plain_time, time_us
+from crowd.model.quantity import duration_us, plain_rate, plain_time, time_us
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,6 +23,14 @@ if TYPE_CHECKING:
 
 WATCH_EVERY_S: Final = 2.0
 """As long as `watch` waits by default, which people know."""
+
+LIMIT_DEFAULT: Final = 100
+"""Rows that a listing prints for a person. JSON is for programs, which get everything by default."""
+
+STATES: Final = ("waiting", "delivered", "rejected", "dead", "parked", "replay")
+"""The values of `--state` (`crowd.admin.sought.State`)."""
+
+_MESSAGE_ID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{16}")
 
 COMPLETE_WITHIN_S: Final = 0.5
 """Nobody waits longer for a name to be completed."""
@@ -125,6 +134,42 @@ def wait_of(options: argparse.Namespace) -> ChangeWait:
     return ChangeWait(options.wait, options.json)
 
 
+def add_period(command: argparse.ArgumentParser, what: str) -> None:
+    """Add `--since` and `--until`. `what` is the event whose time they are compared with."""
+    for name, words in (("--since", "then or later"), ("--until", "before then")):
+        command.add_argument(
+            name,
+            type=time_or_id,
+            metavar="TIME",
+            help=f"{what} {words}: 10:03, RFC 3339, 2h ago, or a message ID",
+        )
+
+
+def add_paging(command: argparse.ArgumentParser) -> None:
+    """Add `--limit` and `--after`. The limit is None unless it was given."""
+    command.add_argument(
+        "--limit",
+        metavar="N",
+        type=count,
+        help=f"at most so many (default {LIMIT_DEFAULT}; with --json, all)",
+    )
+    command.add_argument(
+        "--after",
+        metavar="ID",
+        type=id_or_number,
+        help="continue after this message ID or letter number",
+    )
+
+
+def add_reveal(command: argparse.ArgumentParser) -> None:
+    """Add `--reveal`."""
+    command.add_argument(
+        "--reveal",
+        action="store_true",
+        help="do not mask Authorization, Cookie and Proxy-Authorization (--json never does)",
+    )
+
+
 def add_yes(command: argparse.ArgumentParser) -> None:
     """Add `--yes`."""
     command.add_argument("--yes", action="store_true", help="do not ask")
@@ -183,8 +228,32 @@ def typed_time(text: str, now: datetime | None = None) -> str:
         return plain_time(time_us(typed.astimezone().isoformat()))
     except (ValueError, OverflowError):
         raise argparse.ArgumentTypeError(
-            f'found {text!r}; expected a time such as "10:03" or "2026-11-24T12:00:00Z", or "2h ago"'
+            f'found {text!r}; expected a time such as "10:03" or "2026-11-24T12:00:00Z", "2h ago", or a message ID'
         ) from None
+
+
+def time_or_id(text: str) -> str:
+    """Return a message id unchanged, and a time in RFC 3339."""
+    return text if _MESSAGE_ID.fullmatch(text) else typed_time(text)
+
+
+def id_or_number(text: str) -> str | int:
+    """Return a message id unchanged, and a letter's number as an integer."""
+    if text.isdecimal():
+        return int(text)
+    if not _MESSAGE_ID.fullmatch(text):
+        raise argparse.ArgumentTypeError(
+            f"found {text!r}; expected a message ID or a letter number"
+        )
+    return text
+
+
+def rate(text: str) -> str:
+    """Return a rate with its unit, such as ``30/min``. A plain number is per second."""
+    try:
+        return plain_rate(f"{text}/s" if text.replace(".", "", 1).isdecimal() else text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def count(text: str) -> int:
@@ -199,16 +268,3 @@ def port_number(text: str) -> int:
     if not text.isdecimal() or int(text) > 65_535:
         raise argparse.ArgumentTypeError(f"found {text!r}; expected a port, 0 to 65535")
     return int(text)
-
-
-def text_of(read: Callable[[str], object]) -> Callable[[str], str]:
-    """Return what takes text that `read` can read, which the node does that is asked."""
-
-    def take(text: str) -> str:
-        try:
-            read(text)
-        except ValueError as error:
-            raise argparse.ArgumentTypeError(str(error)) from None
-        return text
-
-    return take

@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from crowd.model.errors import CrowdError
 from crowd.model.quantity import counted
 from crowd.tools.admin_port import (
     LOOK_EVERY_S,
@@ -22,6 +23,7 @@ from crowd.tools.admin_port import (
     send,
     token_of,
 )
+from crowd.tools.freshness import require_current, warn_if_stale
 from crowd.tools.terminal import ProgressLine, Tone, painted, table_lines
 
 if TYPE_CHECKING:
@@ -35,6 +37,9 @@ PAGE: Final = 1_000
 
 _TONES: Final = {"dead": Tone.BAD, "parked": Tone.WAITS, "replay": Tone.GOOD}
 """Of letters' states."""
+
+CREDENTIAL_HEADERS: Final = frozenset({"authorization", "cookie", "proxy-authorization"})
+MASK: Final = "(masked; use --reveal)"
 
 Found = dict[str, Any]
 """A letter, as ``/api/dead`` has it."""
@@ -51,25 +56,33 @@ class Filters(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def letters(
-    ports: Sequence[AdminPort], filters: Filters, *, after: int, limit: int
+    port: AdminPort, filters: Filters, *, after: int, limit: int
 ) -> tuple[list[Found], int | None]:
     """Return letters with numbers above `after`, at most `limit`, and the number to go on after.
 
     That is None if there are no more. Raises CrowdError.
     """
-    port = best_port(ports)
     token = token_of(port)
     found: list[Found] = []
     following: int | None = after
-    while following is not None and len(found) < limit:
+    while following is not None and len(found) <= limit:  # one more shows whether there are more
         asked = msgspec.to_builtins(filters) | {
             "after": following,
-            "limit": min(PAGE, limit - len(found)),
+            "limit": min(PAGE, limit + 1 - len(found)),
         }
         page = send(port, "GET", f"/api/dead?{urlencode(asked)}", token=token)
         found += page["letters"]
         following = page["next"]
-    return found, following
+    return found[:limit], found[limit - 1]["number"] if len(found) > limit else None
+
+
+def last_letter_of(ports: Sequence[AdminPort], message_id: str) -> int:
+    """Return the highest letter number of a message. Raises CrowdError if it has no letter."""
+    consumers = of_any(ports, f"/api/find/{message_id}")[0]["found"]["consumers"]
+    numbers: list[int] = [each["letter"] for each in consumers if "letter" in each]
+    if not numbers:
+        raise CrowdError(f"message {message_id} is not a dead letter")
+    return max(numbers)
 
 
 def letter_lines(found: Sequence[Found], following: int | None) -> list[str]:
@@ -94,18 +107,18 @@ def moment(time_us: int) -> str:
     return datetime.fromtimestamp(time_us / 1e6, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def letter(ports: Sequence[AdminPort], number: int) -> Found:
-    """Return a letter with its message, of the first node that has it. Raises CrowdError."""
-    return of_any(ports, f"/api/dead/{number}")
+def of_any(ports: Sequence[AdminPort], path: str) -> tuple[Found, bool]:
+    """GET `path` from the first node that has the data; also return whether that node is stale.
 
-
-def of_any(ports: Sequence[AdminPort], path: str) -> Found:
-    """Return what the first node answers that has what stands at `path`. Raises CrowdError."""
+    Raises CrowdError.
+    """
     first = best_port(ports)
     last: AnsweredError | None = None
     for port in (first, *(port for port in ports if port != first)):
         try:
-            return send(port, "GET", path, token=token_of(port))
+            token = token_of(port)
+            is_stale = warn_if_stale(port)  # first: it also explains a 404
+            return send(port, "GET", path, token=token), is_stale
         except AnsweredError as error:
             if error.status != 503:
                 raise
@@ -114,7 +127,7 @@ def of_any(ports: Sequence[AdminPort], path: str) -> Found:
     raise last
 
 
-def whole_lines(found: Found) -> list[str]:
+def whole_lines(found: Found, *, reveal: bool = False) -> list[str]:
     """Return a letter with its message for a person."""
     one, message = found["letter"], found["message"]
     whom = f" to {one['target']}" if one["target"] else ""
@@ -126,15 +139,19 @@ def whole_lines(found: Found) -> list[str]:
         f"buried {moment(one['buried_us'])}",
         *([f"last answer: {escaped(one['words'])}"] if one["words"] else []),
         "",
-        *message_lines(message),
+        *message_lines(message, reveal=reveal),
     ]
 
 
-def message_lines(message: Found) -> list[str]:
-    """Return a message as it came, for a person. What is not printable is shown escaped."""
+def message_lines(message: Found, *, reveal: bool = False) -> list[str]:
+    """Format a stored request. Unprintable characters are escaped, and credentials masked unless `reveal`."""
+    masked = frozenset() if reveal else CREDENTIAL_HEADERS
     lines = [
         f"{escaped(message['method'])} {escaped(message['target'])}",
-        *(f"{escaped(name)}: {escaped(value)}" for name, value in message["headers"]),
+        *(
+            f"{escaped(name)}: {MASK if name.lower() in masked else escaped(value)}"
+            for name, value in message["headers"]
+        ),
         "",
     ]
     decoded = message.get("decoded")
@@ -193,6 +210,7 @@ def order(ports: Sequence[AdminPort], kind: str, wanted: dict[str, Any], wait: C
     """
     port = best_port(ports)
     token = token_of(port)
+    require_current(port)  # the node selects the letters from its own state
     number = send(port, "POST", f"/api/dead/{kind}", wanted, token=token)["order"]
     known = _ended(port, token, number, wait)
     if known["problem"] is not None:

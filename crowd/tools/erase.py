@@ -1,7 +1,8 @@
-"""`crowd erase`: what messages say, gone from every node.
+"""`crowd erase`: submit message ids for erasure, and confirm it on every member.
 
-Decides where their ids come from, and what is told of each node. Leaves what
-an erasure does to the node that is asked (`/api/erase`).
+The exit status is 0 only if every batch was committed and every member of the cluster, not just
+those whose admin port is known, has finished rewriting its files. Members without a reachable
+admin port are followed through the reports that they send to their peers (``/api/cluster``).
 """
 
 from __future__ import annotations
@@ -13,8 +14,17 @@ import msgspec
 
 from crowd.admin.operator_commands import PATIENCE_S
 from crowd.model.command import ERASED_AT_ONCE
-from crowd.model.errors import CrowdError
-from crowd.tools.admin_port import LOOK_EVERY_S, best_port, send, token_of
+from crowd.model.errors import CrowdError, UsageError
+from crowd.model.quantity import counted
+from crowd.tools.admin_port import (
+    LOOK_EVERY_S,
+    NotChangedError,
+    best_port,
+    send,
+    status_of,
+    token_of,
+)
+from crowd.tools.freshness import MEMBER, cluster_view, require_current
 from crowd.tools.terminal import complain, say
 
 if TYPE_CHECKING:
@@ -22,68 +32,163 @@ if TYPE_CHECKING:
 
     from crowd.tools.admin_port import AdminPort
 
+    Report = Callable[[str, dict[str, Any]], None]
+
 WAIT_S: Final = 600.0
-"""A node looks through a gigabyte of its log in a minute."""
-HEARD_S: Final = PATIENCE_S + 5.0
-"""Without a majority the node that was asked gives up, and nobody erases anything later."""
+"""A node scans a gigabyte of its log in a minute."""
+COMMIT_S: Final = PATIENCE_S + 5.0
+"""The node that took a request proposes it for `PATIENCE_S` at most."""
+COMMIT_POLL_S: Final = 0.02
+"""A commit takes milliseconds, and each batch waits for one."""
+SILENT_S: Final = 5.0
+"""How long a connected member may fail to report its progress: several polls by its peer."""
 
 
-def ids_in(lines: Iterable[str]) -> list[str]:
-    """Return the ids that lines of JSON have, or that stand alone on them."""
-    return [
-        str(msgspec.json.decode(line)["id"]) if line.startswith("{") else line
-        for line in filter(None, map(str.strip, lines))
-    ]
+class _InputLine(msgspec.Struct, frozen=True):
+    """The fields that matter in a line of `crowd find --json`."""
+
+    id: str
+    incomplete: bool = False
+
+
+def read_ids(lines: Iterable[str]) -> tuple[list[str], bool]:
+    """Return the ids in the output of `crowd find --json`, or one per line, and whether the list is complete."""
+    try:
+        found = [
+            msgspec.json.decode(line, type=_InputLine) if line.startswith("{") else _InputLine(line)
+            for line in filter(None, map(str.strip, lines))
+        ]
+    except msgspec.MsgspecError as error:
+        raise UsageError(
+            f"standard input: {error}; expected ids, or the output of `crowd find --json`"
+        ) from None
+    return [each.id for each in found], not any(each.incomplete for each in found)
 
 
 def erase(ports: Sequence[AdminPort], ids: Sequence[str], *, as_json: bool = False) -> int:
-    """Have messages erased, and say of each node when it is done; 0 if all are. Raises CrowdError."""
+    """Erase messages and report each member; return 0 if all have finished. Raises CrowdError."""
 
-    def tell(words: str, facts: dict[str, Any]) -> None:
-        say(msgspec.json.encode(facts).decode() if as_json else words)
+    def report(text: str, facts: dict[str, Any]) -> None:
+        say(msgspec.json.encode(facts).decode() if as_json else text)
 
     port = best_port(ports)
     token, order = token_of(port), ""
+    require_current(port)
     for start in range(0, len(ids), ERASED_AT_ONCE):
-        asked = {"messages": list(ids[start : start + ERASED_AT_ONCE])}
-        answer = send(port, "POST", "/api/erase", asked, token=token)
-        order = answer["order"]
-        for message in answer["messages"]:
-            waiting = ", ".join(message["waits_for"])
-            fate = f"not delivered any more to {waiting}" if waiting else "nobody waited for it"
-            tell(f"{message['id']}: {fate}", message)
-    return _follow(ports, order, tell)
+        try:
+            order = _commit(port, token, ids[start : start + ERASED_AT_ONCE], report)
+        except CrowdError:
+            if start:
+                complain(f"only the first {start:,} of {len(ids):,} messages are being erased")
+            raise
+    problems = _confirm(ports, port, order, report)
+    for problem in problems:
+        complain(problem)
+    for replay in send(port, "GET", "/api/replays")["replays"]:
+        if replay.get("text") is not None:
+            complain(
+                f"note: the search text of {replay['name']} is stored until that replay ends; "
+                f"`crowd replay cancel {replay['name']}` erases it"
+            )
+    return 1 if problems else 0
 
 
-def _follow(
-    ports: Sequence[AdminPort], order: str, tell: Callable[[str, dict[str, Any]], None]
-) -> int:
-    """Wait for every node that can be reached."""
+def _commit(port: AdminPort, token: str, ids: Sequence[str], report: Report) -> str:
+    """Submit one batch and wait until the node has applied it; return the request's name."""
+    response = send(port, "POST", "/api/erase", {"messages": list(ids)}, token=token)
+    order: str = response["order"]
+    deadline_s = time.monotonic() + COMMIT_S
+    while not (progress := send(port, "GET", f"/api/erase/{order}"))["heard"]:
+        if time.monotonic() > deadline_s:
+            raise NotChangedError(
+                "the erasure was not committed; run the command again once `crowd status` shows a leader"
+            )
+        time.sleep(COMMIT_POLL_S)
+    if progress.get("full"):
+        raise NotChangedError(
+            "the cluster's list of erased messages is full, so these may not have been erased; "
+            "run the command again after the log has been compacted"
+        )
+    for message in response["messages"]:
+        waiting = ", ".join(message["waits_for"])
+        fate = f"not delivered any more to {waiting}" if waiting else "nobody waited for it"
+        report(f"{message['id']}: {fate}", message)
+    return order
+
+
+def _confirm(ports: Sequence[AdminPort], port: AdminPort, order: str, report: Report) -> list[str]:
+    """Wait for every member to finish; return a sentence for each node that may still hold the data.
+
+    `port` is the node that has applied `order`, the last batch.
+    """
+    status = send(port, "GET", "/api/status")
+    left, index = sorted(status["members"]), status["applied_index"]
+    direct, problems = _member_ports(ports, left)
     began_s = time.monotonic()
-    is_heard = False
-    left = {port.admin: port for port in ports}
-    away: list[str] = []
-    while left and time.monotonic() < began_s + (WAIT_S if is_heard else HEARD_S):
-        for admin, port in list(left.items()):
-            try:
-                found: dict[str, Any] = send(port, "GET", f"/api/erase/{order}")
-            except CrowdError as error:
-                away.append(str(error))
-                del left[admin]
+    reported_s = dict.fromkeys(left, began_s)
+    while left and time.monotonic() < began_s + WAIT_S:
+        view = cluster_view(port)
+        for name in list(left):
+            node = view.get(name, {})
+            progress = _progress(direct.get(name), order, node.get("said"), index)
+            if progress is not None:
+                reported_s[name] = time.monotonic()
+            if progress is not None and progress["done"]:
+                if damaged := progress.get("unreadable_entries"):
+                    problems.append(
+                        f"{name}: {counted(damaged, 'damaged log record')} could not be erased; "
+                        "repair the node, then run the command again"
+                    )
+                else:
+                    admin = direct[name].admin if name in direct else None
+                    report(
+                        f"{admin or name}: erased", {"admin": admin, "node": name, "erased": True}
+                    )
+            elif not node.get("connected"):
+                problems.append(f"{name}: down or unreachable; it erases them when it is back")
+            elif time.monotonic() > reported_s[name] + SILENT_S:
+                problems.append(
+                    f"{name}: does not report its progress (an older version?); "
+                    "to confirm, run the command with --directory, or with that node's --admin"
+                )
+            else:
                 continue
-            is_heard |= found["heard"]
-            if found["done"]:
-                tell(f"{admin}: erased", {"admin": admin, "erased": True})
-                del left[admin]
+            left.remove(name)
         if left:
             time.sleep(LOOK_EVERY_S)
-    for words in away:
-        complain(f"{words}; it erases them when it is back" if is_heard else words)
-    if not is_heard:
-        complain(
-            "the log has not heard of it, so nothing is erased; give it again once `crowd status` shows a leader"
-        )
-        return 1
-    for admin in left:
-        complain(f"{admin}: not done within {WAIT_S:g} s; it goes on with it")
-    return 1 if left or away else 0
+    return problems + [f"{name}: still erasing after {WAIT_S:g} s; it continues" for name in left]
+
+
+def _member_ports(
+    ports: Sequence[AdminPort], members: Sequence[str]
+) -> tuple[dict[str, AdminPort], list[str]]:
+    """Return the reachable admin ports by member, and a sentence for each running node that is not a member."""
+    direct, problems = {}, []
+    for port, node in zip(ports, status_of(ports)["nodes"], strict=True):
+        if "error" in node:
+            complain(f"{port.admin}: {node['error']}")
+        elif node["name"] in members and node["standing"] in MEMBER:
+            direct[node["name"]] = port
+        else:
+            problems.append(
+                f"{node['name']} at {port.admin} is not a member, so nothing is erased there; "
+                "if it was removed, stop it and delete its data directory"
+            )
+    return direct, problems
+
+
+def _progress(
+    port: AdminPort | None, order: str, said: dict[str, Any] | None, index: int
+) -> dict[str, Any] | None:
+    """Return a member's progress from its admin port, else from its report to a peer; None if unknown."""
+    if port is not None:
+        try:
+            return send(port, "GET", f"/api/erase/{order}")
+        except CrowdError:
+            pass  # its peers may still reach it
+    if said is None or said.get("erasing") is None:
+        return None
+    return {
+        "done": said["applied_index"] >= index and not said["erasing"],
+        "unreadable_entries": said["unerased_entries"],
+    }

@@ -19,10 +19,12 @@ from crowd.tools.admin_port import (
     AnsweredError,
     NotChangedError,
     best_port,
+    known_token,
     send,
     token_of,
 )
 from crowd.tools.dead import moment
+from crowd.tools.freshness import require_current
 from crowd.tools.terminal import can_redraw, complain, confirmed, say, table_lines
 
 if TYPE_CHECKING:
@@ -36,6 +38,11 @@ SILENT_S: Final = 60.0
 TELL_EVERY_S: Final = 10.0
 """Between two lines of progress where no terminal shows them."""
 
+_OLDER_NODE: Final = (
+    "This node runs an older version, which does not check whether the replay can overwrite newer state "
+    "or includes messages from before the consumer existed."
+)
+
 
 def begin(
     ports: Sequence[AdminPort], wanted: dict[str, Any], *, ask: bool, watch: bool = True
@@ -43,6 +50,7 @@ def begin(
     """Say how many messages that is, have them replayed, and `watch` that. Raises CrowdError."""
     port = best_port(ports)
     token = token_of(port)
+    require_current(port)  # the node decides from its own state where the replay ends
     found = send(port, "POST", "/api/replays/count", wanted, token=token)
     for line in foreseen_lines(found):
         say(line)
@@ -52,14 +60,31 @@ def begin(
         complain("nothing was replayed")
         return 1
     name = send(port, "POST", "/api/replays", wanted, token=token)["name"]
-    say(f"{name} begins")
-    if not watch:
-        return 0
     try:
-        return follow(ports, name)
+        _wait_until_committed(port, name)
+        say(f"{name} begins")
+        status = follow(ports, name) if watch else 0
     except KeyboardInterrupt:
         complain(f"\n{name} goes on: see `crowd replay list`, or end it with `crowd replay cancel`")
         raise
+    if found.get("truncated"):
+        complain("the replay covers only part of the period: the log does not go back far enough")
+        return 1
+    return status
+
+
+def _wait_until_committed(port: AdminPort, name: str) -> None:
+    """Wait until the node that took the request lists the replay. Raises CrowdError."""
+    deadline_s = time.monotonic() + SILENT_S
+    while True:
+        found = replays(port)
+        if _of([*found["replays"], *found["ended"]], name) is not None:
+            return
+        if time.monotonic() > deadline_s:
+            raise NotChangedError(
+                f"{name} has not begun; see `crowd status`, and `crowd replay list` before you try again"
+            )
+        time.sleep(LOOK_EVERY_S)
 
 
 def foreseen_lines(found: dict[str, Any]) -> list[str]:
@@ -70,21 +95,23 @@ def foreseen_lines(found: dict[str, Any]) -> list[str]:
         had = f"{found['consumer']} had nothing in that period that is still there: {reach}"
         return [had, "what it has not had yet comes anyway"]
     who, many, text = found["consumer"], counted(found["messages"], "message"), found.get("text")
+    again = "" if found.get("new") or found.get("maybe_new") else " once more"
     gets, takes = (
-        f"{who} gets {many} once more",
+        f"{who} gets {many}{again}",
         f"at {found['rate']} that takes {span(found['takes_s'])}",
     )
     meant = found.get("meant")
     if meant == 0:
         return [f"none of {many} that {who} had in that period contains {text!r}; {reach}"]
     if meant is not None:
-        gets = f"{who} gets {meant:,} of {many} once more, those that contain {text!r}"
+        gets = f"{who} gets {meant:,} of {many}{again}, those that contain {text!r}"
     elif text is not None:
         gets, takes = (
-            f"{who} gets once more, of {many}, those that contain {text!r}",
+            f"{who} gets{again}, of {many}, those that contain {text!r}",
             f"{takes} at most",
         )
-    return [f"{gets}, from {moment(found['first_us'])} on; {reach}", takes]
+    warnings = [f"warning: {each}" for each in found.get("warnings", [_OLDER_NODE])]
+    return [f"{gets}, from {moment(found['first_us'])} on; {reach}", takes, *warnings]
 
 
 def span(seconds: float) -> str:
@@ -184,6 +211,7 @@ def replay_lines(found: dict[str, Any]) -> list[str]:
 def change(ports: Sequence[AdminPort], name: str, verb: str) -> int:
     """Pause a replay, have it go on, or end it; say how it is taken up again."""
     port = best_port(ports)
+    require_current(port)
     answer = send(port, "POST", f"/api/replays/{quote(name, '')}/{verb}", token=token_of(port))
     until_s = time.monotonic() + SILENT_S
     while not _is_so(replays(port), name, verb):
@@ -220,4 +248,4 @@ def again_words(again: dict[str, Any]) -> str:
 
 def replays(port: AdminPort) -> dict[str, Any]:
     """Return the replays that a node knows of, as ``/api/replays`` has them."""
-    return send(port, "GET", "/api/replays")
+    return send(port, "GET", "/api/replays", token=known_token(port))

@@ -182,7 +182,9 @@ def test_a_list_is_renewed_in_place_whatever_changes(stage):
 
 def test_a_message_is_found_and_followed(stage):
     browser = stage.browser
-    message = stage.nodes.post("c", b'{"to": "<i>Zoe</i>"}')[1]["Crowd-Message-Id"]
+    message = stage.nodes.post("c", b'{"to": "<i>Zoe</i>"}', headers={"Cookie": "id=s3cret"})[1][
+        "Crowd-Message-Id"
+    ]
     browser.press("/")
     assert browser.run("return document.activeElement.id") == "sought"
     browser.type("#sought", "Zoe")
@@ -202,6 +204,11 @@ def test_a_message_is_found_and_followed(stage):
     assert "mails answered 200" in way
     browser.screenshot(SHOTS / "message.png")
     assert stage.judge() == []
+    browser.click("#sheet button[data-do=content]")
+    eventually("the headers", lambda: "Cookie: (masked)" in browser.text("#sheet-content"))
+    assert "s3cret" not in browser.run("return document.body.innerHTML")
+    browser.click("#sheet button[data-do=reveal]")
+    eventually("the cookie", lambda: "Cookie: id=s3cret" in browser.text("#sheet-content"))
     browser.press(ESCAPE)
     assert not browser.run("return document.querySelector('#sheet').open")
 
@@ -254,6 +261,7 @@ def test_a_period_is_counted_and_replayed(stage):
     browser.run("document.getElementById('text').value = ''")
     browser.click("#period button")
     eventually("they are counted", lambda: "once more, at 2/s" in browser.text("#counted"))
+    assert "can arrive after a newer one and overwrite it" in browser.text("#counted")
     browser.screenshot(SHOTS / "replay.png")
     assert stage.judge() == []
     browser.click("#counted button")

@@ -151,7 +151,8 @@ const ACTIONS = {
   cancel: (name) => order(`${name} ends where it is.`, `/api/replays/${name}/cancel`),
   message: (id) => open("A message's way", () => follow(id)),
   content: (id) => open("What is in the message", () => content(id)),
-  waiting: (name) => open(`Messages that wait for ${name}`, (sheet) => find({consumer: name, state: "waiting"}, sheet)),
+  reveal: (id) => open("What is in the message", () => content(id, true)),
+  waiting: (name) => open(`Messages that wait for ${name}`, (sheet) => find({consumer: name, state: "waiting"}, sheet, state?.leader)),
 };
 
 document.addEventListener("click", (event) => {
@@ -163,7 +164,7 @@ byId("search").addEventListener("submit", (event) => {
   event.preventDefault();
   const text = byId("sought").value.trim();
   if (isId(text)) ACTIONS.message(text);
-  else if (text) open(`Messages with “${text}”`, (sheet) => find({text}, sheet));
+  else if (text) open(`Messages with “${text}”`, (sheet) => find({text}, sheet, state?.leader));
 });
 
 document.addEventListener("submit", async (event) => {

@@ -8,6 +8,7 @@ import {clock, count, moment, number, size, time} from "./words.js";
 
 const ID = /^[0-9a-f]{8}-[0-9a-f]{16}$/;
 const FOUND_MAX = 50;
+const CREDENTIALS = new Set(["authorization", "cookie", "proxy-authorization"]);
 
 export const isId = (text) => ID.test(text);
 
@@ -22,12 +23,14 @@ function found({id, accepted_us: at, method, target, excerpt, consumers}) {
 }
 
 /** Look for messages; `put` shows them as they come. `query` is that of /api/find. */
-export async function find(query, {put, isMine}) {
+export async function find(query, {put, isMine}, hasLeader) {
   const answer = await askWithToken(`/api/find?${new URLSearchParams({limit: FOUND_MAX, ...query})}`);
   const lines = [];
   let looked = null;
   const view = () => [
     el("p", {class: "note"}, looked?.end ? coded(ended(lines.length, looked)) : `Looking… ${Math.round((looked?.share ?? 0) * 100)} %`),
+    !hasLeader && el("p", {class: "wrong"}, "This node is not connected to a leader, so the result may be incomplete."),
+    looked?.unread > 0 && el("p", {class: "wrong"}, `${count(looked.unread, "record")} could not be read, so the result may be incomplete.`),
     el("ol", {class: "found"}, lines.map(found))];
   const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = "", piece = await reader.read(); !piece.done; piece = await reader.read()) {
@@ -52,18 +55,18 @@ function ended(many, {end, log_from_us: from, problem}) {
 
 // --- Followed ---------------------------------------------------------------------------------------
 
-const KINDS = {delivered: "good", dead: "now", retrying: "soon", accepted: "soon", waiting: "soon", settled: "rest"};
+const KINDS = {delivered: "good", dead: "now", retrying: "soon", accepted: "soon", waiting: "soon", rejected: "rest", settled: "rest"};
 
 const step = (kind, at, title, ...more) => el("li", {class: kind}, el("span", {class: "at"}, at), el("div", {}, el("strong", {}, title), more));
 
 function steps({name, state, why, do: remedy, attempts, next_us: next, letter, last}) {
   const left = attempts - last.length;
-  const isDone = state === "delivered" || state === "settled";
+  const isDone = ["delivered", "rejected", "settled"].includes(state);
   return [
     left > 0 && step("soon", "", `${count(left, "earlier attempt")}`, " of which no more is kept"),
     last.map(({at_us: at, status, answer, said}, k) => {
       const took = isDone && k === last.length - 1;
-      return step(took ? "good" : "now", clock(at), `${name} ${answer}`, took && `: ${state}`, said && said !== answer && el("pre", {}, said));
+      return step(took && state !== "rejected" ? "good" : "now", clock(at), `${name} ${answer}`, took && `: ${state}`, said && said !== answer && el("pre", {}, said));
     }),
     !(isDone && last.length) && step(KINDS[state] ?? "rest", next ? clock(next) : "now", isDone ? `${state}` : next ? "next attempt" : state,
       el("p", {}, coded(`${why}.`)),
@@ -90,9 +93,14 @@ export async function follow(id) {
   ];
 }
 
-export async function content(id) {
+/** A stored request. Credentials are masked unless `reveal`. */
+export async function content(id, reveal = false) {
   const {message} = await (await askWithToken(`/api/find/${id}`)).json();
-  return [el("p", {}, "Message ", link(id)), body(message)];
+  const isMasked = ([name]) => !reveal && CREDENTIALS.has(name.toLowerCase());
+  const headers = message.headers.map((header) => (isMasked(header) ? [header[0], "(masked)"] : header));
+  return [el("p", {}, "Message ", link(id)), body({...message, headers}),
+    message.headers.some(isMasked) &&
+      el("p", {class: "buttons"}, el("button", {type: "button", "data-do": "reveal", "data-who": id}, "Reveal credentials"))];
 }
 
 /** A stored request, as text. */

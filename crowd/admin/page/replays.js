@@ -2,6 +2,7 @@
 
 import {askWithToken} from "./ask.js";
 import {byId, el, show} from "./dom.js";
+import {coded} from "./top.js";
 import {count, moment, number, time} from "./words.js";
 
 const field = (id, words, attributes) => [el("label", {for: id}, words), el("input", {id, autocomplete: "off", ...attributes})];
@@ -28,12 +29,13 @@ function wanted(form) {
 }
 
 /** Say what a replay would bring. How many messages have a text is known if they were soon counted. */
-function foreseen({messages, meant, text, rate, takes_s: takes}) {
+function foreseen({messages, meant, text, rate, takes_s: takes, new: unseen, maybe_new: maybeUnseen}) {
+  const again = unseen || maybeUnseen ? "" : " once more";
   const many = count(messages, "message");
   const pace = `at ${rate}: ${time(takes)}`;
-  if (text === null) return `${many} once more, ${pace}`;
-  if (meant === null) return `Of ${many}, those with “${text}” once more, ${pace} at most`;
-  return `Of ${many}, the ${number(meant)} with “${text}” once more, ${pace}`;
+  if (text === null) return `${many}${again}, ${pace}`;
+  if (meant === null) return `Of ${many}, those with “${text}”${again}, ${pace} at most`;
+  return `Of ${many}, the ${number(meant)} with “${text}”${again}, ${pace}`;
 }
 
 /** Say how many messages that would be; return what to ask for to have them delivered. */
@@ -44,6 +46,7 @@ export async function counted(form) {
     const from = found.log_from_us ? `The log goes back to ${moment(found.log_from_us)}.` : "The log has no message.";
     show(byId("counted"), found.messages && found.meant !== 0
       ? [el("p", {}, `${foreseen(found)}. ${from}`),
+         found.warnings.map((warning) => el("p", {class: "wrong"}, el("strong", {}, "Warning: "), coded(warning))),
          el("button", {type: "button", class: "main", "data-do": "begin", "data-who": asked.consumer},
            found.meant === null && found.text !== null ? "Replay those" : `Replay ${count(found.meant ?? found.messages, "message")}`)]
       : el("p", {}, `No such message that ${asked.consumer} is done with. ${from}`));

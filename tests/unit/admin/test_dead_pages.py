@@ -32,6 +32,9 @@ class Letters:
         self.stored = encode_message(MESSAGE)
         self.refusal = None
 
+    def position_of(self, message_id):
+        return int(message_id[9:], 16) if message_id.startswith("0123abcd") else None
+
     def page(self, wanted, after, limit):
         self.asked.append(("page", wanted, after, limit))
         return [{"number": 7}], 7
@@ -112,7 +115,7 @@ def test_letters_come_in_pages(ask, letters):
         ("limit=%C2%B2", "limit: found "),
         ("after=-1", "after: found '-1'"),
         ("after=" + "9" * 5_000, "after: found '999"),
-        ("state=gone", "state: found 'gone'; expected one of dead, parked, replay"),
+        ("state=gone", "state: found 'gone'; expected one of waiting, delivered"),
         ("reason=x", "reason: found 'x'"),
         ("since=yesterday", "since: found 'yesterday'; expected a time with its zone"),
         ("since=2026-11-24T12:00:00", "since: found '2026-11-24T12:00:00'"),

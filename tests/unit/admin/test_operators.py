@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 
+import msgspec
 import pytest
 from twisted.internet.task import Clock
 
@@ -388,6 +389,9 @@ def test_letters_are_listed_by_what_is_asked(clock):
     assert numbers(consumer="old") == [3]
     assert numbers(reason="age") == [5]
     assert numbers(state="parked") == [4]
+    assert numbers(state="waiting") == [4]
+    assert numbers(state="delivered") == []
+    assert numbers(first=2, end=4) == [2, 3]
     assert numbers(since_us=50) == [5]
     assert numbers(until_us=50) == [1, 2, 3, 4]
     assert desk.letters.page(Selection(), 2, 2)[1] == 4
@@ -430,6 +434,23 @@ def test_a_message_that_is_not_at_hand_is_waited_for(clock):
     assert desk.letters.message(2).called, "more answers wait for nothing"
     clock.advance(3.0)
     assert clock.getDelayedCalls() == []
+
+
+def test_letters_of_a_removed_consumer_of_the_same_name_are_not_skipped_silently(clock):
+    desk = Desk(clock, OLD)
+    old = msgspec.structs.replace(desk.node.ledger.consumers[1].definition, name="old")
+    desk.node.apply(Define("a", NO_FILE, (), (old,)))
+    desk.letters.replay(Selection(consumer="old"), to=None, rate=None)
+    desk.turn()
+    assert "1 more were not replayed because their consumer was removed" in desk.order()["problem"]
+
+
+def test_a_replay_of_letters_fails_if_the_consumer_is_removed_meanwhile(clock):
+    desk = Desk(clock, 1)
+    desk.letters.replay((1,), to="second", rate=None)
+    desk.node.apply(Dismiss(ConsumerId(2), "drop"))
+    desk.turn()
+    assert (desk.order()["done"], desk.order()["problem"]) == (0, "the consumer was removed")
 
 
 def test_letters_are_replayed_to_their_own_consumers(clock):

@@ -7,11 +7,12 @@ import random
 
 import msgspec
 import pytest
+from twisted.logger import capturedLogs, formatEvent
 
 from crowd.admin.operator_commands import OperatorCommands
 from crowd.admin.replays import LOOKED_THROUGH_PER_S, EngineReplays, ReplayRequest
 from crowd.admin.site import Operators, admin_site
-from crowd.model.command import NO_FILE, Define
+from crowd.model.command import NO_FILE, Define, Release, Settle
 from crowd.model.errors import ChangeRefusedError, UnknownConsumerError
 from crowd.model.quantity import plain_time
 from tests.unit.admin.port import JSON, SHOWN, TOKEN, Nobody, asking, problem
@@ -138,6 +139,92 @@ def test_how_many_a_filter_means_is_known_if_they_are_soon_counted(
         asked = searches.wanted
         assert (asked.text, asked.after) == ("anna", 4)
         assert accepted_us(replays, 8) < asked.until_us < accepted_us(replays, 9)
+
+
+def define(cluster, *definitions, routes=()):
+    cluster.engines["a"].propose(Define("a", NO_FILE, routes, definitions))
+    cluster.run(0.5)
+
+
+def risks(replays, *arguments, **wanted):
+    answers = []
+    replays.counted(ReplayRequest(*arguments, **wanted)).addCallback(answers.append)
+    (found,) = answers
+    return (found["messages"], found["new"], found["maybe_new"], found["later"]), found["warnings"]
+
+
+def test_messages_from_before_the_consumer_existed_are_counted_as_new(replays, cluster):
+    define(
+        cluster, msgspec.structs.replace(REST_API, name="late", from_="position:9", order="path")
+    )
+    ledger = replays._engine.ledger
+    replays._engine.propose(Settle(ledger.consumer_id("late"), ((9, 13),)))
+    cluster.run(0.5)
+    figures, (warning,) = risks(replays, "late")
+    assert figures == (13, 8, 0, 0)
+    assert "late gets 8 messages for the first time" in warning
+    assert risks(replays, "late", since=ledger.ids.of(9)) == ((5, 0, 0, 0), [])
+    assert "up to 8 messages for the first time" in risks(replays, "late", text="anna")[1][0]
+    replays._searches = Searches(2, 7, 12, 13)
+    assert risks(replays, "late", text="anna")[0] == (13, 2, 0, 3)
+
+
+def test_messages_of_routes_that_it_does_not_take_or_took_later_are_counted(replays, cluster):
+    other = msgspec.structs.replace(REST_API, name="other", routes=("/other",), from_="beginning")
+    define(cluster, other, routes=(OTHER,))
+    assert risks(replays, "other", routes=("/leads",))[0] == (13, 13, 0, 0)
+    define(cluster, msgspec.structs.replace(other, routes=("/leads", "/other")))
+    figures, warnings = risks(replays, "other")
+    assert figures == (13, 0, 13, 0)
+    assert "may get up to 13 messages for the first time" in warnings[0]
+
+
+def test_a_replay_that_can_overwrite_newer_state_is_warned_of(replays, cluster):
+    ids = replays._engine.ledger.ids.of
+    assert "has no `order`" in risks(replays, NAME)[1][0]
+    define(cluster, msgspec.structs.replace(REST_API, order="path"))
+    assert risks(replays, NAME, since=ids(5)) == ((8, 0, 0, 0), [])
+    figures, (warning,) = risks(replays, NAME, since=ids(5), until=ids(9))
+    assert figures == (4, 0, 0, 4)
+    assert "can overwrite newer state" in warning
+    assert "leaves out 4 later messages" in warning
+    assert "can overwrite newer state" in risks(replays, NAME, text="anna")[1][0]
+
+
+def test_a_period_that_starts_before_the_log_is_reported_as_truncated(replays, cluster):
+    engine = replays._engine
+    ids, long_ago = engine.ledger.ids.of, "2000-01-01T00:00:00Z"
+    assert not replays.count(ReplayRequest(NAME, "1970-01-01T00:00:00Z"))["truncated"]
+    fifth = plain_time(accepted_us(replays, 5))
+    engine.propose(Release(engine.ledger.place(4).index))
+    cluster.run_until(lambda: engine.ledger.beginning == 4)
+    for since, is_truncated in (
+        (None, False),
+        (ids(5), False),
+        (fifth, False),
+        (ids(4), True),
+        (long_ago, True),
+    ):
+        found = replays.count(ReplayRequest(NAME, since))
+        assert (found["messages"], found["truncated"]) == (8, is_truncated), since
+
+
+def test_the_search_text_is_shown_only_with_the_token_and_never_logged(replays, cluster):
+    nobody = (Nobody(), Nobody(), Nobody(), Nobody(), Nobody(), Nobody, Nobody, Nobody)
+    ask = asking(admin_site(Nobody(), Operators(*nobody, replays), TOKEN))
+
+    def post(path, **body):
+        return ask(path, "POST", fields=(SHOWN, JSON), body=json.dumps(body).encode())[2]
+
+    with capturedLogs() as events:
+        post("/api/replays/count", consumer=NAME, text="anna\n")
+        name = json.loads(post("/api/replays", consumer=NAME, text="anna"))["name"]
+        cluster.run_until(lambda: replays.describe()["replays"])
+        assert b"anna" not in ask("/api/replays")[2]
+        assert b"anna" in ask("/api/replays", fields=(SHOWN,))[2]
+        assert b"anna" in post(f"/api/replays/{name}/cancel")
+    assert any(name in formatEvent(event) for event in events)
+    assert "anna" not in repr(events)
 
 
 def test_what_cannot_be_replayed_is_refused(replays, cluster):

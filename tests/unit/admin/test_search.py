@@ -158,6 +158,9 @@ def test_letters_are_found_once_whether_or_not_the_log_has_them(world):
     assert world.find()[0] == list(range(1, 9))
     assert world.find(state="dead")[0] == [2]
     assert world.find(state="dead", text="x3")[0] == []
+    assert world.find(state="parked")[0] == [4]
+    assert world.find(state="replay")[0] == []
+    assert world.find(after=1, before=5)[0] == [2, 3, 4]
     both = [ConsumerId(1), ConsumerId(2)]
     for each in both:
         world.cluster.append(Settle(each, ((Position(1), Position(6)),)))

@@ -14,6 +14,7 @@ import pytest
 from crowd.cli import main
 from crowd.tools import admin_port
 from crowd.tools.arguments import typed_time
+from tests.unit.tools import fake_admin
 
 NOW = datetime(2026, 12, 23, 12, 30, tzinfo=UTC)
 FOUND = {
@@ -68,9 +69,11 @@ def port():
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
-            self.send_response(server.status)
+            is_status = self.path == "/api/status"
+            self.send_response(200 if is_status else server.status)
             self.end_headers()
-            self.wfile.write(b"".join(json.dumps(line).encode() + b"\n" for line in server.lines))
+            lines = [fake_admin.status()] if is_status else server.lines
+            self.wfile.write(b"".join(json.dumps(line).encode() + b"\n" for line in lines))
 
         def log_message(self, *_):
             pass
@@ -120,6 +123,16 @@ def test_a_search_that_ended_early_says_so(find, port):
     assert err.endswith("more: --after 0123abcd-0000000000000007\n")
     port.lines = [FOUND]
     assert "ended in the middle" in find("x")[2]
+
+
+@pytest.mark.parametrize(
+    "last", [{"end": "time"}, {"end": "broken"}, {"end": "limit"}, {"unread": 1}, {"end": None}]
+)
+def test_the_last_json_line_of_a_partial_result_is_marked(find, port, last):
+    port.lines = [FOUND, FOUND, {"looked": LOOKED | last}]
+    status, out, _ = find("x", "--json")
+    assert status == 1
+    assert [json.loads(line) for line in out.splitlines()] == [FOUND, FOUND | {"incomplete": True}]
 
 
 def test_an_older_node_is_named(find, port):

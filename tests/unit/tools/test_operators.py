@@ -14,6 +14,7 @@ from crowd.cli import main
 from crowd.config.file import read_consumer
 from crowd.tools.consumer import consumer_lines
 from crowd.tools.terminal import table_lines
+from tests.unit.tools import fake_admin
 
 TOKEN = "5e" * 32
 
@@ -40,6 +41,7 @@ class Port:
 
     def __init__(self):
         self.asked = []
+        self.status = fake_admin.status()
         self.consumers = [consumer()]
         self.letters = [letter(number) for number in range(1, 2_501)]
         self.message = {
@@ -84,6 +86,8 @@ class Port:
         self._thread.start()
 
     def get(self, path, query, token):
+        if path == "/api/status":
+            return 200, self.status
         if path == "/api/consumers":
             return 200, {"consumers": self.consumers}
         assert token == f"Bearer {TOKEN}"
@@ -316,6 +320,26 @@ def test_letters_are_replayed_and_the_end_is_waited_for(run, port):
     assert run("dead", "replay", "7", status=1) == "order 1 ended after 1 letter: stopped\n"
     port.orders.clear()
     assert "does not know order 1 any more" in run("dead", "replay", "7", status=1)
+
+
+@pytest.mark.parametrize("name", ["Authorization", "COOKIE", "proxy-authorization"])
+def test_credentials_are_masked_unless_revealed(run, port, name):
+    port.message["headers"] = [[name, "s3cret"], [name, "s3cret"], ["Accept", "*/*"]]
+    masked = run("dead", "show", "7")
+    assert "s3cret" not in masked
+    assert "Accept: */*" in masked
+    assert run("dead", "show", "7", "--reveal").count(f"{name}: s3cret") == 2
+    assert json.loads(run("dead", "show", "7", "--json"))["message"] == port.message
+
+
+def test_a_stale_node_fails_every_dead_letter_command(run, port, monkeypatch):
+    fake_admin.use_fake_time(monkeypatch)
+    port.status = fake_admin.status(leader=None)
+    for command in (("replay", "7"), ("purge", "7", "--yes")):
+        assert "so nothing was changed" in run("dead", *command, status=1)
+    assert port.asked == []
+    for command in (("list", "--json"), ("show", "7")):
+        assert "may be incomplete or out of date" in run("dead", *command, status=1)
 
 
 def test_letters_are_purged_only_if_somebody_says_so(run, port):

@@ -9,6 +9,7 @@ import pytest
 from crowd.cli import main
 from crowd.tools import replay
 from crowd.tools.admin_port import AdminPort, NotChangedError
+from tests.unit.tools import fake_admin
 
 ID = "5f0c21aa-00000000000004d2"
 UNDER_WAY = {
@@ -17,7 +18,7 @@ UNDER_WAY = {
 }  # fmt: skip
 FORESEEN = {
     "consumer": "crm", "messages": 6_120, "bytes": 9, "rate": "50/s", "takes_s": 122.4, "first": ID,
-    "first_us": 1_764_000_000_000_000, "log_from_us": 1_763_990_000_000_000,
+    "first_us": 1_764_000_000_000_000, "log_from_us": 1_763_990_000_000_000, "warnings": [],
 }  # fmt: skip
 
 
@@ -26,9 +27,11 @@ def node(monkeypatch, tmp_path):
     """A node that answers `GET /api/replays` with one after the other, and notes what else is asked."""
     (tmp_path / "token").write_text("5e" * 32)
     (tmp_path / "token").chmod(0o600)
-    port = AdminPort("http://127.0.0.1:2106", tmp_path / "token")
+    admin = fake_admin.FakeAdmin({"/api/status": fake_admin.status()})
+    port = AdminPort(admin.admin, tmp_path / "token")
     monkeypatch.setattr("crowd.tools.admin_port.find_ports", lambda *_: [port])
-    monkeypatch.setattr(replay.time, "sleep", lambda _: None)
+    clock = fake_admin.use_fake_time(monkeypatch)
+    clock[0] = 1_000.0
 
     class Node:
         shown, asked, foreseen = [], [], {}
@@ -58,7 +61,9 @@ def node(monkeypatch, tmp_path):
 
     node = Node()
     monkeypatch.setattr(replay, "send", node.send)
-    return node
+    node.admin = admin
+    yield node
+    admin.close()
 
 
 def shown(*replays, ended=()):
@@ -71,7 +76,7 @@ def ended(left=0):
 
 def test_it_says_what_is_coming_and_follows_it_through_the_death_of_who_was_asked(node, capsys):
     node.shown += [
-        shown(), shown(UNDER_WAY), NotChangedError("gone"), shown(UNDER_WAY | {"left": 0, "state": "done"}),
+        shown(), shown(UNDER_WAY), shown(UNDER_WAY), NotChangedError("gone"), shown(UNDER_WAY | {"left": 0, "state": "done"}),
         shown(ended=[ended()]),
     ]  # fmt: skip
     assert main(["replay", "crm", "--since", ID, "--route", "/leads", "--yes"]) == 0
@@ -95,7 +100,7 @@ def test_it_says_what_is_coming_and_follows_it_through_the_death_of_who_was_aske
     ],
 )
 def test_what_was_not_delivered_is_told(node, capsys, last, words):
-    node.shown.append(last)
+    node.shown += [last, last]
     assert main(["replay", "crm", "--yes"]) == 1
     assert words in "".join(capsys.readouterr())
 
@@ -105,7 +110,7 @@ def test_ctrl_c_leaves_it_running_and_says_so(node, capsys, monkeypatch):
         raise KeyboardInterrupt
 
     monkeypatch.setattr("crowd.tools.replay.time.sleep", interrupt)
-    node.shown.append(shown(UNDER_WAY))
+    node.shown += [shown(UNDER_WAY)] * 2
     assert main(["replay", "crm", "--yes"]) == 130
     assert "goes on" in capsys.readouterr().err
 
@@ -114,6 +119,37 @@ def test_who_is_not_there_to_say_yes_replays_nothing(node, capsys):
     assert main(["replay", "crm"]) == 1
     assert [path for path, _ in node.asked] == ["/api/replays/count"]
     assert "nothing was replayed" in capsys.readouterr().err
+
+
+def test_warnings_are_printed_before_the_question(node, capsys):
+    node.foreseen = {"new": 20, "warnings": ["crm gets 20 messages for the first time"]}
+    assert main(["replay", "crm"]) == 1
+    out = capsys.readouterr().out
+    assert "warning: crm gets 20 messages for the first time" in out
+    assert "once more" not in out
+
+
+def test_a_period_that_has_partly_left_the_log_is_not_a_success(node, capsys):
+    node.foreseen = {"truncated": True}
+    node.shown += [shown(ended=[ended()])] * 2
+    assert main(["replay", "crm", "--since", "2d ago", "--yes"]) == 1
+    assert "covers only part of the period" in capsys.readouterr().err
+
+
+def test_a_detached_replay_that_is_never_committed_fails(node, capsys):
+    node.shown += [shown()] * 1_000
+    assert main(["replay", "crm", "--yes", "--detach"]) == 1
+    out, err = capsys.readouterr()
+    assert "begins" not in out
+    assert "has not begun" in err
+
+
+def test_a_stale_node_starts_no_replay_and_its_list_fails(node):
+    node.admin.routes["/api/status"] = fake_admin.status(leader=None)
+    node.shown.append(shown())
+    for arguments in (["crm", "--yes"], ["pause", UNDER_WAY["name"]], ["list"]):
+        assert main(["replay", *arguments]) == 1
+    assert node.asked == []
 
 
 def test_cancel_prints_what_takes_it_up_again(node, capsys):
@@ -130,6 +166,7 @@ def test_a_filter_is_told_beforehand_under_way_and_where_it_is_taken_up_again(no
     text = "Ana's"
     node.foreseen = {"text": text}
     node.shown += [
+        shown(UNDER_WAY),
         shown(UNDER_WAY | {"text": text, "ends_in_s": None}),
         shown(ended=[ended()]),
         shown(),

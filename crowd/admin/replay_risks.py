@@ -1,0 +1,61 @@
+"""What an operator must know before confirming a replay, as numbers and as warnings. Pure.
+
+The command and the dashboard print the same warnings, so they are worded here.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from crowd.model.quantity import counted
+
+
+class ReplayRisks(msgspec.Struct, frozen=True):
+    """The ways in which a replay is not a harmless repeat.
+
+    Attributes:
+        new: Replayed messages that the consumer never had.
+        maybe_new: Others from before its routes last changed; the ledger does not know which it had.
+        later: Messages that it has had since the first replayed one, and that are not replayed.
+        is_estimate: Whether a text filter has yet to be applied. It lowers `new` and raises `later`.
+        is_ordered: Whether the consumer has an ``order``.
+        is_truncated: Whether the period starts before the oldest message that can be replayed.
+    """
+
+    new: int
+    maybe_new: int
+    later: int
+    is_estimate: bool
+    is_ordered: bool
+    is_truncated: bool
+
+    def warnings(self, consumer: str) -> list[str]:
+        """Return one sentence or two for each risk that applies."""
+        found = []
+        if self.is_truncated:
+            found.append(
+                "The period starts before the log does. Older messages cannot be replayed."
+            )
+        if self.new:
+            found.append(
+                f"{consumer} gets {'up to ' if self.is_estimate else ''}{counted(self.new, 'message')} "
+                "for the first time: from before it existed, or of a route that it does not take."
+            )
+        if self.maybe_new:
+            found.append(
+                f"{consumer} may get up to {counted(self.maybe_new, 'more message' if self.new else 'message')} "
+                "for the first time: its routes have changed since."
+            )
+        if self.later or self.is_estimate:
+            left_out = (
+                "later messages" if self.is_estimate else counted(self.later, "later message")
+            )
+            found.append(
+                f"This can overwrite newer state or recreate deleted resources: the replay leaves out {left_out} "
+                f"that {consumer} has already had. To avoid that, replay all of its messages up to now."
+            )
+        if not self.is_ordered:
+            found.append(
+                f"{consumer} has no `order`, so a replayed message can arrive after a newer one and overwrite it."
+            )
+        return found

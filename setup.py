@@ -55,6 +55,7 @@ TEST = [
     "Flask>=3.1.3",  # a consumer of the kind that crowd must not be noticed by; CVE-2026-27205 before
     "fastapi>=0.121",  # another one, asynchronous
     "uvicorn>=0.34",
+    "wsproto>=1.2",  # WebSockets for uvicorn, and an independent implementation of their framing
     "Django>=5.2",  # a consumer on a page of docs/how-to; the last one for Python 3.11
     "cloudevents>=2.2",  # reads what is sent
     "standardwebhooks>=1.0.0",  # the oracle for signatures

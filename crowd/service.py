@@ -113,7 +113,7 @@ FILE_WITHIN_S: Final = 2.0
 class Options(UsageOptions):
     """The options of ``twistd crowd``."""
 
-    synopsis = "--config FILE | --upstream URL [--directory DIR]"
+    synopsis = "--config FILE | --upstream URL [--store PATH]... [--directory DIR]"
     optParameters = [  # noqa: RUF012  Twisted reads a list
         [
             "config",
@@ -131,11 +131,18 @@ class Options(UsageOptions):
     ]
     parent: Any = None
     pid_file: PidFile | None = None
+    store: tuple[str, ...] = ()
+
+    def opt_store(self, path: str) -> None:
+        """With --upstream: store writes to this path only, and pass the rest through. Repeatable."""
+        self.store += (path,)
 
     def postOptions(self) -> None:  # noqa: N802  Twisted's name
         """Ask for one of the two."""
         if (self["config"] is None) == (self["upstream"] is None):
             raise UsageError("give --config FILE or --upstream URL, one of the two")
+        if self.store and self["upstream"] is None:
+            raise UsageError("--store needs --upstream; in a file, write a [[route]] for each path")
         twistd = self.parent
         # By identity: whoever names a file with --pidfile means it, also by the default's name.
         if twistd is not None and twistd["pidfile"] is twistd.defaults["pidfile"]:
@@ -162,7 +169,9 @@ def makeService(options: Options) -> Service:  # noqa: N802  Twisted's name
             path = Path(options["config"]).absolute()
             configuration = load_file(options["config"])
         else:
-            configuration = single_node(options["upstream"], directory=options["directory"])
+            configuration = single_node(
+                options["upstream"], directory=options["directory"], store=options.store
+            )
         cluster, name = configuration.cluster, configuration.node.name
         peer_files = None if cluster is None else PeerFiles(cluster, name, reactor, utc_now)
         _check_secrets(configuration, time.monotonic)
@@ -312,7 +321,7 @@ class Node(Service):
         self._orders.close()
         if self._searches is not None:
             self._searches.close()
-        self._waits.close()
+        self._waits.drain()
         await self.ingress.stopService()
         await self.dispatcher.stopService()
         try:
@@ -581,6 +590,7 @@ class Node(Service):
         engine.leading_hooks.append(self._leading)
         engine.leaving_hooks.append(dispatcher.report)
         engine.letter_hooks.append(dispatcher.letters_came)
+        dispatcher.memory.limit_bytes = options.DELIVERY_MEMORY.of(self._configuration.limits)
         return dispatcher
 
     def _make_notices(self) -> Notices | None:

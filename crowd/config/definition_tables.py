@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.config import destinations, kinds, options
+from crowd.config.policy import ANY_METHOD
 from crowd.config.table import REQUIRED, show
 from crowd.model.definition import (
     Answers,
@@ -32,21 +33,26 @@ RESERVED: Final = "/.crowd"
 """Where paths begin that are no route's."""
 
 
-def read_route(table: Table) -> RouteDefinition:
-    """Return what a ``[[route]]`` means, but for its policy. Leaves the table open."""
+def read_route(table: Table) -> tuple[RouteDefinition, bool]:
+    """Return a ``[[route]]`` without its policy, and whether it stores requests. Leaves the table open."""
+    path = table.read("path", kinds.RULE, about="""
+        Which paths: `"/shops/<shop>/leads"`, or `"/<path:rest>"` for all. Each path once.""")  # fmt: skip
+    stores = table.read("store", kinds.FLAG, True, """
+        With `false` the route stores nothing, and [passes requests through](../how-to/reverse-proxy.md) to `upstream`: every
+        method, unless `methods` or `reads` is set.""")  # fmt: skip
     route = RouteDefinition(
-        path=table.read("path", kinds.RULE, about="""
-            Which paths: `"/shops/<shop>/leads"`, or `"/<path:rest>"` for all. Each path once."""),
-        methods=table.read("methods", kinds.METHODS, METHODS_DEFAULT, """
+        path=path,
+        methods=table.read("methods", kinds.METHODS, METHODS_DEFAULT if stores else [ANY_METHOD], """
             Which methods are stored as messages. `[]` with `reads = "proxy"` makes a route for reads alone."""),
-        reads=table.read("reads", kinds.READS, "refuse", """
+        reads=table.read("reads", kinds.READS, "refuse" if stores else "proxy", """
             What happens to GET, HEAD and OPTIONS: `"proxy"` [sends them to
             `upstream`](../post.md#read-through-the-same-address), `"refuse"` answers 405."""),
         upstream=table.read_optional("upstream", kinds.URL, """
-            Where reads go. A path in it goes before that of each read. If crowd logs in there, every reader sees what crowd may
-            see."""),
+            Where reads and pass-through requests go. A path in it goes before that of each request. If crowd logs in there, every
+            client has crowd's permissions."""),
         timeout_us=table.read("timeout", kinds.TIMEOUT, "60 s", """
-            How long the upstream may take to begin its answer, and for each next piece of it."""),
+            How long the upstream may take to begin its answer, and for each next piece of it. Also how long a WebSocket may be
+            idle."""),
         options=options.ROUTE.read(table),
         reach=_reach(table.table("reach")),
         proof=_proof(table.table("tls")),
@@ -55,7 +61,12 @@ def read_route(table: Table) -> RouteDefinition:
         table.problem(
             "path", f'a path that does not begin with "{RESERVED}", which is crowd\'s own'
         )
-    if route.reads == "proxy":
+    if not stores:
+        if not table.has("upstream"):
+            table.problem("upstream", f"{kinds.URL.expected}, as store = false")
+        if route.reads != "proxy" and ANY_METHOD in route.methods:
+            table.problem("methods", 'the methods to pass through, as reads = "refuse"')
+    elif route.reads == "proxy":
         if not table.has("upstream"):
             table.problem("upstream", f'{kinds.URL.expected}, as reads = "proxy"')
     else:
@@ -73,7 +84,7 @@ def read_route(table: Table) -> RouteDefinition:
     if route.proof != Proof() and (route.upstream or "").startswith("http://"):
         table.problem("upstream", "a url that begins with https://, as tls is set")
     _check_login(table, options.UPSTREAM_LOGIN, route)
-    return route
+    return route, stores
 
 
 def read_consumer(table: Table, paths: frozenset[str] | None) -> ConsumerDefinition:
@@ -134,6 +145,8 @@ def read_consumer(table: Table, paths: frozenset[str] | None) -> ConsumerDefinit
         table.idle("on_dead", "the consumer has no order")
     _check_answers(table.table("answers"), consumer)
     destinations.check(table, consumer)
+    if destinations.destination_of(consumer.url) and not options.IDEMPOTENT.of(consumer):
+        table.problem("idempotent", "true, as only HTTP consumers support false")
     _check_login(table, options.LOGIN, consumer)
     if paths is not None and not paths.issuperset(consumer.routes):
         table.problem("routes", "paths of routes that are known: " + ", ".join(sorted(paths)))

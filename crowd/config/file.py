@@ -13,6 +13,7 @@ is the same text on every node.
 from __future__ import annotations
 
 import hashlib
+import re
 import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -31,7 +32,7 @@ from crowd.config.node_tables import (
     read_node,
 )
 from crowd.config.policy import Policy  # noqa: TC001  a worker decodes a whole configuration
-from crowd.config.policy_tables import read_policy
+from crowd.config.policy_tables import for_pass_through, read_policy
 from crowd.config.saved import text_of
 from crowd.config.table import Findings, Setting, Table, host_of, show
 from crowd.model.codec import pack
@@ -46,10 +47,12 @@ from crowd.model.definition import (
 from crowd.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
 EVERYTHING: Final = "/<path:rest>"
 """The route of a file that names none."""
+
+_CATCH_ALL: Final = re.compile(r"/<path:\w+>/?")
 
 
 class Configuration(msgspec.Struct, frozen=True):
@@ -58,6 +61,9 @@ class Configuration(msgspec.Struct, frozen=True):
     Routes, consumers and ``idempotency`` are the cluster's, and go through the log: the last are
     the bounds of its keys, which stand among the file's limits. ``policies`` has those routes'
     that ask anything of a request, or let its producer wait. ``notify`` hears of troubles.
+
+    ``pass_through`` are the routes with ``store = false``. They are not among ``routes``: no message
+    refers to them, so they stay out of the log and need neither a quorum nor a log format.
     """
 
     node: NodeSettings
@@ -69,6 +75,7 @@ class Configuration(msgspec.Struct, frozen=True):
     file_hash: bytes
     policies: tuple[Policy, ...] = ()
     notify: ConsumerDefinition | None = None
+    pass_through: tuple[RouteDefinition, ...] = ()
 
     @property
     def cluster_name(self) -> str:
@@ -96,11 +103,14 @@ def from_text(text: str, source: str, directory: str | Path = ".") -> Configurat
     return _configuration(text, Findings(source, Path(directory)))
 
 
-def single_node(upstream: str, *, directory: str | Path = "crowd-data") -> Configuration:
+def single_node(
+    upstream: str, *, directory: str | Path = "crowd-data", store: Sequence[str] = ()
+) -> Configuration:
     """Return the configuration of one node in front of `upstream`, all else by default.
 
-    Writes of any path are accepted and delivered to `upstream`; reads go straight there.
-    Raises ConfigurationError if `upstream` is no http or https URL.
+    Writes to the paths in `store` are stored and delivered to `upstream`, every other request is passed
+    through, and both keep their Host. Without `store`, writes to any path are stored and reads are proxied.
+    Raises ConfigurationError for an invalid URL or path.
     """
     try:
         kinds.URL.parse(upstream)
@@ -108,18 +118,23 @@ def single_node(upstream: str, *, directory: str | Path = "crowd-data") -> Confi
         problem = f"--upstream: found {host_of(upstream)}; expected {kinds.URL.expected}"
         raise ConfigurationError((problem,)) from None
     url = show(upstream)
+    stored = "".join(f"[[route]]\npath = {show(path)}\n" for path in dict.fromkeys(store))
     text = f"""
         [node]
         directory = {show(str(directory))}
+        {stored}
         [[route]]
         path = "{EVERYTHING}"
+        store = {show(not store)}
         reads = "proxy"
-        upstream = {show(upstream)}
+        upstream = {url}
+        keep_host = {show(bool(store))}
         [[consumer]]
         name = "upstream"
         url = {url}
+        keep_host = {show(bool(store))}
     """
-    return from_text(text, "--upstream")
+    return from_text(text, "--store" if store else "--upstream")
 
 
 def read_consumer(
@@ -195,18 +210,21 @@ def _configuration(text: str, findings: Findings) -> Configuration:
     limits, idempotency = read_limits(root.table("limits"), node)
     if not limits.retention_us:
         root.table("node").idle("retain", 'limits.retention is "0 s"')
-    routes, policies = _routes(root, limits.body_bytes)
-    paths = frozenset(route.path for route in routes)
+    routes, pass_through, policies = _routes(root, limits.body_bytes)
+    unstored = frozenset(route.path for route in pass_through)
+    paths = unstored.union(route.path for route in routes)
     tables = root.tables("consumer")
     consumers = tuple(definition_tables.read_consumer(table, paths) for table in tables)
     for table, consumer in zip(tables, consumers, strict=True):
+        if not unstored.isdisjoint(consumer.routes):
+            table.problem("routes", "stored routes only: one with store = false has no messages")
         if 0 < limits.backlog_bytes < consumer.backlog_bytes:
             table.idle("backlog", "limits.backlog is smaller")
         if 0 < limits.backlog_messages < consumer.backlog_messages:
             table.idle("backlog_messages", "limits.backlog_messages is smaller")
     _check_unique(findings, "consumer", "name", [consumer.name for consumer in consumers])
     _check_answering(findings, routes, policies, consumers)
-    _check_count(findings, "route", len(routes), ROUTES_MAX)
+    _check_count(findings, "route", len(routes) + len(pass_through), ROUTES_MAX)
     _check_count(findings, "consumer", len(consumers), CONSUMERS_MAX)
     notify = read_notify(root)
     root.close()
@@ -223,29 +241,42 @@ def _configuration(text: str, findings: Findings) -> Configuration:
         routes=routes,
         consumers=consumers,
         idempotency=idempotency,
-        file_hash=_hash(routes, consumers, idempotency, policies),
+        file_hash=_hash(routes, consumers, idempotency, policies, pass_through),
         policies=policies,
         notify=notify,
+        pass_through=pass_through,
     )
 
 
-def _routes(root: Table, body_bytes: int) -> tuple[tuple[RouteDefinition, ...], tuple[Policy, ...]]:
-    """Return the routes, and the policies of those that say anything of requests or answers."""
+def _routes(
+    root: Table, body_bytes: int
+) -> tuple[tuple[RouteDefinition, ...], tuple[RouteDefinition, ...], tuple[Policy, ...]]:
+    """Return the stored routes, the pass-through routes, and the policies that are not empty."""
     if not root.has("route"):
         rest = RouteDefinition(EVERYTHING, tuple(METHODS_DEFAULT), "refuse", None)
         root.tables("route")
         root.note("route", f"{EVERYTHING}, as no [[route]] is given")
-        return (rest,), ()
-    read = []
+        return (rest,), (), ()
+    stored, pass_through, policies = [], [], []
     for table in root.tables("route"):
-        route = read_route(table)
-        read.append((route, read_policy(table, route.path, route.methods, body_bytes)))
+        route, stores = read_route(table)
+        policy = read_policy(table, route.path, route.methods, body_bytes)
+        if stores:
+            stored.append(route)
+        else:
+            pass_through.append(route)
+            policy = for_pass_through(table, policy)
+        if policy.answer == "upstream" and _CATCH_ALL.fullmatch(route.path):
+            root.findings.warnings.append(
+                f'{table.key("answer")} = "upstream" on a catch-all route stores every write, logins and their '
+                "passwords included, and responds 200 to them while the API is down. Write store = false and "
+                "upstream on this route instead, and add a [[route]] for each path to store"
+            )
+        if not policy.asks_nothing or policy.wait_s or policy.options:
+            policies.append(policy)
         table.close()
-    _check_unique(root.findings, "route", "path", [route.path for route, _ in read])
-    policies = tuple(
-        policy for _, policy in read if not policy.asks_nothing or policy.wait_s or policy.options
-    )
-    return tuple(route for route, _ in read), policies
+    _check_unique(root.findings, "route", "path", [route.path for route in stored + pass_through])
+    return tuple(stored), tuple(pass_through), tuple(policies)
 
 
 def _check_unique(findings: Findings, what: str, key: str, values: list[str]) -> None:
@@ -295,6 +326,7 @@ def _hash(
     consumers: tuple[ConsumerDefinition, ...],
     idempotency: KeyBounds,
     policies: tuple[Policy, ...],
+    pass_through: tuple[RouteDefinition, ...],
 ) -> bytes:
     defined = [[plain_fields(each) for each in part] for part in (routes, consumers)]
     asked = msgspec.to_builtins(policies)
@@ -303,4 +335,6 @@ def _hash(
             if policy[later] == default:
                 del policy[later]  # 0.1.0 has none: its nodes' files are the same
     parts = [*defined, idempotency, asked]
+    if pass_through:  # a file without any keeps the hash that older nodes compute
+        parts.append([plain_fields(each) for each in pass_through])
     return hashlib.sha256(pack(msgspec.to_builtins(parts))).digest()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, Type
 import msgspec
 
 from crowd.config import kinds
-from crowd.config.kind import Kind
+from crowd.config.kind import Kind, number
 
 if TYPE_CHECKING:
     from crowd.config.table import Table
@@ -221,3 +221,10 @@ IDEMPOTENT: Final = CONSUMER.add("idempotent", kinds.FLAG, True, """
 DELIVERY_MEMORY: Final = LIMITS.add("delivery_memory", kinds.SIZE, "64 MiB", """
     Total size of the messages that the leader has in flight to all consumers. Further deliveries wait. Each consumer can always
     have one request in flight.""")  # fmt: skip
+# The two maxima leave at least 5 000 of a node's 20 000 connections to stored routes.
+PASS_THROUGH: Final = LIMITS.add("pass_through", number(1, 5_000), 1_024, """
+    How many requests this node may have in flight on [pass-through routes](../how-to/reverse-proxy.md#limits). Others get 503.
+    WebSockets and event streams count against `limits.streams` instead.""")  # fmt: skip
+STREAMS: Final = LIMITS.add("streams", number(1, 10_000), 1_024, """
+    How many WebSockets and event streams this node may have open on [pass-through routes](../how-to/reverse-proxy.md#limits).
+    Others get 503.""")  # fmt: skip

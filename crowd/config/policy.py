@@ -15,6 +15,9 @@ import msgspec
 UNIX: Final = "unix"
 """Among trusted proxies: whoever comes over a UNIX socket, and so has no address."""
 
+ANY_METHOD: Final = "*"
+"""Among a pass-through route's methods: every method except CONNECT and TRACE."""
+
 
 class KeyPolicy(msgspec.Struct, frozen=True):
     """A producer's keys: its name, and the SHA-256 of each key in hexadecimal."""

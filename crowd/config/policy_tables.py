@@ -86,6 +86,22 @@ def read_policy(route: Table, path: str, methods: tuple[str, ...], body_bytes: i
     )
 
 
+def for_pass_through(route: Table, policy: Policy) -> Policy:
+    """Return the policy of a route with ``store = false``, and report the keys that cannot apply to it.
+
+    A check that would be skipped is an error. A key that only concerns stored messages is a warning.
+    """
+    for name in ("signature", "content"):
+        if route.has(name):
+            expected = "none with store = false, as the body is forwarded before it can be checked"
+            route.problem(name, expected, found="this table")
+    for name in ("many", "idempotency", "answer", "wait", "thanks", "sorry"):
+        route.idle(name, "store = false: nothing is stored, and the upstream responds")
+    return msgspec.structs.replace(
+        policy, many=False, idempotency="header", answer="crowd", wait_s=0.0, options=()
+    )
+
+
 def _keys(route: Table) -> tuple[KeyPolicy, ...]:
     keys = []
     for table in route.optional_tables("key", """

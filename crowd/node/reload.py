@@ -147,15 +147,22 @@ _KEYS: Final = {
 def changes(old: Configuration, new: Configuration) -> Iterator[str]:
     """Yield what becomes of routes, their policies, consumers and bounds, in words."""
     asked, asks = ({each.path: each for each in one.policies} for one in (old, new))
-    stay = {each.path for each in old.routes} & {each.path for each in new.routes}
+    had, has = (
+        {each.path: each for each in (*one.routes, *one.pass_through)} for one in (old, new)
+    )
+    stay = had.keys() & has.keys()
+    stored, stores = ({each.path for each in one.routes} for one in (old, new))
+    for path in sorted(stay & (stored ^ stores)):
+        yield f"route {path} {'stores requests' if path in stores else 'passes requests through'} from now on"
     for path in (*asks, *(asked.keys() - asks.keys())):
         if path in stay and asks.get(path) != asked.get(path):
             yield f"route {path} has another policy"
     if old.idempotency != new.idempotency:
         yield "limits.idempotency_window and limits.idempotency_keys are changed"
-    for what, key in (("route", "path"), ("consumer", "name")):
-        before = {getattr(each, key): each for each in getattr(old, f"{what}s")}
-        after = {getattr(each, key): each for each in getattr(new, f"{what}s")}
+    fed, feeds = ({each.name: each for each in one.consumers} for one in (old, new))
+    parts: list[tuple[str, dict[str, Any], dict[str, Any]]]
+    parts = [("route", had, has), ("consumer", fed, feeds)]
+    for what, before, after in parts:
         for name, each in after.items():
             if name not in before:
                 yield f"{what} {name} is new"

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from twisted.application.service import Service
 from twisted.logger import Logger
 
+from crowd.config import options
 from crowd.config.file import definitions
 from crowd.config.kinds import split_port
 from crowd.delivery.secrets import Keyring
@@ -29,6 +30,8 @@ from crowd.producers.door.door import Door
 from crowd.producers.door.signatures import parser
 from crowd.producers.forms import form_pages
 from crowd.producers.messages import MessagePages
+from crowd.producers.pass_through import PassThroughRoute, methods_of
+from crowd.producers.pass_through_slots import PassThroughSlots
 from crowd.producers.route_doors import RefusalTally, RouteDoors
 from crowd.producers.router import Router
 from crowd.producers.through import Through
@@ -36,7 +39,7 @@ from crowd.producers.upstream import Upstreams
 from crowd.producers.waiting import Waiting
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Hashable, Mapping, Sequence
 
     from twisted.internet.defer import Deferred
 
@@ -139,6 +142,12 @@ def web_limits(configuration: Configuration, share: int = 1) -> WebLimits:
     )
 
 
+def _settings(configuration: Configuration) -> list[Hashable]:
+    """Return the settings of each pass-through route, to detect which routes a reload has changed."""
+    policies = {policy.path: policy for policy in configuration.policies}
+    return [(route, policies.get(route.path)) for route in configuration.pass_through]
+
+
 class Routes:
     """Makes what answers a configuration's routes; what is counted outlives a reload.
 
@@ -148,10 +157,12 @@ class Routes:
     _log = Logger()
 
     def __init__(
-        self, reactor: Any, behind: Behind, reads_max: int, name: bytes, share: int = 1
-    ) -> None:
+        self, reactor: Any, behind: Behind, reads_max: int, name: bytes, share: int = 1,
+        slots: PassThroughSlots | None = None,
+    ) -> None:  # fmt: skip
         self.tally = RefusalTally()
         self.upstreams = Upstreams(reactor, max(1, reads_max // share))
+        self.slots = slots or PassThroughSlots(1, 1)
         self._reactor = reactor
         self._behind = behind
         self._through = Through(self.upstreams, name)
@@ -188,7 +199,16 @@ class Routes:
             )  # fmt: skip
             forms = producer_api.forms = form_pages(configuration.policies)
             hosts = [host.encode("ascii") for host in node.hosts]
-            return Router(producer_api.app, hosts, route_doors, forms)
+            for route, settings in zip(
+                configuration.pass_through, _settings(configuration), strict=True
+            ):
+                proxy = PassThroughRoute(
+                    self._reactor, self._through, self.upstreams.of(route), self.slots, settings,
+                    route_doors, route_doors.door(route.path), proxies,
+                )  # fmt: skip
+                producer_api.add_pass_through(route.path, methods_of(route), proxy.handler())
+            streamed = [route.path for route in configuration.pass_through]
+            return Router(producer_api.app, hosts, route_doors, forms, streamed)
         except (LookupError, ValueError) as error:
             raise ConfigurationError((f"route: found {error}; expected Klein's rules",)) from None
 
@@ -218,7 +238,12 @@ class OwnIngress(Service):
         self._reactor = reactor
         self._tls = tls
         self._balancers = configuration.node.balancers
-        self._routes = Routes(reactor, behind, configuration.limits.reads, name, share)
+        limits = configuration.limits
+        self._slots = PassThroughSlots(
+            max(1, options.PASS_THROUGH.of(limits) // share),
+            max(1, options.STREAMS.of(limits) // share),
+        )
+        self._routes = Routes(reactor, behind, limits.reads, name, share, self._slots)
         router = self._routes.router(configuration)
         self._producers = Producers(reactor, router, web_limits(configuration, share), time.time)
         ports = [
@@ -270,7 +295,8 @@ class OwnIngress(Service):
 
         def use() -> None:
             self._producers.use(router)
-            self._routes.upstreams.keep(configuration.routes)
+            self._routes.upstreams.keep((*configuration.routes, *configuration.pass_through))
+            self._slots.retire_all_except(_settings(configuration))
 
         return use
 
@@ -287,10 +313,12 @@ class OwnIngress(Service):
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         """Take no more, and answer what is under way within `DRAIN_S`."""
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
+        self._slots.retire_all_except(())
         return self._listener.stopService().addCallback(self._end_reads)
 
     def leave(self, within_s: float) -> Deferred[None]:
         """Give the endpoints free at once, send the answers that there are, and close all."""
+        self._slots.retire_all_except(())
         return self._listener.leave(within_s).addCallback(self._end_reads)
 
     def _end_reads(self, _: None) -> None:

@@ -17,7 +17,7 @@ from crowd.http.server.reply import NO_CONTENT, make_reply
 from crowd.producers.door.asked import Asked, Reason, Refused
 from crowd.producers.door.door import passed
 from crowd.producers.door.rate import neighbourhood
-from crowd.producers.rules import ITSELF, route_of
+from crowd.producers.rules import ITSELF, USUAL_METHODS, route_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -177,7 +177,10 @@ class RouteDoors:
         """Return the methods that the routes of a path take."""
         assert self._url_map is not None, "the routes are there before their requests"
         text = unquote_to_bytes(target.partition(b"?")[0]).decode("utf-8", "replace")
-        return tuple(sorted(self._url_map.bind("", path_info=text).allowed_methods()))
+        adapter = self._url_map.bind("", path_info=text)
+        allowed = tuple(sorted(adapter.allowed_methods()))
+        # Werkzeug lists no methods for a path that has a rule for every method.
+        return allowed or (USUAL_METHODS if adapter.test(method="GET") else ())
 
     def refusal(self, refused: Refused) -> Reply:
         """Return the answer to a request that may not pass, and count it."""

@@ -29,10 +29,10 @@ from crowd.http.server.problems import (
 )
 from crowd.producers.forms import NO_PAGES, wants_page
 from crowd.producers.paths import BadPathError
-from crowd.producers.rules import match, route_of
+from crowd.producers.rules import ITSELF, match, route_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from klein import Klein
 
@@ -55,14 +55,19 @@ class Router:
 
     `hosts` are the names that it answers to, in lower case; any, where there are none. `at_head`
     is None unless a route has a door in `route_doors`, and `shown` unless one has that, or pages in `forms`.
+    The handlers of the routes whose paths are in `streamed` get large bodies as a stream.
     """
 
     log = Logger()
 
     def __init__(
         self, app: Klein, hosts: Iterable[bytes] = (), route_doors: RouteDoors | None = None,
-        forms: Mapping[str, FormPages] | None = None,
+        forms: Mapping[str, FormPages] | None = None, streamed: Collection[str] = (),
     ) -> None:  # fmt: skip
+        self._streamed = frozenset(streamed)
+        self.streams_body: Callable[[bytes, bytes], bool] | None = (
+            self._streams_body if streamed else None
+        )
         self._hosts = frozenset(hosts)
         self.at_head = self._at_head if route_doors else None
         self.shown: Shown | None = self._shown if route_doors or forms else None
@@ -96,6 +101,13 @@ class Router:
         except HTTPException as error:
             return reply_to_error(error)
         return None
+
+    def _streams_body(self, method: bytes, target: bytes) -> bool:
+        try:
+            endpoint, _ = self._match(method, target.partition(b"?")[0])
+        except (BadPathError, HTTPException):
+            return False
+        return endpoint.removesuffix(ITSELF) in self._streamed
 
     def _at_head(
         self, connection: Channel, method: bytes, target: bytes, fields: Fields,

@@ -23,6 +23,9 @@ ITSELF: Final = " itself"
 READS: Final = " reads"
 """Ends the endpoint of a route's reads."""
 
+USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT")
+"""What ``Allow`` lists for a route that takes every method."""
+
 
 def rules_of(path: str, endpoint: str) -> Sequence[tuple[str, str]]:
     """Return the rules under which a route stands in the Klein app, each with its endpoint."""

@@ -26,7 +26,7 @@ from crowd.model.message import Message
 from crowd.producers.claims import Claims
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
@@ -60,6 +60,14 @@ _PROBLEMS: Final[dict[str, Problem]] = {
 """What a reader hears; not why exactly, as that would tell of the network behind."""
 
 
+def origin_of_request(request: Request, proxies: Proxies | None) -> tuple[bytes, bytes]:
+    """Return the client's address and the scheme that it used, as trusted proxies report them."""
+    peer, scheme, kept = request.connection.client, request.connection.scheme, request.fields.kept
+    if proxies is None:
+        return peer, scheme
+    return proxies.client(peer, kept), proxies.scheme(peer, kept, scheme)
+
+
 class Through:
     """Makes the handlers of routes whose reads are passed on. In the reactor's thread."""
 
@@ -84,42 +92,38 @@ class Through:
         claims = Claims(proxies)
 
         def read(request: Request, **_: object) -> None:
-            self._read(upstream, proxies, claims, ours, door, request)
+            kept = request.fields.kept
+            passage = Passage(upstream, () if door is None else door.shown(kept))
+            headers = claims.true_fields(request, kept, request.connection.client)
+            self.forward(request, headers, proxies, ours, passage, Stream(request, passage))
 
         return read
 
-    def _read(
-        self, upstream: Upstream, proxies: Proxies | None, claims: Claims, ours: Reply,
-        door: Door | None, request: Request,
+    def forward(
+        self, request: Request, headers: list[Field], proxies: Proxies | None, ours: Reply,
+        passage: Passage, stream: Stream,
     ) -> None:  # fmt: skip
-        """Pass a read on; `ours` answers OPTIONS that end here."""
-        reader, fields = request.connection, request.fields
-        client, scheme = reader.client, reader.scheme
+        """Send a request upstream with `headers`, or respond why not. `ours` answers OPTIONS that end here."""
+        reader = request.connection
+        client, scheme = origin_of_request(request, proxies)
         came = came_through(request.raw_headers)
-        headers = claims.true_fields(request, fields.kept, client)
-        if proxies is not None:
-            scheme = proxies.scheme(client, fields.kept, scheme)
-            client = proxies.client(client, fields.kept)
         kept = one_hop_less(headers) if request.method == b"OPTIONS" else tuple(headers)
-        passage = Passage(upstream, () if door is None else door.shown(fields.kept))
-        stream = Stream(request, passage)
         if not is_deliverable(request.uri):
             passage.refuse(stream, problem_reply(problems.BAD_TARGET, UNDELIVERABLE))
         elif kept is None:
             passage.refuse(stream, ours)
         elif self._node in came or len(came) >= HOPS_MAX:
             passage.fail(stream, AttemptFailedError(FailureKind.LOOP, "it was here before"))
-        elif upstream.full:
-            passage.fail(stream, AttemptFailedError(FailureKind.BUSY, "too many are under way"))
-        else:
+        elif passage.acquire(stream):
             read = Message(request.method, request.uri, kept, request.body, 0, client, scheme)
-            passage.begin(stream, upstream.ask(read, (*came, self._node), reader))
+            passage.begin(stream, read, (*came, self._node), reader)
 
 
 class Passage:
     """One read on its way: a `stream.Source`, and who takes the upstream's body."""
 
     _log = Logger()
+    _what = "a read of"  # in the log
 
     def __init__(self, upstream: Upstream, shown: tuple[Field, ...] = ()) -> None:
         """`shown` are the fields with which a browser shows an answer to the page that asked."""
@@ -131,13 +135,25 @@ class Passage:
         self._response: Any = None
         self._told = False  # that it failed, and why
 
-    def begin(self, stream: Stream, asked: Deferred[Any]) -> None:
-        """Wait for the answer to what was asked."""
+    def acquire(self, stream: Stream) -> bool:
+        """Take a slot until `over`, or respond 503 and return False."""
+        if self._upstream.full:
+            self.fail(stream, AttemptFailedError(FailureKind.BUSY, "too many are under way"))
+            return False
         self._begun_s = self._upstream.begin()
+        return True
+
+    def begin(
+        self, stream: Stream, message: Message, through: Sequence[bytes], reader: object
+    ) -> None:
+        """Send the request, and relay the response to `stream`."""
         self._stream = stream
-        self._asked = asked
+        asked = self._asked = self._ask(message, through, reader)
         asked.addCallback(self._answered)
         asked.addErrback(self._failed)
+
+    def _ask(self, message: Message, through: Sequence[bytes], reader: object) -> Deferred[Any]:
+        return self._upstream.ask(message, through, reader)
 
     def refuse(self, stream: Stream, reply: Reply) -> None:
         """Answer without asking."""
@@ -147,7 +163,7 @@ class Passage:
     def fail(self, stream: Stream, error: AttemptFailedError) -> None:
         """Answer that the read failed."""
         self._told = True
-        self._upstream.tell(error)
+        self._upstream.tell(error, self._what)
         kind = _PROBLEMS[error.kind]
         self.refuse(stream, problem_reply(kind, retry_after_s=1 if kind.status == 503 else None))
 
@@ -197,7 +213,7 @@ class Passage:
             return
         if isinstance(reason.value, AttemptFailedError):
             self._told = True
-            self._upstream.tell(reason.value)
+            self._upstream.tell(reason.value, self._what)
         stream.cut()
 
     # --- The stream's calls (`stream.Source`) ---------------------------------------------------

@@ -64,7 +64,8 @@ class ReadTally:
 
     def answered(self, status: int) -> None:
         """Count an answer, the upstream's or crowd's own."""
-        name = f"{min(status // 100, 5)}xx"  # there is no 6xx; who says so failed
+        # An accepted WebSocket (101) is a success, and a status above 599 a failure.
+        name = f"{max(2, min(status // 100, 5))}xx"
         self.answers[name] += 1
 
     def failed(self, kind: str) -> None:
@@ -115,8 +116,13 @@ class Upstream:
         self.tally.in_flight -= 1
         self.tally.seconds += self._clock.seconds() - begun_s
 
-    def ask(self, read: Message, through: Iterable[bytes], reader: object = None) -> Deferred[Any]:
+    def ask(
+        self, read: Message, through: Iterable[bytes], reader: object = None,
+        hop: Iterable[bytes] = (), exchange: Callable[[bytes, bytes, object], Read] = Read,
+    ) -> Deferred[Any]:  # fmt: skip
         """Ask for `read`, which came through those nodes, over the connection `reader`.
+
+        `hop` are header lines for this hop only. `exchange` is called with the head, body and login.
 
         Fires with treq's response, whose ``original`` is a StreamedAnswer, once the answer's
         head is there; fails with AttemptFailedError. Cancelling it ends the read.
@@ -127,11 +133,11 @@ class Upstream:
             return fail(AttemptFailedError(FailureKind.UNSIGNED, str(error)))
         if own:
             read = with_own(read, own)
-        head = read_head(read, self._destination, through)
+        head = read_head(read, self._destination, through, hop)
         login = reader if logs_in(read) else None
-        return self._client.ask(Read(head, read.body, login))
+        return self._client.ask(exchange(head, read.body, login))
 
-    def tell(self, error: AttemptFailedError) -> None:
+    def tell(self, error: AttemptFailedError, what: str = "a read of") -> None:
         """Count a failed read, and say so in the log now and then."""
         self.tally.failed(error.kind)
         self._untold += 1
@@ -139,8 +145,8 @@ class Upstream:
         if now_s >= self._tell_from_s:
             self._tell_from_s = now_s + TELL_EVERY_S
             self._log.warn(
-                "a read of {upstream} failed: {why}: {words} ({count} since the last such line)",
-                upstream=origin_of(self.url), why=_WHY[error.kind], words=error.words, count=self._untold,
+                "{what} {upstream} failed: {why}: {words} ({count} since the last such line)",
+                what=what, upstream=origin_of(self.url), why=_WHY[error.kind], words=error.words, count=self._untold,
             )  # fmt: skip
             self._untold = 0
 
@@ -179,7 +185,7 @@ class Upstreams:
 
     def keep(self, routes: Iterable[RouteDefinition]) -> None:
         """Let go of the upstreams that are none of these routes' any more."""
-        kept = {_key(route) for route in routes if route.reads == "proxy"}
+        kept = {_key(route) for route in routes if route.upstream is not None}
         for key in [key for key in self._by_key if key not in kept]:
             self._by_key.pop(key).close()
 

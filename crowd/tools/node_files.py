@@ -82,7 +82,7 @@ def warn_of(configuration: Configuration, place: str = "") -> None:
         destination = destination_of(consumer.url)
         if destination is not None and destination.lack:
             complain(f"{place}WARNING: consumer {consumer.name}: {destination.lack}")
-    for route in configuration.routes:
+    for route in (*configuration.routes, *configuration.pass_through):
         if found := _FOREIGN.search(route.path):
             complain(
                 f"{place}WARNING: route {route.path}: {found[0]} stands for itself there; expected <name> for one "

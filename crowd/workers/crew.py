@@ -179,7 +179,10 @@ class Crew(Service):
 
     def parts(self) -> list[tuple[str, bool, str]]:
         """Return the line of ``/readyz``: with one worker the node still serves."""
-        ready = sum(post.worker.takes_messages for post in self._posts)
+        # A node with only pass-through routes has none in the log that a worker could be waiting for.
+        stores = bool(self._configuration.routes)
+        workers = [post.worker for post in self._posts]
+        ready = sum(worker.takes_messages if stores else worker.ready for worker in workers)
         return [("workers", ready > 0 or self.draining, f"{ready} of {len(self._posts)}")]
 
     def workers(self) -> list[dict[str, Any]]:

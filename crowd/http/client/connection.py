@@ -50,6 +50,12 @@ class ClientConnection(Protocol):
     transport: Any  # an ITCPTransport, which zope says and types do not
     login: object = None
     """Whose login it waits for, between two steps."""
+    switched = False
+    """Whether 101 (Switching Protocols) was received: all further input is body."""
+    continued = False
+    """Whether 100 (Continue) was received."""
+    closing = False
+    """Whether it is sending its last buffered bytes; see `close_after_writes`."""
 
     def __init__(
         self, pool: Pool, first: Exchange, seconds: Callable[[], float],
@@ -105,18 +111,30 @@ class ClientConnection(Protocol):
         self._asked = True
         if self._write is None:
             self.transport.writeSequence((exchange.head, exchange.body))
-            return
-        request = exchange.head + exchange.body
-        sent = self._write(request)
-        if sent != len(request):
+        else:
+            self.write(exchange.head + exchange.body)
+        if exchange.is_duplex:
+            self.continued = False
+            exchange.sent(self)
+
+    def write(self, data: bytes) -> None:
+        """Write part of a request, directly to the socket until that first blocks."""
+        if self._write is not None:
+            sent = self._write(data)
+            if sent == len(data):
+                return
             self._write = None
-            self.transport.write(request[sent:] if isinstance(sent, int) else request)
+            if isinstance(sent, int):
+                data = data[sent:]
+        self.transport.write(data)
 
     def dataReceived(self, data: bytes) -> None:
         """Take a piece of the answer."""
         started_s = self._seconds()
         exchange = self.exchange
         if exchange is None or not self._asked:  # it speaks without having been asked
+            if self.closing:
+                return
             self.stop()
             if exchange is not None:
                 words = "an answer came before the request was sent"
@@ -130,9 +148,16 @@ class ClientConnection(Protocol):
 
     def _read(self, data: bytes) -> None:
         """Have llhttp read, and note what it refuses."""
+        if self.switched:
+            self.pieces.append(data)
+            return
         try:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+            if self.status == 101 and isinstance(error, httptools.HttpParserUpgrade):
+                self.switched, self.whole = True, False
+                self.pieces = [rest] if (rest := data[error.args[0] :]) else []
+                return
             self.flaw = self.flaw or f"no HTTP answer: {error}"
             self.refused = isinstance(error, httptools.HttpParserError)
             self.excess = True
@@ -170,13 +195,14 @@ class ClientConnection(Protocol):
 
     def resume(self) -> None:
         """Read again."""
-        self.progressed()
         self._paused = False
+        self.progressed()
         self.transport.resumeProducing()
 
     def progressed(self) -> None:
         """Give what comes next its time."""
-        self.due_s = self.pool.due_s()
+        if not self._paused:
+            self.due_s = self.pool.due_s()
 
     def release(self) -> None:
         """Carry another exchange, if that can be: the answer is whole."""
@@ -191,6 +217,13 @@ class ClientConnection(Protocol):
         self.pool.lost(self)
         if self.transport is not None:
             self.transport.abortConnection()
+
+    def close_after_writes(self) -> None:
+        """Drop the exchange, and close once everything written has been sent, or else at the timeout."""
+        self.exchange = None
+        self.closing = True
+        self.resume()
+        self.transport.loseConnection()
 
     def part(self) -> None:
         """End a connection that carries nothing, in good order: a reset would stand in the log of who is there.
@@ -243,7 +276,9 @@ class ClientConnection(Protocol):
             return
         status = self._parser.get_status_code()
         self.names = {name.lower() for name, _ in self.headers}
-        if status >= 200:
+        if status >= 200 or (
+            status == 101 and self.exchange is not None and self.exchange.upgrades
+        ):
             self.status = status
             self.version = self._parser.get_http_version()
             self._keeps_alive = self._parser.should_keep_alive()
@@ -257,6 +292,8 @@ class ClientConnection(Protocol):
             for name, value in self.headers
         ):
             self.flaw = f"found a body in an answer of status {status}; expected none"
+        elif status == 100:
+            self.continued = True
 
     def on_body(self, data: bytes) -> None:
         """Take a piece of the body."""

@@ -60,6 +60,20 @@ class Exchange:
     """Whose login it is a part of, if it is one's; see `Pool`."""
     late = ""
     """What there is none of in time."""
+    is_duplex = False
+    """Whether `sent` is to be called, because more than `head` and `body` may follow."""
+    upgrades = False
+    """Whether 101 (Switching Protocols) is a final response to it."""
+    idle_s_max = float("inf")
+    """How long a connection may have been idle to be reused for it."""
+
+    @property
+    def waits_for_client(self) -> bool:
+        """Whether it is waiting for the client's body, so that the upstream's timeout does not apply."""
+        return False
+
+    def sent(self, connection: ClientConnection) -> None:
+        """Continue after `head` and `body` were written. Only called if `is_duplex`."""
 
     def knows(self, connection: ClientConnection, data: bytes) -> bool:  # noqa: ARG002
         """Take `data`, the first that came, if it is an answer that need not be read; return whether it is."""

@@ -82,12 +82,16 @@ def one_hop_less(headers: Iterable[Field]) -> tuple[Field, ...] | None:
     return (*fields[:place], (name, b"%d" % left), *fields[place + 1 :])
 
 
-def read_head(read: Message, destination: HTTPAddress, through: Iterable[bytes]) -> bytes:
+def read_head(
+    read: Message, destination: HTTPAddress, through: Iterable[bytes], hop: Iterable[bytes] = ()
+) -> bytes:
     """Return the head of the request for a read, up to and with its empty line.
 
-    `through` are the nodes that it has come through, this one the last.
+    `through` are the nodes that it has come through, this one the last. `hop` are further header lines
+    for this hop only, such as the framing of a streamed body.
     """
     lines = passed_on(read, destination, sized=False)
+    lines += hop
     lines.append(b"%b: %b\r\n\r\n" % (THROUGH, b", ".join(through)))
     return b"\r\n".join(lines)
 
@@ -106,6 +110,11 @@ class AnswerHead(msgspec.Struct, frozen=True):
     length: int | None
     bodiless: bool
     dated: bool
+
+    @property
+    def switches_protocol(self) -> bool:
+        """Whether this accepts a WebSocket handshake: the bytes that follow have no HTTP framing."""
+        return self.status == 101
 
 
 def answer_head(
@@ -131,7 +140,7 @@ def answer_head(
         raise AttemptFailedError(FailureKind.MALFORMED, words)
     bodiless = asked_head or status in {204, 304}
     dropped = _HOP_BY_HOP | _named(lowered)
-    if status == 204:
+    if status in {101, 204}:
         dropped |= {b"content-length"}  # which RFC 9110, 8.6, forbids there
     fields: list[Field] = []
     length, dated, via = None, False, -1

@@ -154,11 +154,15 @@ class Pool:
         return under_way >= self.at_once_max
 
     def _begin(self, exchange: Exchange) -> None:
-        exchange.due_s = self._clock.seconds() + self._timeout_s
+        now_s = self._clock.seconds()
+        exchange.due_s = now_s + self._timeout_s
         if exchange.login is not None:
             connection = self._logins.pop(exchange.login, None)
         else:
             connection = self._idle.pop() if self._idle else None
+            if connection is not None and now_s + IDLE_S - connection.due_s > exchange.idle_s_max:
+                connection.part()
+                connection = None
         if connection is None:
             self._connect(exchange)
             return
@@ -342,9 +346,11 @@ class Pool:
         for connection in list(self._open):
             carried = connection.exchange
             if carried is None:
-                if connection.due_s <= now_s:
+                if connection.due_s <= now_s and connection.closing:
+                    connection.stop()
+                elif connection.due_s <= now_s:
                     connection.part()
-            elif connection.due_s > now_s:
+            elif connection.due_s > now_s or carried.waits_for_client:
                 carried.looked_at(connection)
             elif connection.proven:
                 words = f"{carried.late} within {self._timeout_s:g} s"

@@ -22,6 +22,8 @@ from crowd.http.client.head import HEAD_BYTES_MAX, answer_head
 from crowd.model.errors import AttemptFailedError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from crowd.http.client.connection import ClientConnection
     from crowd.http.client.head import AnswerHead
 
@@ -29,6 +31,10 @@ SENT_BYTES_MAX: Final = 64 << 10
 """A longer request is its connection's last: its answer may come before all of it went out, and the
 next one would wait behind the rest. As much is in the buffers of the systems at either end, which on
 Linux begin with 16 and 64 KiB."""
+
+
+def _already_closed(_: ClientConnection) -> None:
+    """Do nothing."""
 
 
 @implementer(IPushProducer)
@@ -39,7 +45,12 @@ class StreamedAnswer(BareAnswer):
     otherwise with the AttemptFailedError that cut it short.
     """
 
-    def __init__(self, head: AnswerHead, connection: ClientConnection) -> None:
+    def __init__(
+        self, head: AnswerHead, connection: ClientConnection,
+        abandon: Callable[[ClientConnection], None],
+    ) -> None:  # fmt: skip
+        """Wrap a response; `abandon` closes the connection if the rest of the body is not wanted."""
+        self._abandon = abandon
         self.head = head
         self.code = head.status
         self.phrase = head.phrase
@@ -61,6 +72,7 @@ class StreamedAnswer(BareAnswer):
     def ended(self, error: AttemptFailedError | None) -> None:
         """Take note that the body is whole, or else why it never will be."""
         self._connection = None
+        self._abandon = _already_closed  # the exchange's method would be a reference cycle
         done: Any = ResponseDone() if error is None else error
         self._end = Failure(done)  # type: ignore[no-untyped-call]  # Twisted's
         if self._protocol is not None:
@@ -96,8 +108,9 @@ class StreamedAnswer(BareAnswer):
     def stopProducing(self) -> None:
         """End the connection: nobody wants the rest."""
         connection, self._connection = self._connection, None
+        abandon, self._abandon = self._abandon, _already_closed
         if connection is not None:
-            connection.stop()
+            abandon(connection)
 
     loseConnection = stopProducing  # noqa: N815
 
@@ -150,7 +163,7 @@ class Read(Exchange):
         except AttemptFailedError as error:
             connection.cut(FailureKind(error.kind), error.words)
             return
-        answer = self._answer = StreamedAnswer(head, connection)
+        answer = self._answer = StreamedAnswer(head, connection, self._abandon)
         self.body = b""  # the request is not sent again
         if not (connection.whole or connection.flaw):
             connection.pause()
@@ -173,10 +186,18 @@ class Read(Exchange):
             if connection.exchange is not self:
                 return  # whoever took it wants no more
         if connection.whole:
-            connection.release()
-            answer.ended(None)
+            self._complete(connection, answer)
         elif connection.flaw:
             connection.cut(FailureKind.MALFORMED, connection.flaw)
+
+    def _complete(self, connection: ClientConnection, answer: StreamedAnswer) -> None:
+        """End the exchange: the whole response has been received."""
+        connection.release()
+        answer.ended(None)
+
+    def _abandon(self, connection: ClientConnection) -> None:
+        """Close the connection: the client no longer wants the response."""
+        connection.stop()
 
     def broke(self, connection: ClientConnection, error: AttemptFailedError) -> None:
         """Say that the body is over, or that there is no answer."""

@@ -8,6 +8,10 @@ Invariants: answers leave in the order of their requests. A deadline is absolute
 not renew it. What the connection holds is bounded: requests unanswered, bodies by the budget,
 answers unread by the transport's buffer; at a bound it is not read.
 
+A streamed body (``upload``) is outside the budget, and its deadline is renewed by every read. It belongs to
+the last request in the queue, and is read even while the client does not read the response: a client that
+reads only after it has sent everything would deadlock otherwise.
+
 This is the hot path: plain calls, no Deferred of its own, one object for a request.
 ``docs/internals/decisions/0002-llhttp-under-klein.md`` has the measurements.
 """
@@ -37,6 +41,7 @@ from crowd.http.server.proxies import plain
 from crowd.http.server.request import Request
 from crowd.http.server.request_parser import RequestParser, Stage
 from crowd.http.server.stream import Phase
+from crowd.http.server.upload import Upload
 
 if TYPE_CHECKING:
     from twisted.python.failure import Failure
@@ -47,6 +52,7 @@ if TYPE_CHECKING:
 
 _INF: Final = float("inf")
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+_TRUNCATED: Final = "the client closed the connection before the end of the body"
 DRAIN_IDLE_S: Final = 3.0
 """How long a kept connection may still bring a request while the node drains. Whoever posts more
 often than that hears "Connection: close" with an answer, and loses no request that was on its way
@@ -64,6 +70,8 @@ class Pause(enum.Flag):
     has requests unanswered for their answers."""
     UNREAD = enum.auto()
     """The producer does not read its answers."""
+    UPLOAD = enum.auto()
+    """The upstream is not ready for more of a streamed body."""
 
 
 @implementer(IHalfCloseableProtocol, IHandshakeListener)
@@ -77,7 +85,7 @@ class Channel(TwistedProtocol):
         self._shared = shared
         self._limits = shared.limits
         self._budget = shared.budget
-        self._request_parser = RequestParser(shared.limits, self)
+        self._request_parser = RequestParser(shared.limits, self, self._stream_body)
         self._queue: deque[Request] = deque()
         self._feeding = False
         self._lost = False
@@ -95,6 +103,9 @@ class Channel(TwistedProtocol):
         self._came = 0  # bytes of the body when that was last put off
         self._expecting: tuple[bytes, bytes, bytes] | None = None  # who waits for 100 (Continue)
         self._shakes_hands = False
+        self.upload: Upload | None = None  # the streamed body that is being read
+        self.is_unread = False  # whether the transport's write buffer is full
+        self._discard_until_s = 0.0  # after an early response
         self.client = b""
         self.scheme = b"http"
         self.deadline_s = 0.0
@@ -158,9 +169,9 @@ class Channel(TwistedProtocol):
             if request.half_closed is not None:
                 request.half_closed()
         stream = self._queue[0].stream if self._queue else None
-        if stream is not None and stream.phase is Phase.ASKED:
-            stream.due_s = self._shared.now_s + self._limits.gone_s
-            self._due_by(stream.due_s)
+        if stream is not None:
+            stream.half_closed()
+            self._due_by(self.deadline_s if stream.due_s == _INF else stream.due_s)
 
     def writeConnectionLost(self) -> None:
         """Nothing to do: after a refusal we only wait for the producer to go, or the sweep."""
@@ -178,6 +189,7 @@ class Channel(TwistedProtocol):
         self._held = 0
         self._rest.clear()
         self._request_parser.close()
+        self.upload = None
         for request in self._queue:
             if request.stream is not None:
                 request.stream.lost()
@@ -187,7 +199,9 @@ class Channel(TwistedProtocol):
 
     def pauseProducing(self) -> None:
         """Stop reading: the producer does not read its answers."""
-        self._pause_for(Pause.UNREAD)
+        self.is_unread = True
+        if self.upload is None:
+            self._pause_for(Pause.UNREAD)
         stream = self._queue[0].stream if self._queue else None
         if stream is not None:
             stream.pause()
@@ -195,6 +209,7 @@ class Channel(TwistedProtocol):
 
     def resumeProducing(self) -> None:
         """Read again: the answers went out."""
+        self.is_unread = False
         self._pause &= ~Pause.UNREAD
         self._shared.soon(self)
         stream = self._queue[0].stream if self._queue else None
@@ -249,6 +264,9 @@ class Channel(TwistedProtocol):
 
     def refused(self, reply: Reply) -> None:
         """Send `reply` when its turn comes, and end the connection."""
+        if self.upload is not None:
+            self._fail_upload(reply)
+            return
         self._budget.forget(self)
         asked = self._request_parser.asked
         request = Request(self, asked[0], b"", [], Fields([]), b"", 0, False)
@@ -261,6 +279,91 @@ class Channel(TwistedProtocol):
         shown = self._shared.shown
         request.reply(*((reply, ()) if shown is None else shown(*asked, reply)))
 
+    # --- Streamed request bodies (`upload.Upload`) ----------------------------------------------------
+
+    def _stream_body(
+        self, method: bytes, target: bytes, headers: list[Field], fields: Fields,
+        *, alive: bool, expects: bool,
+    ) -> Upload | None:  # fmt: skip
+        """Dispatch a request before its body, if its handler takes the body as a stream."""
+        shared = self._shared
+        if shared.streams_body is None or not shared.streams_body(method, target):
+            return None
+        shared.requests += 1
+        # A response that begins before the body has ended closes the connection: see `upload_ended`.
+        request = Request(self, method, target, headers, fields, b"", 0, False)
+        request.old_version = self._request_parser.old_version
+        alive = alive and not request.old_version
+        upload = self.upload = Upload(self, fields.length, keep_alive=alive, expects=expects)
+        self._watched = None
+        self._queue.append(request)
+        shared.handle(request)
+        return upload
+
+    def tunnel(self, request: Request) -> Upload:
+        """Return all input behind `request` as its body. Call it from the request's handler."""
+        request.keep_alive = False
+        self._request_parser.is_full = False
+        upload = self.upload = Upload(self, None, keep_alive=False, expects=False)
+        self._request_parser.tunnel(upload)
+        return upload
+
+    def pause_upload(self) -> None:
+        """Stop reading the streamed body."""
+        self._pause_for(Pause.UPLOAD)
+
+    def resume_upload(self) -> None:
+        """Continue reading the streamed body."""
+        if Pause.UPLOAD in self._pause:
+            self._pause &= ~Pause.UPLOAD
+            self._shared.soon(self)
+
+    def send_continue(self) -> None:
+        """Send 100 (Continue) for the request whose turn it is."""
+        self._send(_CONTINUE)
+        self._shared.soon(self)  # which starts the body's deadline
+
+    def upload_ended(self, *, keep_alive: bool) -> None:
+        """Go on to the next request, unless the response has already announced the connection's end."""
+        self.resume_upload()
+        self.upload = self._watched = None
+        request = self._queue[-1]
+        unanswered = request.stream is not None and request.stream.phase is Phase.ASKED
+        request.keep_alive = keep_alive and unanswered and not self._shared.draining
+        if not request.keep_alive:
+            self._request_parser.end()
+        elif len(self._queue) >= self._limits.pipeline_max:
+            self._request_parser.is_full = True
+        if self.is_unread:
+            self._pause_for(Pause.UNREAD)
+
+    def _watch_upload(self, upload: Upload) -> None:
+        """Forward what was parsed of a streamed body, and renew its deadline."""
+        self._watched = Stage.BODY
+        self._read_by_s = self._shared.now_s + self._limits.body_s
+        self._due_by(_INF)
+        upload.flush()
+
+    def _fail_upload(self, reply: Reply) -> None:
+        """End a request whose streamed body is malformed, truncated or stalled."""
+        stream = self._queue[-1].stream
+        self._discard_upload()
+        if stream is not None:
+            stream.reject(reply)
+
+    def _discard_upload(self) -> None:
+        """Read and drop the rest of a streamed body, so that the client gets to read the response."""
+        self.resume_upload()
+        self.upload = self._watched = None
+        self._request_parser.discard()
+        self._discard_until_s = self._shared.now_s + self._limits.discard_s
+
+    def _linger(self) -> None:
+        """Keep the connection open while the client is still sending a discarded body."""
+        if self._discard_until_s and not self._queue:
+            idle_by_s = self._shared.now_s + self._limits.discard_idle_s
+            self.deadline_s = min(idle_by_s, self._discard_until_s)
+
     # --- Reading ------------------------------------------------------------------------------------
 
     def _feed(self, data: bytes) -> None:
@@ -270,6 +373,7 @@ class Channel(TwistedProtocol):
         """
         request_parser = self._request_parser
         if request_parser.stage is Stage.REFUSED or request_parser.stage is Stage.ENDED:
+            self._linger()
             return
         self._feeding = True
         taken = request_parser.feed(data)
@@ -286,7 +390,7 @@ class Channel(TwistedProtocol):
             self.deadline_s = self._shared.idle_by_s
         if request_parser.stage is Stage.HEAD or request_parser.stage is Stage.BODY:
             self._partial(request_parser.stage)
-        if queue and self._budget.used > self._budget.bytes_max:
+        if queue and self._budget.used > self._budget.bytes_max and self.upload is None:
             self._wait()
 
     def _stop_at(self, data: bytes, taken: int) -> None:
@@ -310,6 +414,10 @@ class Channel(TwistedProtocol):
 
     def _last_request(self) -> None:
         """Close once everything that was read is answered."""
+        if self.upload is not None and self._request_parser.stage is Stage.TUNNEL:
+            self.upload.finish()
+        elif self.upload is not None:
+            self._fail_upload(problems.problem_reply(problems.BAD_REQUEST, _TRUNCATED))
         self._request_parser.end()
         if self._queue:
             self._queue[-1].keep_alive = False
@@ -324,6 +432,9 @@ class Channel(TwistedProtocol):
 
         And see that there is room for the rest of a body.
         """
+        if self.upload is not None:
+            self._watch_upload(self.upload)
+            return
         if stage is not self._watched:
             self._watched = stage
             self._came = 0
@@ -502,7 +613,12 @@ class Channel(TwistedProtocol):
 
     def last(self) -> None:
         """Take no more requests."""
-        self._request_parser.end()
+        if self.upload is None:
+            self._request_parser.end()
+
+    def is_first(self, request: Request) -> bool:
+        """Return whether all requests before `request` have been answered."""
+        return self._queue[0] is request
 
     def ready(self, request: Request) -> None:
         """Have an answer in pieces begin now, or when its turn comes."""
@@ -530,10 +646,9 @@ class Channel(TwistedProtocol):
             self._after(request)
             self._shared.soon(self)
 
-    @property
-    def is_unread(self) -> bool:
-        """Whether the transport holds as much as it may."""
-        return Pause.UNREAD in self._pause
+    def gone_by_s(self) -> float:
+        """Return when a client that has closed its sending side is considered gone."""
+        return self._shared.now_s + self._limits.gone_s
 
     def unread_until_s(self) -> float:
         """Return when a reader is to have taken what the transport holds from now on."""
@@ -544,13 +659,19 @@ class Channel(TwistedProtocol):
     def _close(self) -> None:
         """Close, giving a refused producer, which may still be sending, time to read why."""
         self.deadline_s = self._shared.now_s + self._limits.linger_s
+        if self.upload is not None and self._request_parser.stage is not Stage.TUNNEL:
+            self._discard_upload()
+        self.upload = None
         refused = self._request_parser.stage is Stage.REFUSED and not self._read_lost
+        if refused:
+            self._linger()
         if refused and self.scheme == b"http" and not self._lost:
             half = getattr(self.transport, "loseWriteConnection", None)
             if half is not None:
                 half()
                 return
-        self._hang_up()
+        if not (refused and self._discard_until_s):
+            self._hang_up()
 
     def _hang_up(self) -> None:
         """Close when everything that was written has gone out. Nothing happens after the first time.
@@ -581,12 +702,19 @@ class Channel(TwistedProtocol):
             self.deadline_s = now_s + self._limits.linger_s
             self._request_parser.end()
             self._hang_up()
+        elif self._discard_until_s and not (self._queue or self._hung_up):
+            self._discard_until_s = 0.0
+            self.deadline_s = now_s + self._limits.linger_s
+            self._hang_up()
         elif stream is not None and stream.due_s <= now_s:
             self.abort()
+        elif self.upload is not None and not self.upload.waits_for_client:
+            self._read_by_s = now_s + self._limits.body_s
+            self._due_by(self._shared.answer_by_s)
         elif self._watched is not None and self._read_by_s <= now_s:
             if self._waits:
                 self._request_parser.refuse(problems.in_flight_full())
-            elif self._watched is Stage.BODY and self._flows():
+            elif self._watched is Stage.BODY and self.upload is None and self._flows():
                 self._read_by_s = now_s + self._limits.body_s
                 self._due_by(_INF)
             else:

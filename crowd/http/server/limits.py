@@ -36,3 +36,7 @@ class WebLimits(msgspec.Struct, frozen=True):
     unread_s: float = 30.0
     gone_s: float = 3.0  # For a read whose reader sends no more, and most likely is gone.
     linger_s: float = 2.0  # For a refused producer to read the answer before the connection ends.
+    # After an early response, the rest of a streamed body is discarded: many clients read only once they
+    # have sent everything. For this long at most, and until the client is silent for `discard_idle_s`.
+    discard_s: float = 30.0
+    discard_idle_s: float = 5.0

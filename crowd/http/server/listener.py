@@ -69,6 +69,7 @@ class Producers(Factory):
         self.handle = router.handle
         self.at_head = router.at_head
         self.shown: Shown | None = router.shown
+        self.streams_body = router.streams_body
         self.draining = False
         self.connections_refused = 0
         self.requests = 0  # `Channel` counts them
@@ -93,6 +94,7 @@ class Producers(Factory):
         self.handle = router.handle
         self.at_head = router.at_head
         self.shown = router.shown
+        self.streams_body = router.streams_body
 
     def buildProtocol(self, addr: IAddress | None) -> Channel | None:
         """Return a connection's protocol, or None if there are too many of them."""

@@ -92,6 +92,9 @@ NO_QUORUM: Final = Problem(503, "no-quorum", "Not stored: no majority of the nod
 BACKLOG_FULL: Final = Problem(503, "backlog-full", "Not stored: the backlog is full")
 DRAINING: Final = Problem(503, "draining", "Not stored: this node is stopping")
 TOO_MANY_READS: Final = Problem(503, "too-many-reads", "Too many reads are under way")
+PASS_THROUGH_FULL: Final = Problem(
+    503, "pass-through-full", "Not forwarded: too many pass-through connections are open"
+)
 UPSTREAM_UNREACHABLE: Final = Problem(502, "upstream-unreachable", "The upstream is not reachable")
 UPSTREAM_BROKEN: Final = Problem(502, "upstream-broken", "The upstream ended without an answer")
 UPSTREAM_MALFORMED: Final = Problem(502, "upstream-malformed", "The upstream's answer is no HTTP")
@@ -116,7 +119,7 @@ PROBLEMS: Final = (
     HEAD_TOO_LARGE, INTERNAL, CODING, VERSION, NOT_STORED, NO_QUORUM, BACKLOG_FULL,
     DRAINING, OUTCOME_UNKNOWN, BAD_CHANGE, NO_TOKEN, FOREIGN_ORIGIN, UNKNOWN_MEMBER, CHANGE_REFUSED,
     NOT_JSON, BAD_QUERY, UNKNOWN_CONSUMER, UNKNOWN_LETTER, UNKNOWN_ORDER, BACKLOG_LEFT, NOT_HERE,
-    TOO_MANY_READS, UPSTREAM_UNREACHABLE, UPSTREAM_BROKEN, UPSTREAM_MALFORMED,
+    TOO_MANY_READS, PASS_THROUGH_FULL, UPSTREAM_UNREACHABLE, UPSTREAM_BROKEN, UPSTREAM_MALFORMED,
     UPSTREAM_HEAD_TOO_LARGE, UPSTREAM_TOO_SLOW, LOOP,
     NO_CREDENTIAL, UNKNOWN_CREDENTIAL, FOREIGN_PAGE, MALFORMED_BODY,
     UNSUPPORTED_TYPE, UNSUPPORTED_CODING, SCHEMA_MISMATCH, TOO_MANY, WRONG_SIGNATURE, WRONG_CERTIFICATE,

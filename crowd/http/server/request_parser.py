@@ -8,6 +8,10 @@ read, how long that may take, and the answers. No I/O and no clock: bytes in, ca
     BETWEEN -> HEAD -> BODY -> BETWEEN   a request was read
     BODY -> ENDED                        it was the connection's last one; the rest is dropped
     any -> REFUSED                       what came is refused; the rest is dropped
+    BETWEEN -> TUNNEL                    a WebSocket handshake was read; the rest is not HTTP
+
+A body is collected and handed on with its request, unless it is large or of unknown length and
+`stream_body` returns an `Upload` for it. Then it has no size limit, and goes there chunk by chunk.
 
 llhttp refuses what smuggles requests past proxies: Content-Length beside
 Transfer-Encoding, a second Content-Length, bare CR and LF, bad chunk sizes
@@ -56,9 +60,12 @@ from crowd.http.server.limits import SLICE_BYTES
 from crowd.http.server.target import from_absolute, is_target
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from crowd.http.server.fields import Field, Fields
     from crowd.http.server.limits import WebLimits
     from crowd.http.server.reply import Reply
+    from crowd.http.server.upload import Upload
 
 _FRAMING_FACTOR: Final = 8
 """A chunk of one byte takes six: a body in tiny chunks passes, endless extensions do not."""
@@ -83,6 +90,7 @@ class Stage(enum.Enum):
     BODY = enum.auto()
     ENDED = enum.auto()
     REFUSED = enum.auto()
+    TUNNEL = enum.auto()
 
 
 class Receiver(Protocol):
@@ -133,7 +141,10 @@ class RequestParser:
 
     log = Logger()
 
-    def __init__(self, limits: WebLimits, receiver: Receiver) -> None:
+    def __init__(
+        self, limits: WebLimits, receiver: Receiver,
+        stream_body: Callable[..., Upload | None] | None = None,
+    ) -> None:  # fmt: skip
         self.stage = Stage.BETWEEN
         self.old_version = False
         """Whether the request that was read last came as HTTP/1.0."""
@@ -143,6 +154,11 @@ class RequestParser:
         """What came of the body that is being read."""
         self._limits = limits
         self._receiver = receiver
+        self._stream_body = stream_body
+        self._upload: Upload | None = (
+            None  # where the body that is being read goes, if it is streamed
+        )
+        self._buffered_bytes_max = min(SLICE_BYTES, limits.body_bytes_max)
         self._parser = _parser(self)
         self._always_measure = limits.head_bytes_max < SLICE_BYTES
         self._refusal: Reply | None = None
@@ -190,6 +206,7 @@ class RequestParser:
                 piece = data[start : after_end(self._raw[-3:], data, start)]
                 self._raw += piece
             else:
+                self._relay(data, start)
                 return size
             start += len(piece)
             given = piece if self._line_read or stage is Stage.BODY else self._behind_line()
@@ -212,6 +229,12 @@ class RequestParser:
             ):
                 self._count(len(piece))
         return start
+
+    def _relay(self, data: bytes, start: int) -> None:
+        """Pass input that is not parsed to the tunnel, if there is one."""
+        if self.stage is Stage.TUNNEL and self._upload is not None:
+            self._upload.append(data[start:])
+            self._upload.flush()
 
     def _be_lenient(self, new_bytes: int) -> None:
         """Have llhttp take control characters in values, and refuse at once what else it would take then."""
@@ -337,6 +360,16 @@ class RequestParser:
         if self.stage is not Stage.REFUSED:
             self.stage = Stage.ENDED
 
+    def tunnel(self, upload: Upload) -> None:
+        """Pass all input behind the request that was just read to `upload`, unparsed."""
+        self.stage = Stage.TUNNEL
+        self._upload = upload
+
+    def discard(self) -> None:
+        """Drop the rest of a streamed body, and all input behind it."""
+        self.stage = Stage.REFUSED
+        self._upload = None
+
     def close(self) -> None:
         """Let go of all that came, of the parser and of the receiver; there is nothing more to do.
 
@@ -345,7 +378,7 @@ class RequestParser:
         self.stage = Stage.REFUSED
         self._parser = None
         self._receiver = _NOBODY
-        self._refusal = self._around_key = self._grown = None
+        self._refusal = self._around_key = self._grown = self._stream_body = self._upload = None
         self._body = self._raw = self._head_seen = self._known = b""
         self._head, self._headers, self._sorted = [], [], []
         self._fields = _NO_FIELDS
@@ -405,10 +438,10 @@ class RequestParser:
             if expects or fields.transfer is not None:
                 self._known = b""
         length = fields.length or 0
-        if fields.transfer is not None:
-            length = self._limits.body_bytes_max
-        elif length > self._limits.body_bytes_max:
-            self._stop(problems.BODY_TOO_LARGE, f"over {self._limits.body_bytes_max} bytes")
+        if length > self._buffered_bytes_max or expects or fields.transfer is not None:
+            if self._begin_upload(expects=expects):
+                return
+            length = self._bytes_to_collect(fields)
         reply = self._receiver.head(length, method, self._target, fields, expects=expects)
         if reply is not None:
             self._refusal = reply
@@ -420,6 +453,10 @@ class RequestParser:
         Not one object for each part: of two bytes, which a chunk may have, it would take 40 times
         what is counted of it.
         """
+        if self._upload is not None:
+            self._upload.append(data)
+            self.body_bytes += len(data)
+            return
         if self._grown is not None:
             self._grown += data
         elif self._body:
@@ -440,6 +477,10 @@ class RequestParser:
             self._check_trailers(self._headers)
         self.stage = Stage.BETWEEN if self._alive else Stage.ENDED
         self._seen_bytes = 0
+        if self._upload is not None:
+            upload, self._upload = self._upload, None
+            upload.finish()
+            return
         body, self._body = self._body, b""  # the receiver's alone: not counted once it is answered
         if self._grown is not None:
             body, self._grown = bytes(self._grown), None
@@ -448,6 +489,26 @@ class RequestParser:
         )
 
     # --- Off the hot path ----------------------------------------------------------------------
+
+    def _begin_upload(self, *, expects: bool) -> bool:
+        """Offer the request without its body; return whether the receiver takes the body as a stream."""
+        if self._stream_body is not None:
+            self._upload = self._stream_body(
+                self._method, self._target, self._head, self._fields,
+                alive=self._alive, expects=expects,
+            )  # fmt: skip
+        if self._upload is None:
+            return False
+        self._known = b""
+        return True
+
+    def _bytes_to_collect(self, fields: Fields) -> int:
+        """Return the largest size that a collected body can have; refuse one that is over the limit."""
+        bytes_max = self._limits.body_bytes_max
+        length = bytes_max if fields.transfer is not None else fields.length or 0
+        if length > bytes_max:
+            self._stop(problems.BODY_TOO_LARGE, f"over {bytes_max} bytes")
+        return length
 
     def _without_line(self, raw: bytes) -> None:
         """Wait for the rest of a request line, or refuse what will never be one."""

@@ -27,6 +27,8 @@ class Answering(Protocol):
     """The answer to a head alone, if there is one: None where no route has a door."""
     shown: Shown | None
     """How browsers are answered where something is wrong: None where no route cares."""
+    streams_body: Callable[[bytes, bytes], bool] | None
+    """Whether the handler for a method and target takes the body as a stream. None if no handler does."""
 
     def handle(self, request: Request) -> None:
         """Have a request answered, at once or later."""

@@ -19,6 +19,8 @@ import enum
 from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from crowd.http.client.head import AnswerHead
     from crowd.http.server.fields import Field
     from crowd.http.server.reply import Reply
@@ -29,6 +31,7 @@ _LAST_CHUNK: Final = b"0\r\n\r\n"
 _CHUNKED: Final = b"Transfer-Encoding: chunked\r\n"
 _ALIVE: Final = b"Connection: keep-alive\r\n\r\n"
 _CLOSE: Final = b"Connection: close\r\n\r\n"
+_UPGRADE: Final = b"Upgrade: websocket\r\nConnection: Upgrade\r\n\r\n"
 
 
 class Source(Protocol):
@@ -62,6 +65,10 @@ class Stream:
 
     def __init__(self, request: Request, source: Source) -> None:
         """Open the stream; the request's handler calls nothing else of the request from here on."""
+        self.may_idle = False
+        """Set for a response that can be silent for long, so that no failing write reveals a closed client."""
+        self._half_closed = False
+        self._start: Callable[[], None] | None = None
         self.phase = Phase.ASKED
         self.due_s = _INF  # when the reader is to have done something
         self._request = request
@@ -78,12 +85,22 @@ class Stream:
 
     # --- The source's side ----------------------------------------------------------------------
 
+    def when_first(self, start: Callable[[], None]) -> None:
+        """Call `start` once all earlier requests of the connection have been answered.
+
+        Pipelined requests that may have side effects are processed in order (RFC 9112, 9.3.2). From then on
+        the request is outside the budget: the caller limits how many are in flight.
+        """
+        self._start = start
+        if self._channel.is_first(self._request):
+            self.turn()
+
     def begin(self, head: AnswerHead) -> None:
         """Send `head` when its turn has come."""
         if self.phase is not Phase.ASKED:
             return
         request = self._request
-        framed = head.bodiless or head.length is not None
+        framed = head.bodiless or head.length is not None or head.switches_protocol
         self._chunked = not (framed or request.old_version)
         lines = [b"HTTP/1.1 %d %b\r\n" % (head.status, head.phrase)]
         lines += [b"%b: %b\r\n" % field for field in head.fields]
@@ -91,7 +108,9 @@ class Stream:
             lines.append(self._channel.date)
         if self._chunked:
             lines.append(_CHUNKED)
-        lines.append(_ALIVE if request.keep_alive else _CLOSE)
+        lines.append(
+            _UPGRADE if head.switches_protocol else _ALIVE if request.keep_alive else _CLOSE
+        )
         self._head = b"".join(lines)
         self.phase = Phase.READY
         self._channel.ready(request)
@@ -109,6 +128,25 @@ class Stream:
                 self._emit(_LAST_CHUNK)
             if self._corked is None:
                 self._finish()
+
+    def truncate(self) -> None:
+        """Close the connection after what was written, without marking the body as complete."""
+        if self.phase is Phase.LIVE and not self._request.old_version:
+            self._request.keep_alive = self._chunked = False
+            self._channel.last()
+            self.end()
+        else:
+            self.cut()
+
+    def reject(self, reply: Reply) -> None:
+        """Abandon the source, and send `reply` if no response has begun; otherwise end the connection."""
+        if self.phase is Phase.ASKED:
+            self.phase = Phase.OVER
+            self._request.stream = None
+            self._source.over(whole=False)
+            self._request.reply(reply)
+        else:
+            self.cut()
 
     def cut(self) -> None:
         """End the connection; the source hears nothing more."""
@@ -133,6 +171,11 @@ class Stream:
         Not while answers before this one fill the transport: over TLS that says so once, and would
         take all that comes. When they are taken the channel calls again.
         """
+        if self._start is not None and self.phase is Phase.ASKED:
+            start, self._start = self._start, None
+            start()
+            if not self._request.finished:  # a whole reply has given its share back
+                self._channel.release(self._request)
         if self.phase is not Phase.READY:
             return
         if self._channel.is_unread:
@@ -163,6 +206,12 @@ class Stream:
         else:
             self._finish()
 
+    def half_closed(self) -> None:
+        """Start the deadline for a client that has closed its sending side, and is probably gone."""
+        self._half_closed = True
+        if self.phase is Phase.ASKED or (self.may_idle and not self._channel.is_unread):
+            self.due_s = self._channel.gone_by_s()
+
     def lost(self) -> None:
         """Take note that the reader is gone."""
         if self.phase is not Phase.OVER:
@@ -171,6 +220,8 @@ class Stream:
             self._close(whole=False)
 
     def _emit(self, data: bytes) -> None:
+        if self._half_closed and self.may_idle:
+            self.half_closed()
         if self._corked is not None:
             self._corked.append(data)
         else:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from crowd.config.policy import ANY_METHOD
 from crowd.producers.door.asked import Reason, Refused
 
 if TYPE_CHECKING:
@@ -45,10 +46,9 @@ class Origins:
             tuple(each.encode("ascii").split(b"*", 1)) for each in policy.origins if "://*." in each
         )
         self._any_field = "*" in policy.headers
-        self._leave = (
-            (b"Access-Control-Allow-Methods", ", ".join(sorted(methods)).encode("ascii")),
-            (b"Access-Control-Max-Age", b"%d" % policy.max_age_s),
-        )
+        self._any_method = ANY_METHOD in methods
+        self._methods = ", ".join(sorted(methods)).encode("ascii")
+        self._max_age = (b"Access-Control-Max-Age", b"%d" % policy.max_age_s)
         self._allowed_fields = ", ".join(policy.headers).encode("ascii")
         self._credentials: tuple[Field, ...] = (
             ((b"Access-Control-Allow-Credentials", b"true"),) if policy.credentials else ()
@@ -97,7 +97,11 @@ class Origins:
             allowed = wanted
         fields = ((b"Access-Control-Allow-Headers", allowed),) if allowed else ()
         own = [each for each in self._answer(origin) if each not in (_VARY_ORIGIN, *self._exposed)]
-        return (*own, *self._leave, *fields, _VARY_PREFLIGHT)
+        methods = self._methods
+        if self._any_method:  # browsers ignore "*" for requests with credentials
+            methods = asked.get(b"access-control-request-method", methods)
+        leave = ((b"Access-Control-Allow-Methods", methods), self._max_age)
+        return (*own, *leave, *fields, _VARY_PREFLIGHT)
 
     def _answer(self, origin: bytes) -> tuple[Field, ...]:
         if self._all:

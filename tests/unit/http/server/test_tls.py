@@ -36,7 +36,7 @@ def now() -> datetime:
 class Seen:
     """A router that answers with who the producer proved to be."""
 
-    at_head = shown = None
+    at_head = shown = streams_body = None
 
     def __init__(self) -> None:
         self.certificates: list[Any] = []

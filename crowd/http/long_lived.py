@@ -1,0 +1,92 @@
+"""Where a WebSocket or an event stream can be ended without splitting a frame or an event. Pure.
+
+Both classes observe the bytes that go from the upstream to the client, and buffer no payload.
+RFC 6455, sections 5.2 (framing) and 7.4.1 (status codes); HTML standard, section 9.2.5 (event streams).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+GOING_AWAY: Final = b"\x88\x02\x03\xe9"
+"""A server's Close frame with status 1001, "going away"."""
+
+EVENT_STREAM: Final = b"text/event-stream"
+
+_CLOSE_OPCODE: Final = 0x8
+_EXTENDED_LENGTH_BYTES: Final = {126: 2, 127: 8}
+_EVENT_ENDS: Final = (b"\n\n", b"\r\r", b"\n\r\n", b"\r\r\n")
+
+
+def header_tokens(headers: Iterable[tuple[bytes, bytes]], lowered_name: bytes) -> list[bytes]:
+    """Return the elements of a comma-separated header, in lower case and without parameters."""
+    return [
+        element.partition(b";")[0].strip().lower()
+        for name, value in headers
+        if name.lower() == lowered_name
+        for element in value.split(b",")
+    ]
+
+
+class FrameTracker:
+    """Finds the boundaries between WebSocket frames. `saw_close`: a Close frame has begun."""
+
+    def __init__(self) -> None:
+        self.saw_close = False
+        self._header = b""  # incomplete, so at most 13 bytes
+        self._payload_bytes_left = 0
+
+    @property
+    def at_boundary(self) -> bool:
+        """Whether the data so far ends with a complete frame."""
+        return not (self._header or self._payload_bytes_left)
+
+    def feed(self, data: bytes, *, stop_at_boundary: bool = False) -> int:
+        """Observe `data`, or only up to the next boundary; return how many bytes were observed."""
+        offset = 0
+        while offset < len(data) and not (stop_at_boundary and self.at_boundary):
+            if self._payload_bytes_left:
+                step = min(self._payload_bytes_left, len(data) - offset)
+                self._payload_bytes_left -= step
+            else:
+                part = data[offset : offset + _header_bytes(self._header) - len(self._header)]
+                step = len(part)
+                self._header += part
+                if len(self._header) == _header_bytes(self._header):
+                    self._begin_payload()
+            offset += step
+        return offset
+
+    def _begin_payload(self) -> None:
+        header, self._header = self._header, b""
+        self.saw_close |= header[0] & 0x0F == _CLOSE_OPCODE
+        length = header[1] & 0x7F
+        extended = _EXTENDED_LENGTH_BYTES.get(length, 0)
+        self._payload_bytes_left = int.from_bytes(header[2 : 2 + extended]) if extended else length
+
+
+def _header_bytes(start: bytes) -> int:
+    """Return the size of the frame header that begins with `start`, as far as that shows it."""
+    if len(start) < 2:
+        return 2
+    mask_bytes = 4 if start[1] & 0x80 else 0
+    return 2 + _EXTENDED_LENGTH_BYTES.get(start[1] & 0x7F, 0) + mask_bytes
+
+
+class EventTracker:
+    """Detects whether an event stream is between two events."""
+
+    def __init__(self) -> None:
+        self._tail = b"\n\n"
+
+    @property
+    def at_boundary(self) -> bool:
+        """Whether the data so far ends with an empty line."""
+        return self._tail.endswith(_EVENT_ENDS)
+
+    def feed(self, data: bytes) -> None:
+        """Observe `data`."""
+        self._tail = (self._tail + data[-3:])[-3:]

@@ -1,0 +1,108 @@
+"""A request body that is forwarded while it arrives, with backpressure.
+
+The parser appends chunks, and the channel flushes them to the sink after each slice of input. The client's
+side of a WebSocket is the same thing: a body of unknown length that ends with the connection.
+
+Invariant: at most one slice is buffered here. The client's connection is not read while there is
+buffered data and no sink, or while the sink has paused it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from crowd.http.server.channel import Channel
+
+
+class UploadSink(Protocol):
+    """The receiver of a streamed body. `finish` is only called if the body is complete."""
+
+    def write(self, data: bytes) -> None:
+        """Receive a non-empty part of the body."""
+
+    def finish(self) -> None:
+        """Receive the end of the body."""
+
+
+class Upload:
+    """One streamed request body. `length` is its Content-Length, or None if that is unknown."""
+
+    def __init__(
+        self, channel: Channel, length: int | None, *, keep_alive: bool, expects: bool
+    ) -> None:
+        self.length = length
+        self.expects_continue = expects
+        """Whether the client is still waiting for 100 (Continue)."""
+        self._channel = channel
+        self._keep_alive = keep_alive
+        self._sink: UploadSink | None = None
+        self._chunks: list[bytes] = []
+        self._paused = False
+        self._complete = False
+
+    @property
+    def waits_for_client(self) -> bool:
+        """Whether progress depends on the client, rather than on the upstream."""
+        return self._sink is not None and not (self._paused or self.expects_continue)
+
+    # --- Called by the parser and the channel -----------------------------------------------------
+
+    def append(self, data: bytes) -> None:
+        """Buffer a part of the body until `flush`, so that tiny chunks become one write."""
+        self.expects_continue = False
+        self._chunks.append(data)
+
+    def flush(self) -> None:
+        """Write the buffered data to the sink, or pause the client until there is one."""
+        if not self._chunks:
+            return
+        if self._sink is None:
+            self.pause()
+        else:
+            chunks, self._chunks = self._chunks, []
+            self._sink.write(b"".join(chunks))
+
+    def finish(self) -> None:
+        """Mark the body as complete."""
+        self._complete = True
+        self.expects_continue = False
+        if self._channel.upload is self:
+            self._channel.upload_ended(keep_alive=self._keep_alive)
+        self._deliver()
+
+    # --- Called by the sink -----------------------------------------------------------------------
+
+    def attach(self, sink: UploadSink) -> None:
+        """Deliver the body to `sink`, starting with what is buffered."""
+        self._sink = sink
+        self.resume()
+        self._deliver()
+
+    def detach(self) -> None:
+        """Stop delivering. The channel discards the rest once the response is complete."""
+        self._sink = None
+
+    def send_continue(self) -> None:
+        """Ask the client for the body, if it is waiting for that."""
+        if self.expects_continue and self._channel.upload is self:
+            self.expects_continue = False
+            self._channel.send_continue()
+
+    def pause(self) -> None:
+        """Stop reading from the client."""
+        self._paused = True
+        if self._channel.upload is self:
+            self._channel.pause_upload()
+
+    def resume(self) -> None:
+        """Continue reading from the client."""
+        self._paused = False
+        if self._channel.upload is self:
+            self._channel.resume_upload()
+
+    def _deliver(self) -> None:
+        self.flush()
+        if self._complete and self._sink is not None:
+            sink, self._sink = self._sink, None
+            sink.finish()

@@ -1,0 +1,91 @@
+"""Concurrency limits for pass-through routes, shared by all routes of one process.
+
+Ordinary requests and long-lived streams (WebSockets, event streams) have separate limits, so that idle
+streams do not block logins. Stored routes count against neither.
+
+Invariant: pass-through connections never use more than half of the process's file descriptors. Each
+takes two, so each of the two limits is capped at an eighth of them.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import TYPE_CHECKING, Final, Protocol
+
+from crowd.sockets import descriptors
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterable
+
+DESCRIPTORS_PER_SLOT: Final = 8
+
+
+class SlotKind(enum.Enum):
+    """Which limit a connection counts against. The value is its key in ``[limits]``."""
+
+    REQUEST = "pass_through"
+    STREAM = "streams"
+
+
+class SlotHolder(Protocol):
+    """A pass-through request in flight. `settings` are those of its route when it began."""
+
+    settings: Hashable
+
+    def retire(self) -> None:
+        """Close in an orderly way if this is a long-lived stream."""
+
+
+class PassThroughSlots:
+    """The pass-through requests in flight, by the limit that they count against."""
+
+    def __init__(
+        self, requests_max: int, streams_max: int,
+        descriptors_max: Callable[[], int] = descriptors.limit,
+    ) -> None:  # fmt: skip
+        self._configured = {SlotKind.REQUEST: requests_max, SlotKind.STREAM: streams_max}
+        self._descriptors_max = descriptors_max  # a node raises it after this is built
+        self._holders: dict[SlotKind, set[SlotHolder]] = {kind: set() for kind in SlotKind}
+        self._current: frozenset[Hashable] | None = None
+
+    def in_use(self, kind: SlotKind) -> int:
+        """Return how many slots of a kind are taken."""
+        return len(self._holders[kind])
+
+    def limit(self, kind: SlotKind) -> int:
+        """Return how many slots of a kind there are."""
+        configured, descriptors_max = self._configured[kind], self._descriptors_max()
+        if descriptors_max < 0:  # unlimited
+            return configured
+        return min(configured, descriptors_max // DESCRIPTORS_PER_SLOT)
+
+    def describe_limit(self, kind: SlotKind) -> str:
+        """Return which limit was reached, and the setting that raises it."""
+        limit = self.limit(kind)
+        setting = f"limits.{kind.value}" if limit == self._configured[kind] else "ulimit -n"
+        return f"this process has reached its limit of {limit} ({setting})"
+
+    def acquire(self, holder: SlotHolder, kind: SlotKind) -> bool:
+        """Give `holder` a slot of this kind in place of any that it has; False if none is free."""
+        holders = self._holders[kind]
+        if holder not in holders and len(holders) >= self.limit(kind):
+            return False
+        self.release(holder)
+        holders.add(holder)
+        return True
+
+    def release(self, holder: SlotHolder) -> None:
+        """Free the slot of `holder`, if it has one."""
+        for holders in self._holders.values():
+            holders.discard(holder)
+
+    def is_retired(self, settings: Hashable) -> bool:
+        """Return whether a reload has replaced these route settings, or the process is stopping."""
+        return self._current is not None and settings not in self._current
+
+    def retire_all_except(self, current: Iterable[Hashable]) -> None:
+        """Close the long-lived streams of all routes whose settings are not among `current`."""
+        self._current = frozenset(current)
+        for holder in [each for holders in self._holders.values() for each in holders]:
+            if self.is_retired(holder.settings):
+                holder.retire()

@@ -119,6 +119,7 @@ class Ledger(Questions):
                 self._apply_rare(command)
             elif self.tag is not None and self._heard.hear(command):
                 self._apply_rare(command.command)
+            self._erasures.applied(index, command, self._definitions.consumer_ids)
             for consumer in self.consumers.values():  # whoever it concerns: it is seldom enough
                 consumer.news += 1
         self._remember_digest()
@@ -278,6 +279,7 @@ class Ledger(Questions):
             self._letters.forget_consumer(oldest)
         self._definitions.dismiss(consumer, self.applied_index, self.log_time_us)
         self._letters.dismiss(consumer.id)
+        self._erasures.dismissed(self.applied_index, consumer, self._rows)
         self._memories.forget(consumer.id)
         for replay in self._replays_of(name):
             self._dismiss(replay, Dismiss(consumer=replay.id, backlog="drop"))

@@ -218,9 +218,13 @@ class EngineWhy:
         engine = self._engine
         stored, node = None, None
         try:
-            place = engine.ledger.place(position)
-            accepted = engine.accepted(place.index)
-            stored, node = accepted.messages[place.offset], engine.ledger.node_of(accepted.session)
+            run = engine.ledger.run(position)
+            offset = run.offset + position - run.first
+            if position in engine.ledger.relocations:  # a copy does not name the session
+                stored = engine.message(run.index, offset)
+            else:
+                accepted = engine.accepted(run.index)
+                stored, node = accepted.messages[offset], engine.ledger.node_of(accepted.session)
         except DamagedEntryError as error:
             engine.damaged(error)
         except LookupError:  # the log was cut there

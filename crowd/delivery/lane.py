@@ -398,7 +398,8 @@ class Lane:
     def _stored(self, position: Position) -> bytes | None:
         """Return a stored message; None, having asked for help, if its bytes are damaged."""
         around, run = self._around, self._run
-        if run is None or not run.first <= position <= run.last:
+        is_stale = run is None or run.index <= around.ledger.released_index  # it may be relocated
+        if run is None or is_stale or not run.first <= position <= run.last:
             run = self._run = around.ledger.run(position)
         try:
             return around.entries.message(run.index, run.offset + position - run.first)

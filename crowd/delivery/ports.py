@@ -89,6 +89,7 @@ class LedgerView(Protocol):
 
     ids: MessageIds
     applied_index: Index
+    released_index: Index
 
     @property
     def tip(self) -> Position:

@@ -117,11 +117,24 @@ class AcceptedPart(_Part, frozen=True):
     rejected: tuple[_Position, bytes] | None = None
 
 
+class RelocationPart(_Part, frozen=True):
+    """The current pass of `crowd.ledger.relocations`; ``digest`` is that of `RowsPart.relocated`."""
+
+    started_index: _Index
+    last_index: _Index
+    cursor: _Position
+    digest: _Bytes32
+
+
 class ReleasedPart(_Part, frozen=True):
-    """Which entries may leave the log, and the last position in them."""
+    """Which entries may leave the log, and the last position in them.
+
+    ``relocation`` is absent until the first `Relocate` entry, which needs format 3.
+    """
 
     index: _Index
     beginning: _Position
+    relocation: RelocationPart | None = None
 
 
 class SessionPart(_Part, frozen=True):
@@ -265,6 +278,7 @@ class RowsPart(_Part, frozen=True):
     routes: bytes
     sizes: bytes
     gaps: bytes
+    relocated: bytes = b""
 
 
 class Head(_Part, frozen=True):

@@ -21,7 +21,7 @@ Invariant: positions are dense. An accepted batch of n messages takes the n posi
 `tip`; a refused one takes none, nor does a message whose idempotency key is known.
 
 Invariant: every position in the entries up to `released_index` is at or below `beginning`,
-and no consumer needs one of those, now or ever. Rows of later entries are never forgotten.
+and no consumer needs one of those entries, now or ever: what is pending there was relocated. Rows of later entries are never forgotten.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ from crowd.ledger.head import (
     read_head,
 )
 from crowd.ledger.questions import Questions
+from crowd.ledger.relocations import relocate
 from crowd.model.blank import NO_MESSAGE
 from crowd.model.codec import pack
 from crowd.model.command import (
@@ -69,6 +70,7 @@ from crowd.model.command import (
     RefoundAt,
     Reject,
     Release,
+    Relocate,
     Remember,
     Replay,
     SessionId,
@@ -173,6 +175,8 @@ class Ledger(Questions):
             self._change_members(command)
         elif isinstance(command, Release):
             self._release(command.floor)
+        elif isinstance(command, Relocate):
+            self._relocate(command)
         elif isinstance(command, RaiseFormat):
             self.format = max(self.format, command.version)
             self._mind_owners()
@@ -193,6 +197,7 @@ class Ledger(Questions):
             consumer.erase(self._erasures.ranges(), self._rows)
             if consumer.id > last_consumer:
                 consumer.settle(self._rejections.ranges_after(consumer.watermark), self._rows)
+                self.relocations.rewind(consumer.watermark)
 
     def _reject(self, command: Reject) -> None:
         """Record rejected writes. A write that the consumer has already settled is unaffected."""
@@ -331,11 +336,15 @@ class Ledger(Questions):
         if not self.released_index < floor <= self.applied_index or not self.consumers:
             return
         through = self._rows.last_through(floor)
-        if through <= self.lowest_watermark:
+        if through <= self.lowest_watermark or self.relocations.covers(floor, through):
             self.released_index, self.beginning = floor, through
+            self.relocations.discard_through(self.lowest_watermark)
             self._marks.forget(through)
             self._erasures.forget(through)
             self._rejections.forget(through)
+
+    def _relocate(self, command: Relocate) -> None:
+        relocate(command, self.applied_index, self.consumers.values(), self._rows)
 
     def _accept(self, batch: Accept) -> None:
         session = self._sessions.get(batch.session)
@@ -425,7 +434,7 @@ class Ledger(Questions):
                 self.refused,
                 *self._more_of_messages(),
             ],
-            [self.released_index, self.beginning],
+            [self.released_index, self.beginning, *self.relocations.state()],
             self._sessions.state(),
             *self._definitions.state(),
             self._letters.state(),

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
 
     from crowd.ledger.consumers import Consumer
+    from crowd.ledger.relocations import Relocations
     from crowd.model.command import Define, Remember
     from crowd.model.definition import ConsumerDefinition, KeyBounds
 
@@ -253,8 +254,22 @@ class Questions:
         return self._erasures.is_whole
 
     def run(self, position: Position) -> Run:
-        """Return the messages around one that are beside it in its entry. LookupError as `place`."""
-        return self._rows.run(position)
+        """Return the messages around one that are beside it in its entry. LookupError as `place`.
+
+        Use this to read a message: unlike `place`, it follows a released message to its relocated
+        copy. The result is valid while its index is above `released_index`.
+        """
+        copy = self._rows.relocated_run(position) if position <= self.beginning else None
+        return copy or self._rows.run(position)
+
+    @property
+    def relocations(self) -> Relocations:
+        """The pending messages that were copied to the end of the log."""
+        return self._rows.relocations
+
+    def amount_after(self, position: Position, routes: int) -> tuple[int, int]:
+        """Return the number and bytes of the known messages of `routes`, a bit mask, above a position."""
+        return self._rows.amount(position + 1, self.tip, routes)
 
     def position_from(self, index: Index, offset: int) -> Position:
         """Return the lowest position that is at a place in the log, as `place` has it, or behind it.

@@ -7,6 +7,9 @@ before it. Rows are gathered in columns; `CHUNK_ROWS` of them are then sealed, w
 bytes) that lets a search pass over the whole chunk. Leaves to ``chunk`` how that is done, to
 ``ledger`` what is accepted, and when the log no longer holds an entry.
 
+Below `Rows.first` only relocated messages are known (``relocations``). They include every pending
+message there, so a consumer's unsettled ranges give the same results before and after `Rows.forget`.
+
 Memory: below 3 bytes a row for entries of one message, measured by
 tests/unit/ledger/test_rows.py, and about 1 MiB for what was looked at last.
 
@@ -27,6 +30,7 @@ import msgspec
 
 from crowd.ledger.chunk import CHUNK_ROWS, Columns, read_chunk, seal
 from crowd.ledger.head import expect
+from crowd.ledger.relocations import Relocations
 from crowd.model.command import Index
 from crowd.model.message import Position, RouteId
 
@@ -76,6 +80,7 @@ class Rows:
         """The highest position there is."""
         self.bytes_total = 0
         """Bytes of all messages ever appended, forgotten ones too."""
+        self.relocations = Relocations()
         self._chunks: list[Chunk] = []
         self._starts = array("Q")  # each chunk's first position, for bisection
         self._open = Columns()
@@ -188,9 +193,11 @@ class Rows:
     def run(self, position: Position) -> Run:
         """Return the row that the message at `position` is in; LookupError as `place`.
 
-        It stays true: a row never changes once it is there.
+        A row never changes. For a forgotten row, this is the message's relocated copy, if any.
         """
         if not self.first <= position <= self.last:
+            if (copy := self.relocated_run(position)) is not None:
+                return copy
             raise LookupError(f"position {position} is not within {self.first}-{self.last}")
         chunk = self._chunk_of(position)
         columns = self._columns_of(chunk)
@@ -203,12 +210,22 @@ class Rows:
             RouteId(columns.routes[row]),
         )
 
+    def relocated_run(self, position: Position) -> Run | None:
+        """Return the location of a message's newest copy, or None if it was not relocated."""
+        copy = self.relocations.get(position)
+        return (
+            None if copy is None else Run(position, position, copy.entry, copy.offset, copy.route)
+        )
+
     def matches(self, first: int, last: int, routes: int) -> Iterator[tuple[int, int]]:
         """Yield the runs within first-last whose route is in `routes`, rising.
 
         `routes` is a bit mask by route id. Chunks without any of them are passed over by
         their summary. Nothing may be appended while this is being read.
         """
+        if first < self.first:
+            for position in self.relocations.positions(first, min(last, self.first - 1), routes):
+                yield position, position
         first, last = max(first, self.first), min(last, self.last)
         if first > last:
             return
@@ -226,6 +243,12 @@ class Rows:
 
     def last_match(self, first: int, last: int, routes: int) -> int | None:
         """Return the highest position within first-last whose route is in `routes`, or None."""
+        found = self._last_row_match(first, last, routes)
+        if found is None and first < self.first:
+            return self.relocations.last_match(first, min(last, self.first - 1), routes)
+        return found
+
+    def _last_row_match(self, first: int, last: int, routes: int) -> int | None:
         first, last = max(first, self.first), min(last, self.last)
         if first > last:
             return None
@@ -240,13 +263,16 @@ class Rows:
         return None
 
     def routes_behind(self, position: Position) -> int:
-        """Return the routes, as a bit mask, of the messages behind `position`, which has a row or is the last before one."""
+        """Return the routes, as a bit mask, of the messages behind `position`, which has a row or is the last before one.
+
+        The routes of relocated messages are included.
+        """
+        routes = self.relocations.routes
         if position >= self.last:
-            return 0
+            return routes
         chunk = self._chunk_of(position + 1)
         columns = self._columns_of(chunk)
         row = bisect_right(columns.firsts, position + 1) - 1
-        routes = 0
         for route in set(columns.routes[row:]):
             routes |= 1 << route
         for later in range(chunk + 1, len(self._chunks) + 1):
@@ -271,6 +297,13 @@ class Rows:
         Opens the two chunks at the ends; those between are counted by their summaries, in
         about a microsecond each. Bytes of a row that is cut are as `bytes_through` has them.
         """
+        count, size = self._amount_in_rows(first, last, routes)
+        if first >= self.first:
+            return count, size
+        more, bytes_more = self.relocations.amount(first, min(last, self.first - 1), routes)
+        return count + more, size + bytes_more
+
+    def _amount_in_rows(self, first: int, last: int, routes: int) -> tuple[int, int]:
         first, last = max(first, self.first), min(last, self.last)
         if first > last:
             return 0, 0
@@ -315,7 +348,8 @@ class Rows:
         if position >= self.last:
             return self.bytes_total
         if position < self.first:
-            return self._bytes_before(0)
+            known = self.relocations.bytes_through(position)
+            return self._bytes_before(0) if known is None else known
         chunk = self._chunk_of(position)
         columns = self._columns_of(chunk)
         row = bisect_right(columns.firsts, position) - 1
@@ -352,7 +386,8 @@ class Rows:
 
     def state(self) -> list[Any]:
         """Return what else there is of the rows, as values that CBOR can say."""
-        return [self.first, *self._open.state()]
+        relocated = [self.relocations.to_bytes()] if self.relocations else []
+        return [self.first, *self._open.state(), *relocated]
 
     def restore(self, head: Head, sections: Sequence[bytes]) -> None:
         """Become, from empty, the rows whose state `head` holds and whose chunks `sections` are.
@@ -380,6 +415,7 @@ class Rows:
             self._starts.append(chunk.first)
             self._sealed_rows += chunk.rows
         self._restore_open(head.rows)
+        self.relocations.restore(head)
         opened = self._open
         expect(
             following == (opened.firsts[0] if opened.firsts else self.last + 1),

@@ -65,6 +65,9 @@ ERASE_SINCE: Final = 2
 REJECT_SINCE: Final = 3
 """The log format that introduced `Reject`."""
 
+RELOCATE_SINCE: Final = 3
+"""The format that introduced `Relocate`."""
+
 FORMAT_AT_BIRTH: Final = 1
 """What a log begins with: `RaiseFormat` raises it when something is used that needs it."""
 
@@ -86,6 +89,9 @@ ERASED_AT_ONCE: Final = 256
 
 REJECTED_AT_ONCE: Final = 256
 """Messages in one `Reject`. Each is settled for every consumer."""
+
+RELOCATED_AT_ONCE: Final = 1_024
+"""Messages in one `Relocate`: applying it takes some milliseconds."""
 
 TRIALS_MAX: Final = 10_000
 """Waiting messages whose attempts are remembered. Of more, the leader says some."""
@@ -381,6 +387,20 @@ class RefoundAt(Refound, frozen=True, tag=25):
     through: Amount = 0
 
 
+class Relocate(Value, frozen=True, tag=26):
+    """Copies of the pending messages above position ``after`` and up to ``through``.
+
+    ``positions`` ascend, and each has its original log time (µs since 1970) and its stored bytes.
+    The messages stay pending; their old entries can be released (`crowd.ledger.relocations`).
+    """
+
+    after: Annotated[Position, Meta(ge=0, le=INTEGER_MAX)]
+    through: Annotated[Position, Meta(ge=0, le=INTEGER_MAX)]
+    positions: Annotated[tuple[_Position, ...], Meta(max_length=RELOCATED_AT_ONCE)]
+    accepted_us: Annotated[tuple[Amount, ...], Meta(max_length=RELOCATED_AT_ONCE)]
+    messages: Annotated[tuple[bytes, ...], Meta(max_length=RELOCATED_AT_ONCE)]
+
+
 class Once(Value, frozen=True, tag=20):
     """An operator's order: what it asks for has its effect the first time only.
 
@@ -415,6 +435,7 @@ Command: TypeAlias = (
     | Refound
     | Reject
     | RefoundAt
+    | Relocate
     | Once
 )
 _KINDS: Final[dict[object, type[Command]]] = by_kind(Command)
@@ -422,7 +443,7 @@ DEFINE_WITH_OPTIONS: Final = 21
 """The kind of a `Define` that `is_of_first_format` is not true of; format 2 of the log brought it."""
 _DEFINE: Final = 5
 _ONCE: Final = 20
-_KIND_MAX: Final = 25
+_KIND_MAX: Final = 26
 
 _STAMP_HEAD: Final = b"\x82\x1b"  # an array of two; an unsigned integer in eight bytes
 _STAMP_BYTES: Final = len(_STAMP_HEAD) + 8
@@ -511,14 +532,7 @@ def _check(command: Command) -> None:
     if isinstance(command, Once):
         command = command.command
     if isinstance(command, Accept):
-        if len(command.routes) != len(command.messages):
-            raise MalformedCommandError(
-                f"{len(command.routes)} routes for {len(command.messages)} messages"
-            )
-        if not command.low <= command.number < command.low + PROPOSALS_MAX:
-            raise MalformedCommandError(f"number {command.number} with low {command.low}")
-        if command.keys and not is_keyed(command.keys, len(command.messages)):
-            raise MalformedCommandError("keys of a batch that are not those of its messages")
+        _check_batch(command)
     elif isinstance(command, Settle):
         before = 0
         for first, last in command.ranges:
@@ -535,6 +549,25 @@ def _check(command: Command) -> None:
             raise MalformedCommandError("a consumer is named as its own target; 0 stands for it")
     elif isinstance(command, Remember):
         _check_rising([(trial.position, trial.letter) for trial in command.trials], "trial")
+    elif isinstance(command, Relocate):
+        _check_relocation(command)
+
+
+def _check_batch(command: Accept) -> None:
+    if len(command.routes) != len(command.messages):
+        raise MalformedCommandError(
+            f"{len(command.routes)} routes for {len(command.messages)} messages"
+        )
+    if not command.low <= command.number < command.low + PROPOSALS_MAX:
+        raise MalformedCommandError(f"number {command.number} with low {command.low}")
+    if command.keys and not is_keyed(command.keys, len(command.messages)):
+        raise MalformedCommandError("keys of a batch that are not those of its messages")
+
+
+def _check_relocation(command: Relocate) -> None:
+    _check_rising([command.after, *command.positions, command.through + 1], "position")
+    if not len(command.positions) == len(command.accepted_us) == len(command.messages):
+        raise MalformedCommandError("a relocation needs one time and one message per position")
 
 
 def _check_rising(values: Sequence[Any], what: str) -> None:

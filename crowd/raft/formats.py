@@ -22,11 +22,13 @@ from crowd.model.command import (
     ERASE_SINCE,
     FORMAT,
     REJECT_SINCE,
+    RELOCATE_SINCE,
     Define,
     Erase,
     Once,
     RaiseFormat,
     Reject,
+    Relocate,
 )
 from crowd.model.definition import CONSUMERS_MAX, FIRST_FORMAT_MAX, ROUTES_MAX
 from crowd.model.idempotency import OWNERS_SINCE
@@ -48,6 +50,8 @@ def needs(command: Command) -> tuple[int, str]:
         return ERASE_SINCE, "that messages are to be erased"
     if isinstance(command, Reject):
         return REJECT_SINCE, "a rejected write"
+    if isinstance(command, Relocate):
+        return RELOCATE_SINCE, "that pending messages are to be relocated"
     needed = 0, ""  # any log may hold it, one before its birth too
     if isinstance(command, Define):
         if len(command.routes) > FIRST_FORMAT_MAX[0]:

@@ -25,10 +25,12 @@ class KeptUntilSettled(Check):
     def __init__(self, checks):
         super().__init__(checks)
         self._settled = 0
+        self._relocated = False  # from then on `PendingMessagesStayReadable` checks this
 
     def told(self, ledger):
         """Take note of what an entry settled, from the first ledger that has it."""
         self._settled = max(self._settled, ledger.lowest_watermark)
+        self._relocated = self._relocated or bool(ledger.relocations.started_index)
 
     def looked(self, process):
         """No log begins above the first message that is not settled by what was committed.
@@ -36,7 +38,7 @@ class KeptUntilSettled(Check):
         Its own ledger, if it has just come from a checkpoint, may not know yet what was settled since.
         """
         needed = self.truth.positions.get(self._settled + 1)
-        if needed is not None and needed[0] < process.journal.first_index:
+        if needed is not None and needed[0] < process.journal.first_index and not self._relocated:
             self.fail(
                 f"{process.name}'s log begins at {process.journal.first_index}; position "
                 f"{self._settled + 1} in entry {needed[0]} is not settled"

@@ -1,0 +1,254 @@
+"""Index of relocated messages: pending messages that were copied to the end of the log.
+
+The log can only be truncated from its start, so one old pending message would keep every later
+entry on disk. As in the cleaner of a log-structured file system (Rosenblum and Ousterhout, 1992),
+the leader copies the live messages forward in `Relocate` entries, and the old entries are then
+released. A relocated message keeps its position and stays pending: only its location changes.
+
+Messages are copied in *passes*, in ascending order. For example:
+
+    entry  10  Accept    position 1, for a consumer that is down
+    ...        Accept    positions 2 to 9000, all delivered; a checkpoint at entry 800 ends at 7000
+    entry 901  Relocate  after 0, through 7000: a copy of position 1. Starts a pass.
+    entry 990  Release   800. Allowed, as 7000 <= cursor and 800 < started_index.
+
+Invariant: every pending message at or below `cursor` has a copy at or after `started_index`.
+
+Invariant: every pending message in a released entry has a record here, and every record points
+to an entry that is not released.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+from array import array
+from bisect import bisect_left, bisect_right
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from crowd.ledger.head import expect
+from crowd.model.command import MESSAGES_MAX, Index
+from crowd.model.message import Position, RouteId
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Iterator, Sequence
+
+    from crowd.ledger.consumers import Consumer
+    from crowd.ledger.head import Head
+    from crowd.ledger.rows import Rows
+    from crowd.model.command import Relocate
+
+RELOCATED_MAX: Final = 250_000
+"""Maximum number of pending messages that a pass copies. Their records take 10 MB."""
+
+RECORDS_MAX: Final = 2 * RELOCATED_MAX
+"""Maximum number of records: those of the current pass, and those of the pass that it replaces."""
+
+_TYPE_CODES: Final = "QQHHQIQ"
+"""The `array` type of each field of `Relocated`."""
+
+_RECORD_BYTES: Final = sum(array(code).itemsize for code in _TYPE_CODES)
+
+
+class Relocated(NamedTuple):
+    """The newest copy of a message, and the data that its row provided.
+
+    ``size_bytes`` and ``bytes_through`` are the values that `Rows.bytes_through` gave, so that byte
+    counts are the same on nodes that still have the row and on nodes that dropped it.
+    """
+
+    position: Position
+    entry: Index
+    offset: int
+    route: RouteId
+    bytes_through: int
+    size_bytes: int
+    accepted_us: int
+
+
+class Relocations:
+    """The records, sorted by position, and the progress of the current pass.
+
+    Ranges of positions are inclusive. A record may outlive the delivery of its message.
+    """
+
+    def __init__(self) -> None:
+        self.started_index = Index(0)
+        """The first entry of the current pass; 0 before the first pass."""
+        self.last_index = Index(0)
+        """The newest entry of the current pass."""
+        self.cursor = Position(0)
+        """The last position that the current pass has covered."""
+        self._columns = tuple(array(code) for code in _TYPE_CODES)
+        self._positions, _, _, self._routes, _, self._sizes, _ = self._columns
+        self._digest: bytes | None = None  # cached: hashing all records takes up to 30 ms
+
+    # --- Changes ----------------------------------------------------------------------------------
+
+    def accepts(self, after: Position, through: Position, count: int) -> bool:
+        """Return whether a step with `count` records starts or continues a pass, within the limit."""
+        replaced = len(self._slice(after + 1, through))
+        return after in {0, self.cursor} and len(self) - replaced + count <= RECORDS_MAX
+
+    def step(
+        self, index: Index, after: Position, through: Position, records: Sequence[Relocated]
+    ) -> None:
+        """Replace the records above `after` and up to `through`; `after` 0 starts a new pass."""
+        if not after:
+            self.started_index = index
+        self.last_index, self.cursor = index, through
+        self._replace(self._slice(after + 1, through), records)
+
+    def rewind(self, position: Position) -> None:
+        """Make the pass cover the messages above `position` again: a new consumer needs them."""
+        self.cursor = min(self.cursor, position)
+
+    def discard_through(self, position: Position) -> None:
+        """Drop the records up to `position`, which no consumer needs."""
+        self._replace(self._slice(0, position), ())
+
+    def _replace(self, slots: range, records: Sequence[Relocated]) -> None:
+        if slots or records:
+            for field, column in enumerate(self._columns):
+                values = array(column.typecode, (record[field] for record in records))
+                column[slots.start : slots.stop] = values
+            self._digest = None
+
+    # --- Queries ----------------------------------------------------------------------------------
+
+    def __len__(self) -> int:
+        return len(self._positions)
+
+    def __contains__(self, position: int) -> bool:
+        return bool(self._slice(position, position))
+
+    def count_through(self, position: Position) -> int:
+        """Return the number of records up to `position`."""
+        return bisect_right(self._positions, position)
+
+    def covers(self, floor: Index, through: Position) -> bool:
+        """Return whether all pending messages up to `through` have a copy after entry `floor`."""
+        return through <= self.cursor and floor < self.started_index
+
+    def get(self, position: int) -> Relocated | None:
+        """Return the record of a position, if there is one."""
+        slots = self._slice(position, position)
+        return Relocated._make(column[slots[0]] for column in self._columns) if slots else None
+
+    def positions(self, first: int, last: int, routes: int = -1) -> Iterator[Position]:
+        """Yield the positions in first-last whose route is in the bit mask `routes`, ascending."""
+        for slot in self._slice(first, last):
+            if routes >> self._routes[slot] & 1:
+                yield Position(self._positions[slot])
+
+    def last_match(self, first: int, last: int, routes: int) -> int | None:
+        """Return the highest of `positions`, or None."""
+        for slot in reversed(self._slice(first, last)):
+            if routes >> self._routes[slot] & 1:
+                return self._positions[slot]
+        return None
+
+    def amount(self, first: int, last: int, routes: int) -> tuple[int, int]:
+        """Return the number of `positions` and the bytes of their messages."""
+        slots = self._slice(first, last)
+        sizes = [self._sizes[slot] for slot in slots if routes >> self._routes[slot] & 1]
+        return len(sizes), sum(sizes)
+
+    def bytes_through(self, position: int) -> int | None:
+        """Return `Rows.bytes_through` for a record's position or the one before it, else None."""
+        if (record := self.get(position)) is not None:
+            return record.bytes_through
+        if (record := self.get(position + 1)) is not None:
+            return record.bytes_through - record.size_bytes
+        return None
+
+    @property
+    def routes(self) -> int:
+        """The routes of all records, as a bit mask."""
+        return sum(1 << route for route in set(self._routes))
+
+    def _slice(self, first: int, last: int) -> range:
+        start = bisect_left(self._positions, first)
+        return range(start, max(start, bisect_right(self._positions, last)))
+
+    # --- Checkpoints ------------------------------------------------------------------------------
+
+    def state(self) -> list[Any]:
+        """Return the fields for the ledger's state. Empty before the first pass, as in format 2."""
+        if not self.started_index:
+            return []
+        if self._digest is None:
+            self._digest = hashlib.sha256(self.to_bytes()).digest()
+        return [[self.started_index, self.last_index, self.cursor, self._digest]]
+
+    def to_bytes(self) -> bytes:
+        """Return the records column by column, as little-endian integers."""
+        return b"".join(_little_endian(column).tobytes() for column in self._columns)
+
+    def restore(self, head: Head) -> None:
+        """Load an empty index from a checkpoint. Raises MalformedError if it is inconsistent."""
+        part, data = head.released.relocation, head.rows.relocated
+        count, rest = divmod(len(data), _RECORD_BYTES)
+        expect(not rest, count <= RECORDS_MAX, part is not None or not data, what="relocations")
+        if part is None:
+            return
+        self.started_index, self.last_index = part.started_index, part.last_index
+        self.cursor = part.cursor
+        start = 0
+        for column in self._columns:
+            stop = start + count * column.itemsize
+            column.extend(_little_endian(array(column.typecode, data[start:stop])))
+            start = stop
+        positions, entries, offsets, routes, *_ = self._columns
+        beginning = head.released.beginning
+        expect(
+            0 < self.started_index <= self.last_index <= head.applied.index,
+            self.cursor <= head.accepted.tip,
+            all(a < b for a, b in pairwise((0, *positions, head.accepted.tip + 1))),
+            all(head.released.index < entry <= head.applied.index for entry in entries),
+            all(offset < MESSAGES_MAX for offset in offsets),
+            all(0 < route <= head.last_route for route in set(routes)),
+            all(
+                each.watermark + 1 in self for each in head.consumers if each.watermark < beginning
+            ),
+            what="relocations",
+        )
+
+
+def relocate(
+    command: Relocate, index: Index, consumers: Iterable[Consumer], rows: Rows
+) -> Container[Position]:
+    """Apply the `Relocate` entry at `index`, and return the positions whose copies are now in use.
+
+    The entry has no effect unless it starts or continues a pass and has a copy of every pending
+    message in its range. Copies of messages that were settled in the meantime are ignored.
+    """
+    after, through = command.after, command.through
+    if through > rows.last or not rows.relocations.accepts(after, through, len(command.positions)):
+        return ()
+    copied, pending = set(command.positions), set[Position]()
+    for consumer in consumers:
+        cursor = max(after, consumer.watermark)
+        while cursor < through and (found := consumer.pending(cursor, len(copied) + 1, rows)):
+            pending.update(position for position in found if position <= through)
+            if not pending <= copied:
+                return ()
+            cursor = found[-1]
+    records = []
+    for offset, position in enumerate(command.positions):
+        if position in pending:
+            route, end = rows.place(position).route, rows.bytes_through(position)
+            size, time_us = end - rows.bytes_through(position - 1), command.accepted_us[offset]
+            records.append(Relocated(position, index, offset, route, end, size, time_us))
+    rows.relocations.step(index, after, through, records)
+    return pending
+
+
+def _little_endian(column: array[int]) -> array[int]:
+    """Convert between native and little-endian byte order; copies only on big-endian machines."""
+    if sys.byteorder == "little":
+        return column
+    swapped = array(column.typecode, column)
+    swapped.byteswap()
+    return swapped

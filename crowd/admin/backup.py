@@ -1,11 +1,11 @@
-"""A copy of what this node has committed, for who keeps it elsewhere: ``GET /api/backup``.
+"""Streams a backup of this node's committed state: ``GET /api/backup``.
 
-Decides what a copy has to hold so that a ledger can be made of it: a checkpoint that the log goes on from, all
-entries behind it, and the letters that it speaks of. Or only the entries since the last copy. Leaves to who
-asked what becomes of it (`crowd backup`).
+A full backup holds the checkpoint at which the log begins, the dead letters, and all later entries. An
+incremental backup holds only the entries after a given one. The stream is a sequence of msgpack frames
+(docs/internals/backup-format.md), sent at the reader's pace. The log is not compacted meanwhile.
 
-It is sent as frames of msgpack, drawn in docs/internals/backup-format.md, at the pace of who reads. Meanwhile the
-log is not cut behind the place where the copy began.
+Invariant: a backup marked ``current`` holds every write that the cluster acknowledged before the request.
+A node that cannot prove this (``crowd/raft/read_index``) rejects the request, unless it allows stale data.
 """
 
 from __future__ import annotations
@@ -14,26 +14,28 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, DeferredLock
 from twisted.internet.interfaces import IPullProducer
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from crowd.admin.access_check import answered, told, wrong
+from crowd.admin.access_check import AskedWrongError, told, wrong
 from crowd.admin.query import Query
-from crowd.http.server.problems import BAD_QUERY, NOT_HERE
+from crowd.http.server.problems import BAD_QUERY, CHANGE_REFUSED, NOT_HERE
 from crowd.model.errors import CrowdError, DamagedEntryError
-from crowd.model.value import INTEGER_MAX
+from crowd.model.quantity import plain_time
+from crowd.model.value import INTEGER_MAX, Counted
 from crowd.raft.frames import encode_frame
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from crowd.admin.access_check import AccessCheck
     from crowd.http.server.reply import Reply
     from crowd.model.clock import Clock, Timer
     from crowd.raft.checkpoints import Checkpoint
     from crowd.raft.engine import Engine
+    from crowd.raft.read_index import ReadRound
 
 FORMAT: Final = 1
 PIECE_BYTES: Final = 256 << 10
@@ -48,20 +50,69 @@ LETTER_S: Final = 10.0
 AGAIN_S: Final = 0.005
 IDLE_S: Final = 60.0
 """Who reads nothing for so long holds the log no longer."""
+CONFIRM_S: Final = 5.0
+"""How long a node tries to prove that it is current: enough for an election."""
+ROUND_S: Final = 0.5
+"""A round of probes that has not succeeded by then is joined by another: the leader may have changed."""
+POLL_S: Final = 0.01
+
+NO_BACKUP: Final = msgspec.structs.replace(NOT_HERE, title="No backup from this node")
 
 
 class NotHereError(CrowdError):
-    """This node has no copy to give."""
+    """This node cannot serve the backup."""
+
+
+class VerifiedBackup(msgspec.Struct, frozen=True):
+    """The body of ``POST /api/backup/verified``: two fields of the backup's header."""
+
+    tag: str
+    taken_us: Counted
+
+
+def _wall_us() -> int:
+    return time.time_ns() // 1_000
+
+
+async def confirm_current(clock: Clock, engine: Engine) -> None:
+    """Wait until this node has all writes that were acknowledged before the call. Raises NotHereError."""
+    began_s = clock.seconds()
+    rounds: list[tuple[int, ReadRound]] = []
+    while (waited_s := clock.seconds() - began_s) < CONFIRM_S:
+        if waited_s >= len(rounds) * ROUND_S:
+            rounds.append((engine.roster_index(), engine.raft.begin_read()))
+        last_index = min(engine.raft.applied_index, engine.journal.durable_index)
+        for roster_index, round_ in rounds:
+            # A quorum counts only if it was one of the members that the log ends with.
+            is_quorum_valid = roster_index == engine.ledger.members_index > 0
+            if is_quorum_valid and round_.index is not None and last_index >= round_.index:
+                return
+        pause: Deferred[None] = Deferred()
+        clock.callLater(POLL_S, pause.callback, None)
+        await pause
+    is_behind = any(round_.index is not None for _, round_ in rounds)
+    why = "is still catching up" if is_behind else "cannot reach a leader and a quorum"
+    newest_us = engine.ledger.log_time_us
+    age = f"; its newest entry is from {plain_time(newest_us)}" if newest_us else ""
+    raise NotHereError(f"node {engine.member.node} {why}, so its data may be stale{age}")
 
 
 class BackupSource:
-    """The pieces of one copy: entries from ``first_index`` on, and what is before them."""
+    """The frames of one backup: entries from ``first_index`` on and, in a full one, the state before them."""
 
-    def __init__(self, engine: Engine, after: int, term: int) -> None:
-        """Go on behind the entry at `after`, of `term`, where this node has that one; else begin with a checkpoint.
+    def __init__(
+        self, engine: Engine, after: int, term: int, *, taken_us: int, is_current: bool
+    ) -> None:
+        """Continue after the entry (`after`, `term`) if the log has it; otherwise make a full backup.
 
-        Raises NotHereError where there is none to begin with.
+        Raises NotHereError if this node cannot serve one.
         """
+        if engine.ledger.tag is None:
+            raise NotHereError("the cluster has not been bootstrapped yet, so it has no data")
+        if engine.ledger.members_index < engine.roster_index():
+            # Its ledger may still carry the tag of the cluster that this one was restored from.
+            raise NotHereError("this node is still loading the log; use another node, or try again")
+        self._taken_us, self._is_current = taken_us, is_current
         self._engine = engine
         journal, floor = engine.journal, engine.store.floor
         last_index = min(engine.raft.applied_index, journal.durable_index)
@@ -87,14 +138,18 @@ class BackupSource:
     def pieces(self) -> Iterator[list[Any] | None]:
         """Yield what is to be sent; None while a letter is awaited."""
         engine, ledger = self._engine, self._engine.ledger
+        tag = ledger.tag
         yield [
             "crowd backup", FORMAT,
             {
-                "cluster": ledger.cluster, "tag": ledger.tag, "node": engine.member.node,
-                "taken_us": time.time_ns() // 1_000, "log_time_us": ledger.log_time_us,
+                "cluster": ledger.cluster, "tag": tag, "node": engine.member.node,
+                "taken_us": self._taken_us, "log_time_us": ledger.log_time_us,
                 "first_index": self.first_index,
                 "after_term": self.term,
                 "checkpoint": self.checkpoint is not None, "messages": ledger.tip,
+                "current": self._is_current,
+                "floor_index": 0 if self._pinned is None else self._pinned.index,
+                "ancestors": {origin.tag: origin.index for origin in ledger.ids.origins},
             },
         ]  # fmt: skip
         letters = 0
@@ -108,6 +163,8 @@ class BackupSource:
                     yield ["letter", number, message]
         # Only now: whatever letters went meanwhile, an entry up to here says so.
         last_index = min(engine.raft.applied_index, engine.journal.durable_index)
+        if ledger.tag != tag:
+            raise NotHereError("the cluster's identity changed during the backup")
         index = self.first_index
         while index <= last_index:
             for command, at, term in engine.journal.entries(index, PIECE_BYTES):
@@ -211,34 +268,65 @@ class BackupAnswer:
 
 
 class BackupPages:
-    """Answers ``/api/backup``, to who passes the `access_check`."""
+    """Handles ``/api/backup``; every request needs the token.
 
-    def __init__(self, clock: Clock, engine: Engine, access_check: AccessCheck) -> None:
+    `record` stores the time of a verified backup, outside the reactor.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        engine: Engine,
+        access_check: AccessCheck,
+        *,
+        record: Callable[[int], Deferred[None]] | None = None,
+        wall_us: Callable[[], int] = _wall_us,
+    ) -> None:
         self._clock = clock
         self._engine = engine
         self._access_check = access_check
+        self._record = record
+        self._recording = DeferredLock()
+        self._wall_us = wall_us
 
-    def send(self, request: Any) -> Reply | Deferred[None]:
-        """Answer ``GET /api/backup``, for as long as that takes."""
-        sources: list[BackupSource] = []
+    def send(self, request: Any) -> Deferred[Reply | None]:
+        """Handle ``GET /api/backup``. The result is None once the backup has been streamed."""
+        return Deferred.fromCoroutine(self._send(request))
 
-        def begin() -> Reply:
+    async def _send(self, request: Any) -> Reply | None:
+        taken_us = self._wall_us()
+        try:
             self._access_check.check(request)
-            if self._engine.ledger.tag is None:
-                raise wrong(NOT_HERE, "found no message yet: the cluster is not born")
-            asked = Query(request.args)
-            after = asked.number("after", 0, 0, INTEGER_MAX)
-            term = asked.number("term", 0, 0, INTEGER_MAX)
-            asked.close()
-            try:
-                sources.append(BackupSource(self._engine, after, term))
-            except NotHereError as error:
-                raise wrong(NOT_HERE, str(error)) from None
-            return told(200, None)
-
-        reply = answered(begin, BAD_QUERY)
-        if not sources:
-            return reply
-        sending = BackupAnswer(request, sources[0], self._engine, self._clock)
+            query = Query(request.args)
+            after = query.number("after", 0, 0, INTEGER_MAX)
+            term = query.number("term", 0, 0, INTEGER_MAX)
+            is_current = query.one_of("stale", ("allow",)) is None
+            query.close()
+            if is_current:
+                await confirm_current(self._clock, self._engine)
+            source = BackupSource(
+                self._engine, after, term, taken_us=taken_us, is_current=is_current
+            )
+        except AskedWrongError as error:
+            return error.reply
+        except ValueError as error:
+            return wrong(BAD_QUERY, str(error)).reply
+        except NotHereError as error:
+            return wrong(NO_BACKUP, str(error)).reply
+        sending = BackupAnswer(request, source, self._engine, self._clock)
         sending.begin()
-        return sending.done
+        await sending.done
+        return None
+
+    def verified(self, request: Any) -> Reply | Deferred[Reply]:
+        """Handle ``POST /api/backup/verified``: the command has stored and verified a current backup."""
+        example = '{"tag": "5f0c21aa", "taken_us": 1795521600000000}'
+        try:
+            backup = self._access_check.body(request, VerifiedBackup, example)
+        except AskedWrongError as error:
+            return error.reply
+        if backup.tag != self._engine.ledger.tag or self._record is None:
+            return wrong(CHANGE_REFUSED, "that backup is of another cluster").reply
+        taken_us = min(backup.taken_us, self._wall_us())  # a future time would silence the alert
+        recorded = self._recording.run(self._record, taken_us)
+        return recorded.addCallback(lambda _: told(200, {"asked": "record backup"}))

@@ -147,6 +147,7 @@ class Admin:
         self._serve("/api/find/<message>", GET=self._find.show)
         self._serve("/api/why/<name>", GET=self._why.show)
         self._serve("/api/backup", GET=self._backup.send)
+        self._serve("/api/backup/verified", POST=self._backup.verified)
         self._serve("/api/erase", POST=self._erase.erase)
         self._serve("/api/erase/<order>", GET=self._erase.show)
         self._serve(

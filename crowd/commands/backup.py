@@ -1,4 +1,4 @@
-"""`crowd backup`: a cluster's messages in a folder."""
+"""`crowd backup`: the command line."""
 
 from __future__ import annotations
 
@@ -10,39 +10,78 @@ from crowd.tools.arguments import add_json, add_where, explain, ports_of
 if TYPE_CHECKING:
     import argparse
 
+    from crowd.tools.backup import Result
+
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
     """Add what `crowd backup` takes."""
     explain(
         command,
-        "Copy all messages into a folder, or what came since the last copy there.",
-        "crowd backup /srv/crowd-backup",
+        "Back up a cluster into a folder: in full, or the changes since the last backup there.",
+        "crowd backup /srv/crowd-backup --keep 7d",
     )
     command.add_argument("folder", metavar="FOLDER")
-    command.add_argument("--full", action="store_true", help="copy everything again")
+    command.add_argument("--full", action="store_true", help="take a full backup")
+    command.add_argument(
+        "--keep",
+        metavar="DURATION|N",
+        help="delete backups older than DURATION, such as 7d, or all but the last N full backups; "
+        "by default nothing is deleted",
+    )
     add_json(command)
     add_where(command)
     command.set_defaults(run=_run)
 
 
 def _run(options: argparse.Namespace) -> int:
-    from crowd.tools.backup import spare_port, take
+    from crowd.tools.backup import sources_of, take
+    from crowd.tools.backup_folder import read_retention, timestamp
     from crowd.tools.shown import Shown, show
-    from crowd.tools.terminal import ProgressLine
+    from crowd.tools.terminal import ProgressLine, complain
 
-    port = spare_port(ports_of(options))
+    keep = None if options.keep is None else read_retention(options.keep)
+    sources = sources_of(ports_of(options))
     folder = Path(options.folder)
-    folder.mkdir(0o750, parents=True, exist_ok=True)  # it has what producers sent
+    folder.mkdir(0o750, parents=True, exist_ok=True)  # it holds requests, with their credentials
     with ProgressLine() as progress:
-        copy = take(port, folder, full=options.full, tell=progress.tell)
-    size = copy.path.stat().st_size
-    what = "everything" if copy.is_full else f"what came since entry {copy.first_index - 1}"
-    words = f"{copy.path}: {what}, up to entry {copy.last_index}, {size / 1e6:,.1f} MB, read back and whole"
+        result = take(sources, folder, full=options.full, keep=keep, progress=progress.tell)
+    file, header = result.file, result.header
+    size_bytes = file.path.stat().st_size if result.written else 0
+    for warning in result.warnings:
+        complain(f"WARNING: {warning}")
+    if not result.current:
+        age_s = max(0, header.taken_us - header.log_time_us) // 1_000_000
+        complain(
+            f"the backup is STALE: node {header.node} could not confirm that it has all acknowledged "
+            f"messages. Its newest entry is from {timestamp(header.log_time_us)}, {age_s:,} s ago"
+        )
+    lines = [_summary(result, size_bytes)]
+    if result.pruned:
+        lines.append(f"expired files deleted: {len(result.pruned)}")
+    elif keep is None and header.is_full:
+        lines.append(
+            "Backups hold requests with their credentials. Without --keep they never expire."
+        )
     value = {
-        "file": str(copy.path),
-        "full": copy.is_full,
-        "first_index": copy.first_index,
-        "last_index": copy.last_index,
-        "bytes": size,
+        "file": str(file.path),
+        "full": header.is_full,
+        "first_index": header.first_index,
+        "last_index": file.last_index,
+        "bytes": size_bytes,
+        "written": result.written,
+        "current": result.current,
+        "tag": header.tag,
+        "node": header.node,
+        "newest_us": header.log_time_us,
+        "pruned": [str(path) for path in result.pruned],
     }
-    return show(options, lambda: Shown(value, [words]))
+    return show(options, lambda: Shown(value, lines, status=0 if result.current else 1))
+
+
+def _summary(result: Result, size_bytes: int) -> str:
+    file = result.file
+    state = "verified and current" if result.current else "stale"
+    if not result.written:
+        return f"{file.path.parent}: no new entries after {file.last_index}, {state}"
+    kind = "full" if file.is_full else "incremental"
+    return f"{file.path}: {kind} backup up to entry {file.last_index}, {size_bytes / 1e6:,.1f} MB, {state}"

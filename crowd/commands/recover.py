@@ -1,4 +1,4 @@
-"""`crowd recover`: one node goes on alone, when a majority is lost for ever."""
+"""`crowd recover`: the command line."""
 
 from __future__ import annotations
 
@@ -14,17 +14,23 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     """Add what `crowd recover` takes."""
     explain(
         command,
-        "Go on with one node, when a majority is lost for ever.",
+        "Create a new cluster from one surviving node, after a permanent loss of quorum.",
         "crowd recover --show /etc/crowd/node.toml",
         "crowd recover /etc/crowd/node.toml",
     )
     command.add_argument(
-        "file", metavar="FILE", help="the configuration of the surviving node, which must not run"
+        "file", metavar="FILE", help="the survivor's configuration; the node must be stopped"
     )
     command.add_argument(
         "--show",
         action="store_true",
-        help="change nothing, and say how much it has, to choose among survivors",
+        help="only show how far its log goes, to choose among survivors",
+    )
+    command.add_argument(
+        "--members",
+        choices=("data", "file"),
+        default="data",
+        help="take the members from the node's log (data, the default), or from cluster.peers in FILE",
     )
     add_yes(command)
     add_json(command)
@@ -38,11 +44,12 @@ def _run(options: argparse.Namespace) -> int:
     from crowd.tools.terminal import complain, confirmed, say
 
     def is_wanted() -> bool:
-        question = "Found a new cluster with what this node has? Type yes: "
+        question = "Create a new cluster from this node's data? Type yes: "
         return options.yes or confirmed(question)
 
     tell = complain if options.json else say
-    found = recover(options.file, tell, None if options.show else is_wanted)
+    confirm = None if options.show else is_wanted
+    found = recover(options.file, tell, confirm, use_file=options.members == "file")
     if options.json:
         say(msgspec.json.encode(found).decode())
     if options.show or found["tag"] is not None:

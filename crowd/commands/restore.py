@@ -1,4 +1,4 @@
-"""`crowd restore`: a backup becomes the beginning of a new cluster."""
+"""`crowd restore`: the command line."""
 
 from __future__ import annotations
 
@@ -14,12 +14,24 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     """Add what `crowd restore` takes."""
     explain(
         command,
-        "Make the first node of a new cluster from a backup.",
+        "Create the first node of a new cluster from a backup.",
         "crowd restore /srv/crowd-backup /etc/crowd/node.toml",
     )
-    command.add_argument("folder", metavar="FOLDER", help="what `crowd backup` wrote")
+    command.add_argument("folder", metavar="FOLDER", help="the folder that `crowd backup` wrote")
     command.add_argument(
-        "file", metavar="FILE", help="the configuration of the node, which must not run"
+        "file", metavar="FILE", help="the node's configuration; the node must be stopped"
+    )
+    command.add_argument("--tag", help="the cluster to restore, if the folder holds several")
+    command.add_argument(
+        "--partial",
+        action="store_true",
+        help="if files are missing or corrupt, restore what comes before them",
+    )
+    command.add_argument(
+        "--members",
+        choices=("data", "file"),
+        default="data",
+        help="take the members from the backup (data, the default), or from cluster.peers in FILE",
     )
     add_json(command)
     command.set_defaults(run=_run)
@@ -31,7 +43,14 @@ def _run(options: argparse.Namespace) -> int:
     from crowd.tools.restore import restore
     from crowd.tools.terminal import complain, say
 
-    found = restore(options.folder, options.file, complain if options.json else say)
+    found = restore(
+        options.folder,
+        options.file,
+        complain if options.json else say,
+        tag=options.tag,
+        partial=options.partial,
+        use_file=options.members == "file",
+    )
     if options.json:
         say(msgspec.json.encode(found).decode())
     return 0

@@ -1,47 +1,74 @@
-"""A stopped node's directory, opened to be changed while no node runs on it.
+"""Offline access to a stopped node's directory, used to found a new cluster from its log.
 
-Decides in what order a copy of a log becomes the beginning of another cluster: what it has is durable first,
-then the entry that founds the cluster, then the node's memory of who its members are. Leaves what that entry does
-to the ledger (`crowd.model.command.Refound`), and who asks for it to ``crowd/tools``.
+The node becomes the only voter, so its whole log is committed, including a tail that no quorum is known
+to have stored. The old cluster may have replaced that tail and given the same ids to other messages, so
+the messages in it get ids of the new cluster (`crowd.model.command.RefoundAt`).
 
-Whoever starts on the directory is the only voter. So it leads, and everything in its log is committed, also what no
-majority had yet: it was not refused to anybody.
+Order of writes: the data, then the entry that founds the cluster, then the node's roster.
 """
 
 from __future__ import annotations
 
-import secrets
-import time
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
+import msgspec
+
+from crowd.ledger import Ledger
 from crowd.model.command import (
-    FORMAT,
-    Accept,
-    Birth,
+    Index,
     Member,
     RaiseFormat,
     Refound,
+    RefoundAt,
+    Term,
     encode_command,
     open_entry,
     read_command,
     stamp,
 )
-from crowd.model.errors import CrowdError, DamagedEntryError
+from crowd.model.errors import CrowdError
 from crowd.raft.journal import DiskFileSystem
 from crowd.raft.letters import LetterStore, SqliteShelf
-from crowd.raft.membership import Roster, Seat, encode_roster
+from crowd.raft.membership import Roster, Seat, decode_roster, encode_roster
 from crowd.raft.ports import REGULAR
 from crowd.raft.storage import open_storage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
+    from crowd.model.command import Command
     from crowd.raft.journal.shape import Entry
     from crowd.raft.storage import Storage
 
 T = TypeVar("T")
+
+REFOUND_FORMAT: Final = 2
+REFOUND_AT_FORMAT: Final = 3
+"""The log formats that introduced the two commands. The lower one is used where it suffices, so that
+older nodes can still join."""
+READ_BYTES: Final = 1 << 20
+"""How much of the log is in memory while it is applied."""
+
+
+class LogState(msgspec.Struct, frozen=True):
+    """The result of applying a stopped node's whole log.
+
+    Entries up to ``commit_index`` are known to be committed; they hold the messages up to position
+    ``confirmed``. ``members`` are the newest that the node knows, with their addresses.
+    """
+
+    ledger: Ledger
+    commit_index: int
+    confirmed: int
+    members: dict[str, str]
+    is_voter: bool
+
+    @property
+    def unconfirmed(self) -> int:
+        """The number of messages that are not known to be committed."""
+        return self.ledger.tip - self.confirmed
 
 
 class InlineWriter:
@@ -98,6 +125,7 @@ class OfflineNode:
         """Open it."""
         storage = self._open(self._writer)
         self.journal, self._letters, self._store = storage.journal, storage.letters, storage.store
+        self._restored = storage.restored
         self.journal.on_fatal = self._letters.on_fatal = self._store.on_fatal = self._fail
         self._writer.settle()
         return self
@@ -123,55 +151,72 @@ class OfflineNode:
         self._letters.change(list(letters), [])
         self._writer.settle()
 
-    @property
-    def newest_us(self) -> int:
-        """The log's time of the last entry that has one, in microseconds since 1970; 0 without one."""
-        for index in range(self.journal.last_index, self.journal.first_index - 1, -1):
-            try:
-                command = self.journal.entry(index)[0]
-            except DamagedEntryError:
-                continue
-            if command[:1] == REGULAR:
-                return open_entry(command, len(REGULAR))[0]
-        return 0
+    def commit_all(self) -> None:
+        """Mark every entry as committed: a backup holds no others."""
+        self.journal.setRaftCommitIndex(self.journal.last_index)
 
-    def refound(self, address: str, others: Mapping[str, str]) -> str:
-        """Make this the only voter of a new cluster, and `others` learners; return the tag of its messages.
+    def read_state(self) -> LogState:
+        """Apply the log to the newest checkpoint, in memory. Raises CrowdError if it holds no cluster."""
+        journal, ledger = self.journal, Ledger()
+        if self._restored is None:
+            ledger.skip(Index(1), Term(0))
+        else:
+            ledger.restore(self._restored[1].sections)
+        roster = Roster(0, 0, ())
+        if journal.founding:
+            roster = decode_roster(self._cluster, journal.founding)
+        is_voter = any(seat.journal_id == journal.journal_id for seat in roster.seats)
+        commit_index = max(journal.getRaftCommitIndex(), ledger.applied_index)
+        if is_voter and len(roster.voters) == 1:
+            commit_index = journal.last_index  # no other member could have replaced an entry
+        confirmed = ledger.tip
+        while ledger.applied_index < journal.last_index:
+            for command, index, term in journal.entries(ledger.applied_index + 1, READ_BYTES):
+                if isinstance(_apply(ledger, command, index, term), Refound):
+                    commit_index = max(commit_index, index)  # its author was the only voter
+                if index <= commit_index:
+                    confirmed = ledger.tip
+        if ledger.tag is None:
+            raise CrowdError(f"{self._directory}: this node has no data of a cluster")
+        members = {name: member.address for name, member in ledger.members.items()}
+        if roster.index > ledger.members_index:  # a learner that had not caught up
+            members = {seat.name: seat.address for seat in roster.seats}
+        return LogState(ledger, commit_index, confirmed, members, is_voter)
 
-        Raises CrowdError if no cluster was ever born here.
+    def refound(self, state: LogState, members: Mapping[str, str], tag: str, now_us: int) -> None:
+        """Found a new cluster with `tag`, in which this node is the only voter.
+
+        `state` is from `read_state`. The other `members`, names with addresses, become learners.
         """
         journal = self.journal
-        if journal.last_index <= 1 or not self._is_born():
-            raise CrowdError(
-                f"{self._directory}: found no cluster's log; expected one with messages"
-            )
-        tag = secrets.token_hex(4)
         term = max(journal.getCurrentTerm(), journal.last_term) + 1
-        founder = Member(self._node, address, journal.journal_id)
-        now_us = max(self.newest_us, time.time_ns() // 1_000)
+        founder = Member(self._node, members[self._node], journal.journal_id)
+        learners = tuple(sorted(pair for pair in members.items() if pair[0] != self._node))
+        needed, refound = REFOUND_FORMAT, Refound(self._cluster, tag, founder, learners)
+        if state.unconfirmed:
+            needed = REFOUND_AT_FORMAT
+            refound = RefoundAt(self._cluster, tag, founder, learners, state.confirmed)
+        head = REGULAR + stamp(max(state.ledger.log_time_us, now_us))
         index = journal.last_index + 2
-        head = REGULAR + stamp(now_us)
-        refound = Refound(self._cluster, tag, founder, tuple(sorted(others.items())))
-        raised = head + encode_command(RaiseFormat(FORMAT))
+        raised = head + encode_command(RaiseFormat(needed))
         self.add([(raised, index - 1, term), (head + encode_command(refound), index, term)])
         journal.setRaftCommitIndex(index)
         journal.setCurrentTerm(term, None)
-        seats = [Seat(self._node, address, journal.journal_id, index)]
-        seats += [Seat(name, where, b"", index) for name, where in others.items()]
+        seats = [Seat(self._node, founder.address, journal.journal_id, index)]
+        seats += [Seat(name, address, b"", index) for name, address in learners]
         roster = Roster(index, term, tuple(sorted(seats, key=lambda seat: seat.name)))
-        # The last step: until it is durable the node is what it was before.
         journal.remember(encode_roster(self._cluster, roster), lambda: None)
         self._writer.settle()
-        return tag
 
-    def _is_born(self) -> bool:
-        """Tell whether the log, or the checkpoint that it begins with, is of a cluster that accepts messages."""
-        if self._store.newest is not None:
-            return True
-        for index in range(self.journal.first_index, self.journal.last_index + 1):
-            command = self.journal.entry(index)[0]
-            if command[:1] == REGULAR:
-                value = read_command(open_entry(command, len(REGULAR))[1])
-                if isinstance(value, Birth | Accept):
-                    return True
-        return False
+
+def _apply(ledger: Ledger, entry: bytes, index: int, term: int) -> Command | None:
+    """Apply an entry and return its command; None for a no-op."""
+    if entry[:1] != REGULAR:
+        ledger.skip(Index(index), Term(term))
+        return None
+    log_time_us, body = open_entry(entry, len(REGULAR))
+    command = read_command(body)
+    ledger.apply(Index(index), Term(term), log_time_us, command)
+    ledger.take_letter_changes()  # the node carries these out when it starts
+    ledger.take_erasures()
+    return command

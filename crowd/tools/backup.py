@@ -1,208 +1,317 @@
-"""`crowd backup`: a cluster's messages in a folder, from which `crowd restore` makes a new one.
+"""`crowd backup`: downloads a full or incremental backup into a folder, verifies it, and prunes old ones.
 
-Decides which files a backup has and when one counts: under a name of its own, it was whole, durable and read back.
-Leaves what is in it to the node that is asked (``crowd/admin/backup``).
+Invariants:
 
-A folder has a full copy and, each time it is given again, what came since. A full one begins when the node's log does
-not go back to the last copy any more.
+- A file gets its name only after it is durable and verified, and never replaces another file.
+- Pruning and the node's metric follow only a backup that is current and whose whole chain was verified.
+
+A new chain starts when the node has compacted its log past the start of the newest one. A full backup is
+then smaller than the chain, because it lacks the messages that were delivered in between.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
-import re
-from contextlib import ExitStack, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import ExitStack, closing, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
-from crowd.model.errors import CrowdError, DamagedError, MalformedError
+from crowd.model.errors import CrowdError
 from crowd.raft.frames import FrameDecoder, encode_frame
 from crowd.raft.journal import DiskFileSystem
-from crowd.tools.admin_port import PIECE_BYTES, best_port, download, status_of, token_of
+from crowd.tools.admin_port import AnsweredError, download, send, status_of, token_of
+from crowd.tools.backup_file import ancestors_of, decode_frame, decode_header, is_intact, open_file
+from crowd.tools.backup_folder import Folder, timestamp
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Generator, Iterator, Sequence
     from pathlib import Path
 
     from crowd.tools.admin_port import AdminPort
+    from crowd.tools.backup_file import BackupFile, Header
+    from crowd.tools.backup_folder import Retention
 
-MAGIC: Final = "crowd backup"
-FORMAT: Final = 1
-NAME: Final = re.compile(r"(full|more)-(\d{16})-(\d{16})-(\d{6,})\.crowd")
-"""What a file is, its first entry, its last one, and that one's term."""
-
-_decode = msgspec.msgpack.Decoder().decode
+UNAVAILABLE: Final = 503
+_END_FRAME_BYTES_MAX: Final = 64
 
 
-class Copy(msgspec.Struct, frozen=True):
-    """One file of a backup: entries from ``first_index`` to ``last_index``, and of a full one all before them."""
+class Source(Protocol):
+    """A node that serves backups. The methods raise CrowdError."""
 
-    path: Path
-    is_full: bool
-    first_index: int
-    last_index: int
-    last_term: int
+    def download(self, query: str) -> Generator[bytes, None, None]:
+        """Yield the response to ``GET /api/backup?query``; a rejection is an AnsweredError."""
 
+    def seems_current(self, last_index: int) -> bool:
+        """Judge a backup from a 0.2.0 node, which does not state whether it is current."""
 
-class Beginning(msgspec.Struct, frozen=True):
-    """What a copy's first frame says, as far as it is asked for here."""
-
-    cluster: str
-    tag: str
-    log_time_us: int
+    def report_verified(self, header: Header) -> None:
+        """Report that the backup with this header is stored and verified."""
 
 
-def spare_port(ports: Sequence[AdminPort]) -> AdminPort:
-    """Return a follower that has everything, so that the leader has its time for others; else the leader."""
-    if len(ports) == 1:
-        return ports[0]
-    nodes = [node for node in status_of(ports)["nodes"] if "error" not in node]
-    newest = max((node["applied_index"] for node in nodes), default=0)
-    for node in nodes:
-        if node["role"] == "follower" and node["applied_index"] == newest:
-            return next(port for port in ports if port.admin == node["admin"])
-    return best_port(ports)
+class AdminSource:
+    """A `Source` behind an admin port. `status` is the node's ``/api/status`` from before the backup."""
+
+    def __init__(self, port: AdminPort, status: dict[str, Any]) -> None:
+        self._port = port
+        self._status = status
+
+    def download(self, query: str) -> Generator[bytes, None, None]:
+        """Yield the response to ``GET /api/backup?query``."""
+        yield from download(self._port, f"/api/backup?{query}", token=token_of(self._port))
+
+    def seems_current(self, last_index: int) -> bool:
+        """Return whether the node was a voter with a leader, and sent all that it knew to be committed."""
+        status = self._status
+        is_connected = status.get("leader") is not None and status.get("standing") == "voter"
+        return is_connected and last_index >= min(status["commit_index"], status["durable_index"])
+
+    def report_verified(self, header: Header) -> None:
+        """Set the node's ``crowd_last_backup_timestamp_seconds``."""
+        body = {"tag": header.tag, "taken_us": header.taken_us}
+        send(self._port, "POST", "/api/backup/verified", body, token=token_of(self._port))
+
+
+def sources_of(ports: Sequence[AdminPort]) -> list[Source]:
+    """Return the nodes in the order in which to try them: followers first, to spare the leader."""
+
+    def rank(pair: tuple[AdminPort, dict[str, Any]]) -> tuple[bool, bool, int]:
+        node = pair[1]
+        is_follower = node.get("role") == "follower" and node["leader"] is not None
+        return node.get("leader") is None, not is_follower, -node.get("applied_index", -1)
+
+    nodes = {node["admin"]: node for node in status_of(ports)["nodes"]}
+    pairs = sorted(((port, nodes[port.admin]) for port in ports), key=rank)
+    return [AdminSource(*pair) for pair in pairs]
+
+
+class Result(msgspec.Struct):
+    """The outcome of one run. ``file`` ends the folder's newest chain; ``written`` says that it is new.
+
+    If ``current`` is false, the node could not prove that it had all acknowledged messages.
+    """
+
+    file: BackupFile
+    header: Header
+    written: bool
+    current: bool
+    pruned: list[Path] = msgspec.field(default_factory=list)
+    warnings: list[str] = msgspec.field(default_factory=list)
 
 
 def take(
-    port: AdminPort,
-    folder: Path,
+    sources: Sequence[Source],
+    path: Path,
     *,
     full: bool = False,
-    tell: Callable[[str], None] = lambda _: None,
-) -> Copy:
-    """Copy a node's messages into a folder, or what came since the last copy there. Raises CrowdError.
+    keep: Retention | None = None,
+    progress: Callable[[str], None] = lambda _: None,
+) -> Result:
+    """Back up from the first source that is current. Raises CrowdError if nothing could be stored.
 
-    `tell` hears how far it is.
+    If none is current, stale data is still stored where it extends the folder: it may be the last copy.
     """
-    with _part_of(folder) as part:
-        copies = [] if full else chain(copies_in(folder))
-        after, term = (copies[-1].last_index, copies[-1].last_term) if copies else (0, 0)
-        begun, end = _receive(port, f"/api/backup?after={after}&term={term}", part, tell)
-        if begun["after_term"] and begun["tag"] != beginning(copies[-1].path).tag:
-            # It goes on from another cluster's entry, which has the same number and term.
-            begun, end = _receive(port, "/api/backup", part, tell)
-        tell("reading it back")
-        for _ in frames(part):  # what the disk has is what counts
-            pass
-        _, last_index, last_term, _ = end
-        is_full, first_index = not begun["after_term"], begun["first_index"]
-        kind = "full" if is_full else "more"
-        path = folder / f"{kind}-{first_index:016d}-{last_index:016d}-{last_term:06d}.crowd"
-        part.rename(path)
-        _sync(folder)
-    return Copy(path, is_full, first_index, last_index, last_term)
+    with _locked(path) as part:
+        run = _Run(Folder(path), part, keep, progress, full=full)
+        errors: list[str] = []
+        stale: list[Source] = []
+        result: Result | None = None
+        for source in sources:
+            try:
+                result = run.take_from(source, allow_stale=False)
+            except CrowdError as error:
+                errors.append(str(error))
+                if isinstance(error, AnsweredError) and error.status == UNAVAILABLE:
+                    stale.append(source)
+            else:
+                if result.current:
+                    break
+        for source in stale if result is None or not result.current else ():
+            with suppress(CrowdError):  # its first error says why
+                result = run.take_from(source, allow_stale=True)
+        if result is None:
+            raise CrowdError("\n".join(dict.fromkeys(errors)))
+        result.warnings[:0] = dict.fromkeys(errors)
+        return result
+
+
+class _Run:
+    """One run of the command, which holds the folder's lock."""
+
+    def __init__(
+        self,
+        folder: Folder,
+        part: Path,
+        keep: Retention | None,
+        progress: Callable[[str], None],
+        *,
+        full: bool,
+    ) -> None:
+        self._folder, self._part, self._keep = folder, part, keep
+        self._progress, self._full = progress, full
+
+    def take_from(self, source: Source, *, allow_stale: bool) -> Result:
+        """Download and store one backup. Raises CrowdError before anything in the folder has changed."""
+        folder = self._folder
+        suffix = "&stale=allow" if allow_stale else ""
+        chain = self._chain_to_continue()
+        received = None
+        if chain:
+            query = f"after={chain[-1].last_index}&term={chain[-1].last_term}{suffix}"
+            received = self._receive(source, query, lambda header: self._fits(header, chain))
+        received = received or self._receive(source, f"after=0&term=0{suffix}", lambda _: True)
+        assert received is not None
+        header, last_index, last_term = received
+        ancestors = self._ancestors(header, chain)
+        folder.check_lineage(header.tag, ancestors)
+        current = source.seems_current(last_index) if header.current is None else header.current
+        if last_index < folder.last_index(header.tag):
+            raise CrowdError(
+                f"node {header.node} has entries up to {last_index}, the newest from "
+                f"{timestamp(header.log_time_us)}, but {folder.path} already has entries up to "
+                f"{folder.last_index(header.tag)}. Nothing was written: the node is stale, or was started "
+                "from an old copy of its directory"
+            )
+        warnings = self._lineage_warnings(header.tag, ancestors)
+        has_entries = header.is_full or header.first_index <= last_index
+        written = has_entries and self._publish(header, last_index, last_term)
+        chain = folder.chain(header.tag)
+        warnings += [f"{path} is corrupt and is not used" for path in sorted(folder.corrupt)]
+        result = Result(chain[-1], header, written, current, warnings=warnings)
+        if current:
+            self._finish(source, result, chain, ancestors)
+        return result
+
+    def _chain_to_continue(self) -> list[BackupFile]:
+        """Return the verified chain that ends with the folder's newest entry; empty to start a new one."""
+        folder = self._folder
+        if self._full or not folder.files:
+            return []
+        tag = max(folder.newest_clusters, key=lambda t: folder.files_of(t)[-1].header.taken_us)
+        self._progress("verifying earlier backups")
+        chain = folder.chain(tag)
+        return chain if chain and chain[-1].last_index == folder.last_index(tag) else []
+
+    def _fits(self, header: Header, chain: Sequence[BackupFile]) -> bool:
+        """Return whether to keep receiving this response, rather than to request a full backup."""
+        if header.is_full:
+            return True
+        full = chain[0]
+        if header.tag != full.header.tag:
+            return False  # another cluster has an entry with the same index and term
+        if header.floor_index >= full.first_index:
+            return False
+        age_us = header.taken_us - full.header.taken_us
+        return self._keep is None or len(chain) == 1 or age_us < self._keep.full_every_us
+
+    def _ancestors(self, header: Header, chain: Sequence[BackupFile]) -> dict[str, int]:
+        if header.ancestors is not None:
+            return header.ancestors
+        if all(file.header.tag == header.tag for file in self._folder.files):
+            return {}  # no need to scan a backup from a 0.2.0 node
+        if header.is_full:
+            return ancestors_of(self._part, header)
+        return ancestors_of(chain[0].path, chain[0].header)
+
+    def _lineage_warnings(self, tag: str, ancestors: dict[str, int]) -> list[str]:
+        folder, warnings = self._folder, []
+        for other in folder.newest_clusters:
+            if other != tag and other not in ancestors:
+                warnings.append(
+                    f"{folder.path} also holds backups of the unrelated cluster {folder.describe(other)}. "
+                    "They are never pruned, and `crowd restore` needs --tag; consider a new folder"
+                )
+            elif other != tag and folder.last_index(other) >= ancestors[other] - 1:
+                warnings.append(
+                    f"{folder.path} holds entries of the previous cluster {other} that this cluster lacks; "
+                    f"to save them, run `crowd restore --tag {other}` elsewhere before they expire"
+                )
+        return warnings
+
+    def _receive(
+        self, source: Source, query: str, is_wanted: Callable[[Header], bool]
+    ) -> tuple[Header, int, int] | None:
+        """Write a backup to the temporary file and verify it; return its header, last index and term.
+
+        Returns None as soon as the header turns out not to be wanted.
+        """
+        decoder, sha256 = FrameDecoder(), hashlib.sha256()
+        header: Header | None = None
+        end: list[Any] = []
+        self._part.touch(0o640)
+        with self._part.open("wb") as file, closing(source.download(query)) as chunks:
+            for chunk in chunks:
+                file.write(chunk)
+                sha256.update(chunk)
+                self._progress(f"{file.tell() / 1e6:,.0f} MB copied")
+                for frame in decoder.feed(chunk):
+                    if header is None:
+                        if (header := decode_header(frame)) is None:
+                            raise CrowdError(
+                                "the node sent an unknown format; upgrade this command"
+                            )
+                        if not is_wanted(header):
+                            return None
+                    elif len(frame) < _END_FRAME_BYTES_MAX and decode_frame(frame)[0] == "end":
+                        end = decode_frame(frame)
+            if header is None or not end:
+                raise CrowdError("the node ended the backup early; its log says why. Try again")
+            file.write(encode_frame(sha256.digest()))
+            file.flush()
+            os.fsync(file.fileno())  # the content before the name
+        self._progress("verifying")
+        if not is_intact(self._part):
+            raise CrowdError(f"{self._part} differs from what was written; check the disk")
+        return header, end[1], end[2]
+
+    def _publish(self, header: Header, last_index: int, last_term: int) -> bool:
+        """Give the temporary file its name; return False if the folder already has the same backup."""
+        folder = self._folder
+        prefix = (
+            f"{'full' if header.is_full else 'more'}-{header.first_index:016d}-{last_index:016d}"
+        )
+        own = {file.path for file in folder.files_of(header.tag)}
+        digits = 6
+        # A corrupt file, or another cluster's, may have the name. Every version reads a longer term.
+        while (path := folder.path / f"{prefix}-{last_term:0{digits}d}.crowd").exists():
+            if path in own and folder.verify(path):
+                return False
+            digits += 1
+        self._part.rename(path)
+        DiskFileSystem().sync_directory(str(folder.path))  # the new name before any deletion
+        folder.add(open_file(path))
+        return True
+
+    def _finish(
+        self, source: Source, result: Result, chain: Sequence[BackupFile], ancestors: dict[str, int]
+    ) -> None:
+        """Report a current backup to the node, and prune."""
+        header = result.header
+        if header.current is not None:  # a 0.2.0 node has no such metric
+            try:
+                source.report_verified(header)
+            except CrowdError as error:
+                result.warnings.append(f"the node could not record the backup's time: {error}")
+        if self._keep is not None:
+            result.pruned = self._folder.expired(chain, ancestors, self._keep, header.taken_us)
+            for path in result.pruned:
+                path.unlink()
 
 
 @contextmanager
-def _part_of(folder: Path) -> Iterator[Path]:
-    """Give one process at a time the file that becomes a copy, and leave none that did not. Raises CrowdError."""
+def _locked(folder: Path) -> Iterator[Path]:
+    """Lock the folder and yield the path of the temporary file, which is removed afterwards."""
     part, lock = folder / "copy.part", folder / "copy.lock"
     with ExitStack() as stack:
-        with suppress(OSError):  # not every network's file system has locks
+        with suppress(OSError):  # some network file systems have no locks
             stack.callback(DiskFileSystem().lock(str(lock)).close)
             stack.callback(lock.unlink, missing_ok=True)
         try:
             yield part
         except OSError as error:
-            words = f"{folder}: found {error.strerror}; expected room and rights for another copy; those from before stay"
-            raise CrowdError(words) from error
+            raise CrowdError(
+                f"{error.filename or folder}: {error.strerror}. Check free space and permissions"
+            ) from error
         finally:
             part.unlink(missing_ok=True)
-
-
-def _receive(
-    port: AdminPort, query: str, part: Path, tell: Callable[[str], None]
-) -> tuple[dict[str, Any], list[Any]]:
-    """Write what a node sends to a file, durably, with its hash at the end; return its first frame and its last."""
-    decoder, sha256 = FrameDecoder(), hashlib.sha256()
-    first: list[Any] = []
-    last: list[Any] = []
-    with part.open("wb") as file:
-        for piece in download(port, query, token=token_of(port)):
-            file.write(piece)
-            sha256.update(piece)
-            tell(f"{file.tell() / 1e6:,.0f} MB copied")
-            for frame in decoder.feed(piece):
-                if not first:
-                    first = _decode(frame)
-                elif len(frame) < 64 and (value := _decode(frame))[0] == "end":
-                    last = value
-        if not last or first[:2] != [MAGIC, FORMAT]:
-            raise CrowdError(
-                f"{port.admin}: found the beginning of a copy without its end; ask again (its log says why)"
-            )
-        file.write(encode_frame(sha256.digest()))
-        file.flush()
-        os.fsync(file.fileno())
-    return first[2], last
-
-
-def _sync(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def copies_in(folder: Path) -> list[Copy]:
-    """Return all copies in a folder, the oldest first. Raises DamagedError."""
-    names = [NAME.fullmatch(path.name) for path in folder.iterdir()] if folder.is_dir() else []
-    found = [
-        Copy(folder / name[0], name[1] == "full", *map(int, name.group(2, 3, 4)))
-        for name in names
-        if name is not None
-    ]
-    return sorted(found, key=lambda copy: (beginning(copy.path).log_time_us, copy.last_index))
-
-
-def chain(found: Sequence[Copy]) -> list[Copy]:
-    """Return the newest full copy, and those that go on from it.
-
-    What is older may be of a cluster that was there before: its entries have the same numbers.
-    """
-    newest = max((at for at, copy in enumerate(found) if copy.is_full), default=None)
-    if newest is None:
-        return []
-    following = {
-        copy.first_index: copy
-        for copy in sorted(found[newest:], key=lambda copy: copy.last_index)
-        if not copy.is_full and copy.first_index <= copy.last_index  # else nothing had come
-    }
-    copies = [found[newest]]
-    while (copy := following.get(copies[-1].last_index + 1)) is not None:
-        copies.append(copy)
-    return copies
-
-
-def beginning(path: Path) -> Beginning:
-    """Return what a copy says of itself. Raises DamagedError."""
-    for frame in frames(path):
-        try:
-            return msgspec.convert(frame[2], Beginning)
-        except (LookupError, msgspec.MsgspecError):
-            break
-    raise DamagedError("a copy that is not what was written", place=str(path))
-
-
-def frames(path: Path) -> Iterator[list[Any]]:
-    """Yield what is in a copy, all of it compared with its hash. Raises DamagedError."""
-    decoder, sha256 = FrameDecoder(), hashlib.sha256()
-    before = b""
-    try:
-        with path.open("rb") as file:
-            while piece := file.read(PIECE_BYTES):
-                for frame in decoder.feed(piece):
-                    if before:
-                        yield _decode(before)
-                        sha256.update(encode_frame(before))
-                    before = frame
-    except (MalformedError, msgspec.MsgspecError) as error:
-        raise DamagedError(
-            f"a copy that is not what was written ({error})", place=str(path)
-        ) from error
-    if decoder.held_bytes or before != sha256.digest():
-        raise DamagedError("a copy that is not what was written", place=str(path))

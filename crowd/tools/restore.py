@@ -1,133 +1,306 @@
-"""`crowd restore` and `crowd recover`: a copy of a cluster's messages becomes the beginning of a new one.
+"""`crowd restore` and `crowd recover`: create a new cluster from a backup, or from a surviving node.
 
-Decides what a person hears before that, and what is to be done next. Leaves how the copy's log goes on as another
-cluster's to ``crowd/raft/offline``. Messages keep their ids, and new ones get ids that no other cluster gives.
+This module selects the data and the members, and reports the result; ``crowd/raft/offline`` writes the log.
+The new cluster has a new tag, so its message ids cannot collide with any that the old cluster assigned.
 """
 
 from __future__ import annotations
 
+import secrets
 import shutil
-from contextlib import contextmanager
+import time
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from crowd.config.file import load_file
-from crowd.model.errors import CrowdError, UsageError
+from crowd.model.errors import CrowdError, DirectoryError, UsageError
+from crowd.model.quantity import counted
 from crowd.raft.checkpoints.files import RECEIVED
 from crowd.raft.journal import DiskFileSystem
 from crowd.raft.journal.memory import FILE_NAME as MEMORY
-from crowd.raft.offline import OfflineNode
-from crowd.tools.backup import beginning, chain, copies_in, frames
-from crowd.tools.dead import moment
+from crowd.raft.journal.opening import LOCK_NAME
+from crowd.raft.offline import REFOUND_AT_FORMAT, OfflineNode
+from crowd.tools.backup_file import frames
+from crowd.tools.backup_folder import Folder, timestamp
 from crowd.tools.repair import OF_A_NODE, give_back
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from crowd.config.file import Configuration
-    from crowd.tools.backup import Copy
+    from crowd.raft.journal.ports import FileSystem, Lock
+    from crowd.raft.offline import LogState
+    from crowd.tools.backup_file import BackupFile
 
 PART: Final = "restore.part"
-"""Where a node's files are made: what is half restored would go on as the cluster that was."""
-TOGETHER_BYTES: Final = 8 << 20
-"""Entries that are written in one go."""
+"""The staging directory. A half-restored node would start as the old cluster and reuse its ids."""
+BATCH_BYTES: Final = 8 << 20
+"""How much is held in memory and written at once."""
 
 
-def restore(folder: str, file: str, tell: Callable[[str], None]) -> dict[str, Any]:
-    """Make the node that a configuration describes of a backup; return what it has. Raises CrowdError.
+def restore(
+    folder: str,
+    file: str,
+    report: Callable[[str], None],
+    *,
+    tag: str | None = None,
+    partial: bool = False,
+    use_file: bool = False,
+) -> dict[str, Any]:
+    """Create the data directory of the node that `file` configures; return a summary. Raises CrowdError.
 
-    `tell` hears how that goes, and what is to be done next.
+    `tag` and `partial` are as in `select_chain`, `use_file` as in `select_members`.
     """
     configuration = load_file(file)
     directory = Path(configuration.node.directory)
-    names = (path.name for path in directory.iterdir()) if directory.is_dir() else ()
-    if any(map(OF_A_NODE.fullmatch, names)):
-        raise UsageError(f"{directory}: found a node's data; expected an empty directory")
-    found = copies_in(Path(folder))
-    copies = chain(found)
-    if not copies:
+    _expect_no_data(directory)
+    catalog = Folder(Path(folder))
+    chain = select_chain(catalog, tag, partial=partial)
+    header = chain[-1].header
+    if header.cluster != configuration.cluster_name:
         raise CrowdError(
-            f"{folder}: found no full-*.crowd; expected a folder that `crowd backup` wrote"
+            f"{file}: found cluster.name {configuration.cluster_name!r}; expected {header.cluster!r}, as in the backup"
         )
-    if found[-1].last_index > copies[-1].last_index:
-        raise CrowdError(
-            f"{found[-1].path}: found no copy with entry {copies[-1].last_index + 1}, and this one comes after it; "
-            "expected all copies, or none that came after a missing one (take those out of the folder to go without)"
-        )
-    cluster = beginning(copies[0].path).cluster
-    if cluster != configuration.cluster_name:
-        raise CrowdError(
-            f"{file}: found cluster.name {configuration.cluster_name!r}; expected {cluster!r}, as the backup has it"
-        )
-    part = directory / PART
-    shutil.rmtree(part, ignore_errors=True)
-    DiskFileSystem().make_directory(str(part))
-    try:
-        _write_checkpoint(copies[0], part)
-        entries = letters = 0
+    for path in sorted(catalog.corrupt):
+        report(f"WARNING: {path} is corrupt and is not used")
+    missing = catalog.last_index(header.tag) - chain[-1].last_index
+    if missing:
+        report(f"WARNING: this restore is partial: the last {missing:,} log entries are left out")
+    if header.current is False:
+        report(f"WARNING: the last backup came from node {header.node} while it had no quorum")
+    with _staged(directory) as part:
+        write_checkpoint(chain[0], DiskFileSystem(), str(part))
         with _node(configuration, part) as node:
-            for copy in copies:
-                tell(f"{copy.path.name}: entries up to {copy.last_index}")
-                for more_entries, more_letters in _portions(copy):
-                    node.add(more_entries)
-                    node.keep(more_letters)
-                    entries, letters = entries + len(more_entries), letters + len(more_letters)
-            newest_us = node.newest_us
-            tag = node.refound(*_members(configuration))
-        _move(part, directory)
-    finally:
-        shutil.rmtree(part, ignore_errors=True)
-    tell(f"{entries} entries and {letters} dead letters, up to {moment(newest_us)}")
-    _tell_next_steps(configuration, tag, tell)
-    return {"entries": entries, "letters": letters, "newest_us": newest_us, "tag": tag}
+            entries = load(chain, node, report)
+            state = node.read_state()
+            members = _members(configuration, state, use_file=use_file)
+            new_tag = _refound(node, state, members)
+    report(f"Restored cluster {header.tag} as of {timestamp(header.taken_us)}.")
+    _report_contents(state, report)
+    _report_next_steps(configuration, members, new_tag, report)
+    return _summary(state) | {
+        "entries": entries,
+        "missing_entries": missing,
+        "members": members,
+        "tag": new_tag,
+    }
 
 
 def recover(
-    file: str, tell: Callable[[str], None], is_wanted: Callable[[], bool] | None
+    file: str,
+    report: Callable[[str], None],
+    confirm: Callable[[], bool] | None,
+    *,
+    use_file: bool = False,
 ) -> dict[str, Any]:
-    """Return how far a surviving node got; found a new cluster with its data, if that `is_wanted`.
+    """Describe a surviving node's log and, if `confirm` agrees, create a new cluster from it.
 
-    None only shows how far. `tell` hears what a person should know before and after. ``tag`` is None in what is
-    returned where nothing was changed. Raises CrowdError.
+    In the returned summary ``tag`` is None if nothing was changed. Raises CrowdError.
     """
     configuration = load_file(file)
-    name = configuration.node.name
-    if not Path(configuration.node.directory, MEMORY).is_file():
+    name, directory = configuration.node.name, Path(configuration.node.directory)
+    if not (directory / MEMORY).is_file():
         raise CrowdError(
-            f"{configuration.node.directory}: found no journal; expected a node's directory"
+            f"{directory} holds no node's data. Use the configuration that the survivor ran with"
         )
-    with _node(configuration, Path(configuration.node.directory)) as node:
-        journal = node.journal
-        found = {
+    _lock(directory).close()
+    with _node(configuration, directory) as node:
+        journal, state = node.journal, node.read_state()
+        members = _members(configuration, state, use_file=use_file)
+        found = _summary(state) | {
             "node": name,
             "last_index": journal.last_index,
             "last_term": journal.last_term,
-            "commit_index": journal.getRaftCommitIndex(),
-            "newest_us": node.newest_us,
+            "commit_index": state.commit_index,
+            "unconfirmed": state.unconfirmed,
+            "members": members,
             "tag": None,
         }
-        tell(
-            f"{name} has entries up to {found['last_index']} of term {found['last_term']}, the last of "
-            f"{moment(node.newest_us)}. It knows that a majority had those up to {found['commit_index']}."
+        report(
+            f"{name} has entries up to {journal.last_index} of term {journal.last_term} in cluster "
+            f"{state.ledger.tag}, the newest from {timestamp(state.ledger.log_time_us)}. "
+            f"Those up to {state.commit_index} are known to be committed."
         )
-        if is_wanted is None:
+        _report_contents(state, report)
+        _report_risks(state, report)
+        if confirm is None:
             return found
-        tell(
-            "What others accepted after that is lost. If more nodes survived, take the one with the highest term, and among"
+        report(
+            "Messages that only other nodes had are lost. If several nodes survived, compare "
+            "`crowd recover --show FILE` on each: use the highest term, then the highest entry."
         )
-        tell(
-            "those the last entry: `crowd recover --show FILE` says it of each. Never start the others' old data again."
-        )
-        if not is_wanted():
+        if not confirm():
             return found
-        tag = node.refound(*_members(configuration))
-    _tell_next_steps(configuration, tag, tell)
+        tag = _refound(node, state, members)
+    _report_next_steps(configuration, members, tag, report)
     return found | {"tag": tag}
+
+
+# --- Selecting the data and the members ---------------------------------------------------------
+
+
+def select_chain(folder: Folder, tag: str | None, *, partial: bool = False) -> list[BackupFile]:
+    """Return the verified files to restore: those of cluster `tag`, or of the folder's newest cluster.
+
+    Raises CrowdError if that is ambiguous, or, unless `partial`, if files are missing or corrupt.
+    """
+    tags = sorted({file.header.tag for file in folder.files})
+    candidates = folder.newest_clusters if tag is None else [each for each in tags if each == tag]
+    if tags and len(candidates) != 1:
+        problem = "holds backups of unrelated clusters" if tag is None else f"has no cluster {tag}"
+        choices = "".join(f"\n  --tag {folder.describe(each)}" for each in candidates or tags)
+        raise CrowdError(f"{folder.path} {problem}. Choose the one to restore:{choices}")
+    chain = folder.chain(candidates[0]) if candidates else []
+    corrupt = "".join(f"; {path} is corrupt" for path in sorted(folder.corrupt))
+    if not chain:
+        raise CrowdError(f"{folder.path} holds no intact full backup (full-*.crowd){corrupt}")
+    last = chain[-1]
+    if not partial and (last.last_index < folder.last_index(last.header.tag) or folder.unreadable):
+        raise CrowdError(
+            f"{folder.path}: backups after entry {last.last_index} are missing or unreadable{corrupt}. "
+            f"Put the files back, or pass --partial to restore the state of {timestamp(last.header.taken_us)}"
+        )
+    return chain
+
+
+def select_members(
+    name: str, logged: Mapping[str, str], configured: Mapping[str, str], *, use_file: bool = False
+) -> dict[str, str]:
+    """Return the new cluster's members with their addresses.
+
+    Membership changes are recorded in the log and not in configuration files, so the `logged` members
+    win; a `configured` address overrides a logged one, as in a running node. The file decides only with
+    `use_file`, or where it describes another deployment: no peers on either side, or no name in common.
+    """
+    had_peers = any(logged.values())
+    if use_file or not had_peers or not configured.keys() & logged.keys():
+        return {name: "", **configured}
+    return {each: configured.get(each) or logged.get(each, "") for each in sorted({*logged, name})}
+
+
+def _configured(configuration: Configuration) -> dict[str, str]:
+    return {} if configuration.cluster is None else dict(configuration.cluster.peers)
+
+
+def _members(configuration: Configuration, state: LogState, *, use_file: bool) -> dict[str, str]:
+    name = configuration.node.name
+    return select_members(name, state.members, _configured(configuration), use_file=use_file)
+
+
+# --- Writing the directory ----------------------------------------------------------------------
+
+
+def write_checkpoint(full: BackupFile, filesystem: FileSystem, directory: str) -> None:
+    """Store a full backup's checkpoint, if it has one, where opening the directory installs it."""
+    if full.first_index <= 2:  # it has the whole log
+        return
+    file = filesystem.open(f"{directory}/{full.first_index - 1:016d}{RECEIVED}", create=True)
+    try:
+        contents, offset = frames(full.path), 0
+        next(contents)  # the header
+        for kind, *fields in contents:
+            if kind != "checkpoint":
+                break
+            file.write(fields[1], offset)
+            offset += len(fields[1])
+        file.sync()  # the log that is written next is useless without it
+    finally:
+        file.close()
+    filesystem.sync_directory(directory)
+
+
+def load(chain: Sequence[BackupFile], node: OfflineNode, report: Callable[[str], None]) -> int:
+    """Write a chain's entries and dead letters to an empty node; return the number of entries."""
+    count = 0
+    for file in chain:
+        report(f"{file.path.name}: entries up to {file.last_index}")
+        for entries, letters in _batches(file):
+            node.add(entries)
+            node.keep(letters)
+            count += len(entries)
+    node.commit_all()
+    return count
+
+
+def _batches(
+    file: BackupFile,
+) -> Iterator[tuple[list[tuple[bytes, int, int]], list[tuple[int, bytes]]]]:
+    """Yield a file's entries and letters, `BATCH_BYTES` at a time. Raises DamagedError."""
+    entries: list[tuple[bytes, int, int]] = []
+    letters: list[tuple[int, bytes]] = []
+    size_bytes = 0
+    for kind, *fields in frames(file.path):
+        if kind == "entry":
+            index, term, command = fields
+            entries.append((command, index, term))
+            size_bytes += len(command)
+        elif kind == "letter":
+            letters.append((fields[0], fields[1]))
+            size_bytes += len(fields[1])
+        if size_bytes >= BATCH_BYTES:
+            yield entries, letters
+            entries, letters, size_bytes = [], [], 0
+    yield entries, letters
+
+
+def _refound(node: OfflineNode, state: LogState, members: Mapping[str, str]) -> str:
+    tag = secrets.token_hex(4)
+    node.refound(state, members, tag, time.time_ns() // 1_000)
+    return tag
+
+
+def _expect_no_data(directory: Path) -> None:
+    names = (path.name for path in directory.iterdir()) if directory.is_dir() else ()
+    if any(map(OF_A_NODE.fullmatch, names)):
+        raise UsageError(
+            f"{directory} already holds a node's data. Stop the node and move the data away first"
+        )
+
+
+def _lock(directory: Path) -> Lock:
+    try:
+        return DiskFileSystem().lock(str(directory / LOCK_NAME))
+    except DirectoryError as error:
+        raise DirectoryError(
+            f"{error}. Stop the node first, under systemd with `systemctl stop crowd`"
+        ) from error
+
+
+@contextmanager
+def _staged(directory: Path) -> Iterator[Path]:
+    """Yield a staging directory, and on success move its files into `directory`, durably.
+
+    The directory stays locked, so that a supervisor cannot start an empty node there meanwhile.
+    """
+    disk, part = DiskFileSystem(), directory / PART
+    disk.make_directory(str(directory))
+    with ExitStack() as stack:
+        stack.callback(_lock(directory).close)
+        _expect_no_data(directory)
+        stack.callback(_remove_unused_lock, directory)
+        shutil.rmtree(part, ignore_errors=True)
+        stack.callback(shutil.rmtree, part, ignore_errors=True)
+        disk.make_directory(str(part))
+        yield part
+        for path in part.iterdir():
+            if path.name not in {MEMORY, LOCK_NAME}:
+                path.replace(directory / path.name)
+        # The metadata file comes last: a node refuses to start on a log without it.
+        disk.sync_directory(str(directory))
+        (part / MEMORY).replace(directory / MEMORY)
+        give_back(directory, directory)
+        disk.sync_directory(str(directory))
+
+
+def _remove_unused_lock(directory: Path) -> None:
+    if not (directory / MEMORY).exists():
+        (directory / LOCK_NAME).unlink(missing_ok=True)
 
 
 @contextmanager
 def _node(configuration: Configuration, directory: Path) -> Iterator[OfflineNode]:
-    """Open a node's files; what root makes of them is the user's who has the directory."""
+    """Open a node's files. Those that root creates are given to the owner of the data directory."""
     node = configuration.node
     try:
         with OfflineNode(
@@ -138,63 +311,55 @@ def _node(configuration: Configuration, directory: Path) -> Iterator[OfflineNode
         give_back(Path(node.directory), directory)
 
 
-def _move(part: Path, directory: Path) -> None:
-    """Put what is restored in its place, durably. Without `memory`, the last, no start takes the rest for a log."""
-    disk = DiskFileSystem()
-    for path in sorted(part.iterdir(), key=lambda path: path.name == MEMORY):
-        if path.name == MEMORY:
-            disk.sync_directory(str(directory))
-        path.replace(directory / path.name)
-    disk.sync_directory(str(directory))
+# --- Reporting ----------------------------------------------------------------------------------
 
 
-def _members(configuration: Configuration) -> tuple[str, dict[str, str]]:
-    """Return the node's address and the others', as its file has them."""
-    others = dict(configuration.cluster.peers) if configuration.cluster is not None else {}
-    return others.pop(configuration.node.name, ""), others
+def _summary(state: LogState) -> dict[str, Any]:
+    ledger = state.ledger
+    return {
+        "letters": len(ledger.letters),
+        "pending": {each.definition.name: each.backlog for each in ledger.consumers.values()},
+        "newest_us": ledger.log_time_us,
+    }
 
 
-def _tell_next_steps(configuration: Configuration, tag: str, tell: Callable[[str], None]) -> None:
-    _, others = _members(configuration)
-    tell(
-        "A consumer that skips what is below the highest Crowd-Position has to forget that one now: new messages may be below it."
-    )
-    tell(
-        f"Start {configuration.node.name}: it leads, and delivers what was not delivered yet. New messages' ids begin with {tag}."
-    )
-    if others:
-        tell(
-            f"Then start {', '.join(sorted(others))} with empty directories: they get everything, and vote then."
+def _report_contents(state: LogState, report: Callable[[str], None]) -> None:
+    summary = _summary(state)
+    pending = [f"{counted(n, 'message')} for {name}" for name, n in summary["pending"].items() if n]
+    letters = counted(summary["letters"], "dead letter")
+    report(f"Pending: {', '.join(pending) or 'no messages'}; {letters}.")
+
+
+def _report_risks(state: LogState, report: Callable[[str], None]) -> None:
+    if not state.is_voter:
+        report(
+            "WARNING: this node was not a voter, so it may lack much of the data. Prefer a voter or a backup."
+        )
+    if state.unconfirmed:
+        report(
+            f"Not known to be committed: the last {counted(state.unconfirmed, 'message')}. Recovery keeps "
+            "them under new ids, so a consumer that already got one cannot recognize the duplicate. "
+            f"This needs log format {REFOUND_AT_FORMAT}, which nodes of 0.2.0 cannot read."
         )
 
 
-def _write_checkpoint(copy: Copy, directory: Path) -> None:
-    """Put a copy's checkpoint where a start installs it from."""
-    contents = frames(copy.path)
-    next(contents)  # how the copy begins
-    for kind, *fields in contents:
-        if kind != "checkpoint":
-            break
-        path = directory / f"{fields[0]:016d}{RECEIVED}"
-        path.touch(0o640)  # as the node's own files
-        with path.open("ab") as file:
-            file.write(fields[1])
-
-
-def _portions(copy: Copy) -> Iterator[tuple[list[tuple[bytes, int, int]], list[tuple[int, bytes]]]]:
-    """Yield a copy's entries and letters, some megabytes at a time. Raises DamagedError."""
-    entries: list[tuple[bytes, int, int]] = []
-    letters: list[tuple[int, bytes]] = []
-    size_bytes = 0
-    for kind, *fields in frames(copy.path):
-        if kind == "entry":
-            index, term, command = fields
-            entries.append((command, index, term))
-            size_bytes += len(command)
-        elif kind == "letter":
-            letters.append((fields[0], fields[1]))
-            size_bytes += len(fields[1])
-        if size_bytes >= TOGETHER_BYTES:
-            yield entries, letters
-            entries, letters, size_bytes = [], [], 0
-    yield entries, letters
+def _report_next_steps(
+    configuration: Configuration,
+    members: Mapping[str, str],
+    tag: str,
+    report: Callable[[str], None],
+) -> None:
+    name = configuration.node.name
+    for other, address in _configured(configuration).items():
+        if other not in members:
+            report(
+                f"{other} is in cluster.peers but was not a member. To add it: crowd member add {other} {address}"
+            )
+    report(
+        "Consumers that skip messages below the highest Crowd-Position must reset it: positions will be reused."
+    )
+    report(f"Start {name}: it delivers the pending messages. New message ids begin with {tag}.")
+    if others := sorted(members.keys() - {name}):
+        report(
+            f"Then start {', '.join(others)} with empty directories: they copy the data and become voters."
+        )

@@ -82,8 +82,11 @@ def test_one_node_of_three_survives_and_goes_on(tmp_path, capsys):
     try:
         ids = post(nodes, "a", 20, "kept")
         nodes.same_ledgers()
-        nodes.kill("a", "b", "c")
+        nodes.kill("a", "c")
         file = str(tmp_path / "nodes" / "b.toml")
+        assert main(["recover", "--yes", file]) == 1
+        assert "Stop the node first" in capsys.readouterr().err
+        nodes.term("b")
         capsys.readouterr()
         assert main(["recover", "--show", file]) == 0
         assert "b has entries up to" in capsys.readouterr().out

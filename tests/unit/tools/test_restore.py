@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from types import SimpleNamespace
@@ -9,13 +10,40 @@ from types import SimpleNamespace
 import pytest
 
 from crowd.cli import main
-from crowd.model.command import Birth, Member, encode_command, stamp
+from crowd.model.command import (
+    Accept,
+    Birth,
+    Burial,
+    Bury,
+    Define,
+    Member,
+    OpenSession,
+    Purge,
+    Settle,
+)
+from crowd.raft.journal import DiskFileSystem
+from crowd.raft.membership import Roster, Seat, encode_roster
 from crowd.raft.offline import OfflineNode
-from crowd.raft.ports import REGULAR
 from crowd.tools import restore
-from crowd.tools.backup import copies_in
+from crowd.tools.backup_file import open_file
 from crowd.tools.init import ClusterPlan, write_cluster
-from tests.unit.tools.test_backup import put
+from tests.unit.raft.cluster import LEADS, REST_API
+from tests.unit.tools.test_backup import A, entry, put
+
+MEMBERS = tuple(Member(name, f"{name}.example:1", name.encode() * 16) for name in "abd")
+LOG = [
+    entry(2, Birth("crowd", A, MEMBERS, 1)),
+    entry(3, Define("a", b"f" * 32, (LEADS,), (REST_API,))),
+    entry(4, OpenSession("a", bytes(16))),
+    entry(5, Accept(4, 1, 1, (1,) * 7, (b"message",) * 7)),
+    entry(6, Settle(1, ((1, 2),))),
+    entry(
+        7, Bury(1, tuple(Burial(n, "dead", "answer", 400, "", 1, 1, 1, b"message") for n in (3, 4)))
+    ),
+    entry(8, Purge("operator", (1,))),
+    entry(9, Accept(4, 2, 1, (1,), (b"message",))),
+]
+"""Eight messages: two delivered, one purged, one dead letter, four pending."""
 
 
 @pytest.fixture
@@ -23,26 +51,18 @@ def lost(tmp_path):
     """A node's file, its directory on a new disk, and a backup."""
     file, *_ = write_cluster(tmp_path, ClusterPlan(nodes=1))
     (tmp_path / "a" / "lost+found").mkdir(parents=True)
-    birth = (
-        REGULAR
-        + stamp(1)
-        + encode_command(Birth("crowd", "0000000a", (Member("a", "", bytes(16)),), 1))
-    )
-    put(tmp_path / "backup", "full", 2, 2, entries=[["entry", 2, 1, birth]])
+    put(tmp_path / "backup", "full", 2, 9, entries=LOG)
     return SimpleNamespace(
         file=str(file), backup=str(tmp_path / "backup"), directory=tmp_path / "a"
     )
 
 
-def test_a_restore_that_is_cut_short_leaves_nothing_that_starts(lost, monkeypatch):
-    """What was half restored went on as the cluster that was, and gave its ids a second time."""
-
-    def cut_short(*_):
+def test_interrupted_restore_leaves_nothing_that_starts(lost):
+    def interrupt(_line):
         raise KeyboardInterrupt
 
-    with monkeypatch.context() as patched:
-        patched.setattr(OfflineNode, "refound", cut_short)
-        assert main(["restore", lost.backup, lost.file]) == 130
+    with pytest.raises(KeyboardInterrupt):
+        restore.restore(lost.backup, lost.file, interrupt)
     assert [path.name for path in lost.directory.iterdir()] == ["lost+found"]
     assert main(["restore", lost.backup, lost.file]) == 0
     assert main(["restore", lost.backup, lost.file]) == 2
@@ -53,11 +73,11 @@ def test_not_everybody_can_read_what_is_restored(lost, tmp_path):
     """A node's own directory and files are made so, too."""
     shutil.rmtree(lost.directory)
     pieces = [["checkpoint", 5, b"one "], ["checkpoint", 5, b"checkpoint"]]
-    put(tmp_path / "other", "full", 6, 9, entries=pieces)
+    other = put(tmp_path / "other", "full", 6, 9, entries=pieces)
     umask = os.umask(0)
     try:
         assert main(["restore", lost.backup, lost.file]) == 0
-        restore._write_checkpoint(*copies_in(tmp_path / "other"), lost.directory)
+        restore.write_checkpoint(open_file(other), DiskFileSystem(), str(lost.directory))
     finally:
         os.umask(umask)
     assert (lost.directory / "0000000000000005.install").read_bytes() == b"one checkpoint"
@@ -78,3 +98,74 @@ def test_what_root_restores_is_the_nodes_user_s(lost, monkeypatch):
         assert {"memory", "lock", "letters.sqlite", "0000000000000001.segment"} <= set(given)
         assert set(given.values()) == {(owner.st_uid, owner.st_gid)}
         given.clear()
+
+
+def test_restore_counts_pending_messages_and_remaining_dead_letters(lost, capsys):
+    assert main(["restore", lost.backup, lost.file, "--json"]) == 0
+    out, err = capsys.readouterr()
+    summary = json.loads(out)
+    assert (summary["pending"], summary["letters"], summary["entries"]) == ({"rest-api": 4}, 1, 8)
+    assert "Pending: 4 messages for rest-api; 1 dead letter." in err
+
+
+@pytest.mark.parametrize(("flags", "members"), [([], "abd"), (["--members", "file"], "abc")])
+def test_restore_takes_the_members_from_the_backup(tmp_path, capsys, flags, members):
+    file, *_ = write_cluster(tmp_path, ClusterPlan(nodes=3))
+    put(tmp_path / "backup", "full", 2, 9, entries=LOG)
+    assert main(["restore", str(tmp_path / "backup"), str(file), "--json", *flags]) == 0
+    out, err = capsys.readouterr()
+    assert "".join(json.loads(out)["members"]) == members
+    assert f"Then start b, {members[-1]} with empty directories" in err
+    assert ("crowd member add c 127.0.0.1:" in err) == (not flags)
+
+
+@pytest.mark.parametrize(
+    ("name", "logged", "configured", "expected"),
+    [
+        ("a", {"a": "1", "d": "4"}, {"a": "new", "c": "3"}, {"a": "new", "d": "4"}),
+        ("c", {"a": "1", "d": "4"}, {"a": "1", "c": "3"}, {"a": "1", "c": "3", "d": "4"}),
+        ("a", {"a": "1", "b": "2"}, {}, {"a": ""}),
+        ("a", {"a": ""}, {"a": "1", "b": "2"}, {"a": "1", "b": "2"}),
+        ("x", {"a": "1", "b": "2"}, {"x": "8", "y": "9"}, {"x": "8", "y": "9"}),
+    ],
+    ids=["moved", "removed member", "to a single node", "from a single node", "new names"],
+)
+def test_members_of_the_new_cluster(name, logged, configured, expected):
+    assert restore.select_members(name, logged, configured) == expected
+
+
+def survivor(directory, commit_index, voters="abd"):
+    """Write `LOG` as node a of a cluster with these voters."""
+    with OfflineNode(str(directory), cluster="crowd", node="a") as node:
+        node.journal.setRaftCommitIndex(commit_index)
+        seats = [Seat(n, "", node.journal.journal_id if n == "a" else b"other", 2) for n in voters]
+        node.journal.remember(encode_roster("crowd", Roster(2, 1, tuple(seats))), lambda: None)
+        node.add((command, index, term) for _, index, term, command in LOG)
+
+
+@pytest.mark.parametrize(
+    ("commit_index", "voters", "renamed", "log_format"),
+    [(9, "abd", 0, 2), (8, "abd", 1, 3), (4, "abd", 8, 3), (4, "a", 0, 2)],
+)
+def test_recover_gives_new_ids_only_to_messages_not_known_to_be_committed(
+    lost, capsys, commit_index, voters, renamed, log_format
+):
+    survivor(lost.directory, commit_index, voters)
+    tags = []
+    for _ in range(2):  # a second recovery changes no id
+        assert main(["recover", "--yes", "--json", lost.file]) == 0
+        tags.append(json.loads(capsys.readouterr().out)["tag"])
+    with OfflineNode(str(lost.directory), cluster="crowd", node="a") as node:
+        ledger = node.read_state().ledger
+    expected = [A] * (8 - renamed) + [tags[0]] * renamed + [tags[1]]
+    assert [ledger.ids.of(position)[:8] for position in range(1, 10)] == expected
+    assert ledger.format == log_format
+
+
+def test_recover_says_to_stop_a_running_node_and_rejects_an_empty_one(lost, capsys):
+    assert main(["recover", "--yes", lost.file]) == 1
+    with OfflineNode(str(lost.directory), cluster="crowd", node="a"):
+        assert main(["recover", "--yes", lost.file]) == 1
+        assert "systemctl stop crowd" in capsys.readouterr().err
+    assert main(["recover", "--yes", lost.file]) == 1
+    assert "no data of a cluster" in capsys.readouterr().err

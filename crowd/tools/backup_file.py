@@ -1,0 +1,153 @@
+"""Reads and verifies one backup file (docs/internals/backup-format.md)."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from crowd.ledger.head import read_head
+from crowd.model.command import Birth, Refound, open_entry, read_command
+from crowd.model.errors import DamagedError, MalformedError
+from crowd.raft.checkpoints.shape import CheckpointVerifier
+from crowd.raft.frames import FrameDecoder, encode_frame
+from crowd.raft.ports import REGULAR
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+MAGIC: Final = "crowd backup"
+FORMAT: Final = 1
+NAME: Final = re.compile(r"(full|more)-(\d{16})-(\d{16})-(\d{6,})\.crowd")
+"""Full or incremental, the first entry's index, the last entry's index, and its term."""
+
+READ_BYTES: Final = 1 << 20
+HEADER_BYTES_MAX: Final = 64 << 10
+"""A header with 256 ancestors takes 5 KiB."""
+_LENGTH_BYTES: Final = 4
+_TRAILER_BYTES: Final = _LENGTH_BYTES + hashlib.sha256().digest_size
+
+decode_frame: Final = msgspec.msgpack.Decoder().decode
+
+
+class Header(msgspec.Struct, frozen=True):
+    """A file's first frame. Nodes of 0.2.0 do not send the last three fields.
+
+    ``tag`` identifies the cluster. ``ancestors`` are the clusters that it was restored or recovered from:
+    each one's tag, with the index of the entry that ended it.
+    """
+
+    cluster: str
+    tag: str
+    log_time_us: int
+    first_index: int
+    after_term: int
+    node: str = ""
+    taken_us: int = 0
+    messages: int = 0
+    current: bool | None = None
+    floor_index: int = 0
+    ancestors: dict[str, int] | None = None
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the file can be restored without an earlier one."""
+        return not self.after_term
+
+
+class BackupFile(msgspec.Struct, frozen=True):
+    """A file with the entries from ``first_index`` to ``last_index``; a full one has the earlier state too."""
+
+    path: Path
+    header: Header
+    is_full: bool
+    first_index: int
+    last_index: int
+    last_term: int
+
+
+def _corrupt(path: Path) -> DamagedError:
+    return DamagedError("a corrupt or truncated backup file", place=str(path))
+
+
+def decode_header(frame: bytes) -> Header | None:
+    """Return the header in a first frame, or None if it is invalid."""
+    try:
+        magic, version, header = msgspec.msgpack.decode(frame, type=tuple[str, int, Header])
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return None
+    return header if (magic, version) == (MAGIC, FORMAT) else None
+
+
+def open_file(path: Path) -> BackupFile:
+    """Describe a file whose name matches `NAME`, without verifying it. Raises DamagedError."""
+    name = NAME.fullmatch(path.name)
+    assert name is not None
+    with path.open("rb") as file:
+        header = decode_header(
+            file.read(min(int.from_bytes(file.read(_LENGTH_BYTES)), HEADER_BYTES_MAX))
+        )
+    if header is None:
+        raise _corrupt(path)
+    first_index, last_index, last_term = map(int, name.group(2, 3, 4))
+    return BackupFile(path, header, name[1] == "full", first_index, last_index, last_term)
+
+
+def is_intact(path: Path) -> bool:
+    """Return whether a file matches the SHA-256 at its end."""
+    sha256 = hashlib.sha256()
+    left = path.stat().st_size - _TRAILER_BYTES
+    with path.open("rb") as file:
+        while left > 0 and (chunk := file.read(min(left, READ_BYTES))):
+            sha256.update(chunk)
+            left -= len(chunk)
+        return file.read() == encode_frame(sha256.digest())
+
+
+def frames(path: Path) -> Iterator[list[Any]]:
+    """Yield a file's frames. Raises DamagedError, at the latest after the last one."""
+    decoder, sha256 = FrameDecoder(), hashlib.sha256()
+    previous = b""
+    try:
+        with path.open("rb") as file:
+            while chunk := file.read(READ_BYTES):
+                for frame in decoder.feed(chunk):
+                    if previous:
+                        yield decode_frame(previous)
+                        sha256.update(encode_frame(previous))
+                    previous = frame
+    except (MalformedError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise _corrupt(path) from error
+    if decoder.held_bytes or previous != sha256.digest():
+        raise _corrupt(path)
+
+
+def ancestors_of(path: Path, header: Header) -> dict[str, int]:
+    """Return a full backup's `Header.ancestors`.
+
+    If the header lacks them, they are read from the checkpoint and the entries. A corrupt file has none.
+    """
+    if header.ancestors is not None:
+        return header.ancestors
+    if not is_intact(path):
+        return {}
+    ancestors: dict[str, int] = {}
+    tag: str | None = None
+    checkpoint = CheckpointVerifier(str(path), header.cluster, keep=True)
+    for kind, *fields in frames(path):
+        if kind == "checkpoint":
+            checkpoint.feed(fields[1])
+        elif tag is None and len(checkpoint.bodies) > 1:
+            head = read_head(checkpoint.bodies[1])
+            tag, ancestors = head.tag, {each.tag: each.index for each in head.accepted.origins}
+        if kind == "entry" and fields[2][:1] == REGULAR:
+            command = read_command(open_entry(fields[2], len(REGULAR))[1])
+            if isinstance(command, Birth):
+                tag = tag or command.tag
+            elif isinstance(command, Refound) and tag is not None:
+                ancestors[tag], tag = fields[0], command.tag
+    ancestors.pop(header.tag, None)
+    return ancestors

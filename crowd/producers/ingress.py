@@ -31,7 +31,7 @@ from crowd.producers.door.signatures import parser
 from crowd.producers.forms import form_pages
 from crowd.producers.messages import MessagePages
 from crowd.producers.pass_through import PassThroughRoute, methods_of
-from crowd.producers.pass_through_slots import PassThroughSlots
+from crowd.producers.pass_through_slots import PassThroughSlots, SlotKind
 from crowd.producers.route_doors import RefusalTally, RouteDoors
 from crowd.producers.router import Router
 from crowd.producers.through import Through
@@ -152,6 +152,7 @@ class Routes:
     """Makes what answers a configuration's routes; what is counted outlives a reload.
 
     `name` is the node's in a read's Crowd-Through; `share` processes share the bound of reads.
+    `slots` limit pass-through requests; a process that only validates routes leaves them out.
     """
 
     _log = Logger()
@@ -277,6 +278,8 @@ class OwnIngress(Service):
             "crowd_http_connections": producers.connections,
             "crowd_http_connections_refused_total": producers.connections_refused,
             "crowd_http_in_flight_bytes": producers.budget.used,
+            'crowd_pass_through_in_flight{kind="request"}': self._slots.in_use(SlotKind.REQUEST),
+            'crowd_pass_through_in_flight{kind="stream"}': self._slots.in_use(SlotKind.STREAM),
             **_reads(self._routes.upstreams.tally),
             **refused,
         }

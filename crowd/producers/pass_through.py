@@ -253,6 +253,7 @@ class PassThroughRequest(Passage):
         super().over(whole=whole)
         if whole and self._response is not None:
             self._response.original.stopProducing()
+        self._response = self._upload = None  # reference cycles, which hold both sockets' buffers
 
     # --- Shutdown and reload ----------------------------------------------------------------------
 

@@ -168,6 +168,18 @@ def test_websocket(front):
     assert asyncio.run(talk()) == ("echo", 4000)
 
 
+def test_open_stream_is_counted(nodes):
+    node = nodes.nodes["b"]
+
+    def reports(count):
+        sample = f'crowd_pass_through_in_flight{{kind="stream"}} {count}.0'
+        return sample in httpx.get(f"{node.admin}/metrics").text
+
+    with httpx.stream("GET", f"{node.http}/events"):
+        eventually("the stream's slot", lambda: reports(1))
+    eventually("the slot's release", lambda: reports(0))
+
+
 def test_event_stream_in_response_to_a_post_is_not_buffered(front):
     events = []
     with httpx.stream("POST", f"{front}/events", content="a b c", timeout=60) as response:

@@ -142,7 +142,7 @@ class Stream:
         """Abandon the source, and send `reply` if no response has begun; otherwise end the connection."""
         if self.phase is Phase.ASKED:
             self.phase = Phase.OVER
-            self._request.stream = None
+            self._request.stream = self._start = None
             self._source.over(whole=False)
             self._request.reply(reply)
         else:
@@ -235,6 +235,7 @@ class Stream:
 
     def _close(self, *, whole: bool) -> None:
         self.phase = Phase.OVER
+        self._start = None
         self._request.finished = True
         self._request.stream = None  # a cycle, with all that the source holds
         self._source.over(whole=whole)

@@ -32,6 +32,7 @@ from crowd.admin.cluster_pages import ClusterPages
 from crowd.admin.consumers import EngineConsumers
 from crowd.admin.deliveries import Deliveries
 from crowd.admin.erase_pages import ErasePages
+from crowd.admin.last_backup import LastBackup
 from crowd.admin.letters import EngineLetters
 from crowd.admin.members import EngineMembers
 from crowd.admin.operator_commands import OperatorCommands
@@ -366,7 +367,9 @@ class Node(Service):
         )  # fmt: skip
         node, cluster = self._configuration.node, self._configuration.cluster
         host = "localhost" if cluster is None else split_address(cluster.peers[node.name])[0]
-        site = admin_site(view, self._operators(overview), token, self._away, host)
+        last_backup = LastBackup(node.directory)
+        view.last_backup_s = last_backup.timestamp_s
+        site = admin_site(view, self._operators(overview, last_backup), token, self._away, host)
         self._access_check = site.access_check
         opening = self._endpoint(admin).listen(site)
         opening.addCallbacks(self._administers, self._cannot_listen, errbackArgs=(admin,))
@@ -399,7 +402,7 @@ class Node(Service):
     def _administers(self, port: Any) -> None:
         self._admin_port = port
 
-    def _operators(self, overview: Overview) -> Operators:
+    def _operators(self, overview: Overview, last_backup: LastBackup) -> Operators:
         node = self._configuration.node.name
         letters = EngineLetters(self._reactor, self.engine, self._operator_commands, self._orders)
         start = starter(self._reactor, "crowd.admin.searcher")
@@ -413,7 +416,12 @@ class Node(Service):
             EngineWhy(self._reactor, self.engine, self.dispatcher, self._deliveries),
             self._searches,
             partial(ErasePages, self.engine, self._operator_commands),
-            partial(BackupPages, self._reactor, self.engine),
+            partial(
+                BackupPages,
+                self._reactor,
+                self.engine,
+                record=partial(self._away, last_backup.record),
+            ),
             partial(ClusterPages, overview),
             EngineReplays(
                 self.engine,

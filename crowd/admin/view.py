@@ -233,6 +233,10 @@ class EngineView:
             **of_waits(self._waits),
             **of_consumers(self._engine, self._dispatcher, self._oldest.ages_s()),
         }
+        for each in self.loose_ends():
+            if each.kind:
+                labels = f'consumer="{each.consumer}",kind="{each.kind}"'
+                values[f"crowd_consumer_misconfigured{{{labels}}}"] = 1
         if self._tls is not None:
             values["crowd_http_certificate_end_seconds"] = self._tls.expires.timestamp()
         if self.peer_certificate_ends is not None:

@@ -30,11 +30,16 @@ LATELY_US: Final = 3600 * 1_000_000
 
 
 class LooseEnd(NamedTuple):
-    """What does not fit together: ``title`` in a few words, ``why`` in a sentence, and what to ``do``."""
+    """What does not fit together: ``title`` in a few words, ``why`` in a sentence, and what to ``do``.
+
+    A warning about one ``consumer`` has a ``kind``, which is its label in the metrics.
+    """
 
     title: str
     why: str
     do: str
+    kind: str = ""
+    consumer: str = ""
 
     @property
     def sentence(self) -> str:

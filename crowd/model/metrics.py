@@ -71,6 +71,9 @@ METRICS: Final = (
         "Letters that became older than dead.for, since the consumer began.", ("consumer",)),
     Metric("crowd_consumer_letters_purged_total", _COUNTER,
         "Letters that operators purged, since the consumer began.", ("consumer",)),
+    Metric("crowd_consumer_misconfigured", _GAUGE,
+        "1 while the consumer is orphaned (no member's file names it any more) or a duplicate (another one sends the "
+        "same routes to the same destination). Absent otherwise.", ("consumer", "kind")),
     Metric("crowd_consumer_oldest_seconds", _GAUGE,
         "Age of the oldest message that waits, letters and replays aside. Alert on this one.", ("consumer",)),
     Metric("crowd_consumer_paused", _GAUGE, "1 while an operator has paused the consumer.", ("consumer",)),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.model.quantity import counted
+from crowd.node.consumer_warnings import DUPLICATE, ORPHANED
 from crowd.raft.membership import MembershipState
 
 if TYPE_CHECKING:
@@ -33,10 +34,13 @@ URGENT: Final = (
 """What wakes somebody, the worst first."""
 
 SOON: Final = (
-    "CrowdNodeDown", "CrowdNodeNotReady", "CrowdDiskDamaged", "CrowdMessagesWait", "CrowdDeadLetters",
-    "CrowdCertificateEnds", "CrowdKeysForgotten",
+    "CrowdNodeDown", "CrowdNodeNotReady", "CrowdDiskDamaged", "CrowdConsumerDuplicate", "CrowdMessagesWait",
+    "CrowdDeadLetters", "CrowdConsumerOrphaned", "CrowdCertificateEnds", "CrowdKeysForgotten",
 )  # fmt: skip
 """What can wait for the morning, the worst first."""
+
+CONSUMER_WARNINGS: Final = {DUPLICATE: "CrowdConsumerDuplicate", ORPHANED: "CrowdConsumerOrphaned"}
+"""The alert for each kind of `crowd.node.consumer_warnings`."""
 
 UNCLAIMED: Final = "CrowdMessagesUnclaimed"
 """Whatever is wrong with files. Of no interest to Prometheus, as it is so from the first message on: who writes them looks
@@ -248,9 +252,12 @@ def _held(told: DeliveryProgress) -> str:
 def of_loose_ends(loose_ends: Iterable[LooseEnd]) -> list[Alert]:
     """Return which routes and consumers do not fit together."""
     return [
-        Alert(UNCLAIMED, "", each.title, each.why, each.do, "crowd consumer list")
+        Alert(
+            CONSUMER_WARNINGS.get(each.kind, UNCLAIMED), each.consumer, each.title, each.why, each.do,
+            "crowd consumer list",
+        )
         for each in loose_ends
-    ]
+    ]  # fmt: skip
 
 
 def forgotten_keys(ledger: Any) -> list[Alert]:

@@ -169,19 +169,17 @@ class Engine(Service):
         self._wanted: dict[str, tuple[Callable[[Ledger], bool], Callable[[], Command]]] = {}
         self._seen_applied = 0
         self._standing = MembershipState.UNBORN
-        self._leading = False
-        self._handing_over = False
-        self._dead = False
-        self._urgent = False
+        self._leading = self._handing_over = self._dead = self._urgent = False
         self._offered: dict[str, int] = {}  # the index that each peer's last offer has
-        self._waited_s = float("-inf")
-        self._quorum_s = float("-inf")
+        self._waited_s = self._quorum_s = float("-inf")
         self._fence_s = float("-inf")  # until when a majority surely follows, as far as was looked
         self.applied_hooks: list[Callable[[], None]] = []
         """Called after entries were applied, coalesced."""
         self.leading_hooks: list[Callable[[bool], None]] = []
         """Called with True once this node leads and has applied all before its term, and with
         False once it no longer leads."""
+        self.define_hooks: list[Callable[[Define], None]] = []
+        """Called with each file, or operator's definition, right after it was applied."""
         self.letter_hooks: list[Callable[[], None]] = []
         """Called when letters that `letter` was asked for may be at hand."""
         self.leaving_hooks: list[Callable[[], None]] = []
@@ -663,6 +661,14 @@ class Engine(Service):
             self._appended.discard((value.session, value.number))
             if self._leading:
                 self._newest = index, value.messages  # delivery asks for these first
+        else:
+            self._follow_rare(value, unborn=unborn)
+
+    def _follow_rare(self, value: Command, *, unborn: bool) -> None:
+        """React to an applied command other than `Accept`; `unborn` is the state before it."""
+        if isinstance(define := value.command if isinstance(value, Once) else value, Define):
+            for hook in self.define_hooks:
+                hook(define)
         elif isinstance(value, Refound):
             self.changes.follow_ledger()
             self._founded()  # who comes from before is refused when it says hello again

@@ -123,7 +123,7 @@ class Way:
     def counters(self):
         own = (
             m for m in METRICS
-            if m.name.startswith(("crowd_http_", "crowd_worker", "crowd_read", "crowd_door_"))
+            if m.name.startswith(("crowd_http_", "crowd_worker", "crowd_read", "crowd_door_", "crowd_pass_"))
             and m.name != "crowd_http_certificate_end_seconds"
         )  # fmt: skip
         return {m.name + "".join(f'{{{label}="1"}}' for label in m.labels): 1 for m in own}
@@ -168,10 +168,10 @@ def test_the_newest_format_is_asked_for_while_all_members_know_it():
     )
     with pytest.raises(ChangeRefusedError, match="b runs an older crowd"):
         EngineMembers(engine).raise_format()
-    assert lines(engine)["format"] == (True, "1 of 2")
+    assert lines(engine)["format"] == (True, f"1 of {FORMAT}")
     engine.apply(command)
     assert is_over(engine.ledger)
-    assert lines(engine)["format"] == (True, "2 of 2")
+    assert lines(engine)["format"] == (True, f"{FORMAT} of {FORMAT}")
     with pytest.raises(ChangeRefusedError, match="not born"):
         EngineMembers(Engine()).raise_format()
 

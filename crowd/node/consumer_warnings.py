@@ -1,0 +1,158 @@
+"""Detects orphaned and duplicate consumers, the usual results of renaming one in the configuration.
+
+An *orphan* came from a configuration file, and no member's file names it any more. The cluster keeps
+delivering to it, because removing a consumer drops its backlog. *Duplicates* deliver the same routes
+to the same destination, which then receives every message twice.
+
+The ledger does not record whether a file or an operator defined a consumer, so each node keeps that
+in ``file-consumers.json``. Losing that file only hides orphans that are older than the node's log.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.logger import Logger
+
+from crowd.config import options
+from crowd.config.destinations import DESTINATIONS
+from crowd.config.destinations.void import VOID
+from crowd.ledger.unclaimed import LooseEnd
+from crowd.model.command import NO_FILE
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Hashable, Iterator
+
+    from crowd.config.file import Configuration
+    from crowd.ledger import Ledger
+    from crowd.ledger.consumers import Consumer
+    from crowd.model.command import Define
+    from crowd.model.definition import ConsumerDefinition
+
+FILE_NAME: Final = "file-consumers.json"
+
+ORPHANED: Final = "orphaned"
+DUPLICATE: Final = "duplicate"
+
+_ADDRESSING: Final = frozenset(
+    option.name
+    for option in (
+        *(option for destination in DESTINATIONS for option in destination.options),
+        options.LOGIN.user, options.LOGIN.password, options.LOGIN.bearer, options.LOGIN.headers,
+    )
+)  # fmt: skip
+"""Options that select a queue, a table or an account behind a URL."""
+
+
+class ConsumerWarnings:
+    """Tracks which consumers came from a file, and reports orphans and duplicates. In the reactor."""
+
+    _log = Logger()
+
+    def __init__(self, directory: str, ledger: Ledger) -> None:
+        self._path, self._ledger = Path(directory) / FILE_NAME, ledger
+        self._from_file: dict[int, int] = {}
+        """By consumer id: the log index at which a file was first seen to name it."""
+        try:
+            self._from_file = msgspec.json.decode(self._path.read_bytes(), type=dict[int, int])
+        except FileNotFoundError:
+            pass
+        except (OSError, msgspec.MsgspecError) as error:
+            self._warn("read", error)
+        self._saved = dict(self._from_file)
+
+    def on_define(self, command: Define) -> None:
+        """Record the origin of the definitions that the ledger has just applied."""
+        index = self._ledger.applied_index
+        for definition in command.consumers:
+            consumer = self._ledger.consumer_id(definition.name)
+            if consumer is None:
+                continue
+            if command.file_hash != NO_FILE:
+                self._from_file.setdefault(consumer, index)
+            elif self._from_file.get(consumer, index) < index:  # not an old entry, applied again
+                del self._from_file[consumer]
+        self._save()
+
+    def find(self, own: Configuration) -> list[LooseEnd]:
+        """Return the current warnings. The ledger must have applied `own`, this node's file.
+
+        Orphans are reported once all members have the same file; until then the difference is.
+        """
+        ledger, named = self._ledger, {each.name for each in own.consumers}
+        consumers = [each for each in ledger.consumers.values() if each.replay_of is None]
+        for consumer in consumers:
+            if consumer.definition.name in named:
+                self._from_file.setdefault(consumer.id, ledger.applied_index)
+        for gone in self._from_file.keys() & ledger.gone.keys():
+            del self._from_file[gone]
+        self._save()
+        found = [_duplicate(*pair, named) for pair in _duplicates(consumers)]
+        if all(ledger.file_hashes.get(member) == own.file_hash for member in ledger.members):
+            found += [
+                _orphan(each.definition.name)
+                for each in consumers
+                if each.id in self._from_file and each.definition.name not in named
+            ]
+        return found
+
+    def _save(self) -> None:
+        """Write the file if it changed, which is rare. There is no fsync: it only backs a warning."""
+        if self._from_file == self._saved:
+            return
+        self._saved = dict(self._from_file)
+        temporary = self._path.with_suffix(".new")
+        try:
+            temporary.write_bytes(msgspec.json.encode(self._saved))
+            temporary.replace(self._path)
+        except OSError as error:
+            self._warn("write", error)
+
+    def _warn(self, verb: str, error: Exception) -> None:
+        self._log.warn(
+            "cannot {verb} {path}, so an orphaned consumer may go unreported: {error}",
+            verb=verb, path=str(self._path), error=str(error),
+        )  # fmt: skip
+
+
+def _duplicates(consumers: list[Consumer]) -> Iterator[tuple[str, str]]:
+    """Yield the names of an older and a newer consumer with one destination and a common route."""
+    groups: dict[Hashable, list[Consumer]] = {}
+    routes: dict[Hashable, int] = {}
+    for consumer in consumers:
+        if consumer.definition.url == VOID.url:
+            continue
+        key = _destination(consumer.definition)
+        if routes.get(key, 0) & consumer.routes:
+            older = next(each for each in groups[key] if each.routes & consumer.routes)
+            yield older.definition.name, consumer.definition.name
+        groups.setdefault(key, []).append(consumer)
+        routes[key] = routes.get(key, 0) | consumer.routes
+
+
+def _destination(definition: ConsumerDefinition) -> Hashable:
+    addressing = tuple(option for option in definition.options if option[0] in _ADDRESSING)
+    return definition.url.rstrip("/"), definition.path, definition.proof.certificate, addressing
+
+
+def _duplicate(older: str, newer: str, named: Container[str]) -> LooseEnd:
+    surplus = newer if older in named else older
+    do = f"remove one with `crowd consumer remove {surplus}`"
+    if surplus in named:
+        do = f"give them different `routes`, or take one out of the files and run `crowd consumer remove {surplus}`"
+    return LooseEnd(
+        f"{older} and {newer} deliver every message twice",
+        f"consumers {older} and {newer} send the same routes to the same destination",
+        do, DUPLICATE, surplus,
+    )  # fmt: skip
+
+
+def _orphan(name: str) -> LooseEnd:
+    return LooseEnd(
+        f"{name} is in no configuration file any more",
+        f"no member's file names consumer {name} any more, but the cluster still delivers to it",
+        f"remove it with `crowd consumer remove {name}`, or keep it with `crowd consumer apply`",
+        ORPHANED, name,
+    )  # fmt: skip

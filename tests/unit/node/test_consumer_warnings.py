@@ -1,0 +1,139 @@
+"""Orphaned and duplicate consumers are reported, and consumers added by command are not orphans."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.config.file import from_text
+from crowd.model.command import NO_FILE, Define, Dismiss
+from crowd.node.consumer_warnings import FILE_NAME, ConsumerWarnings
+from tests.unit.ledger.history import History
+
+HEAD = '[node]\nname = "a"\n[[route]]\npath = "/a"\n[[route]]\npath = "/b"\n'
+
+
+def table(name, url="http://127.0.0.1:8080", more=""):
+    return f'[[consumer]]\nname = "{name}"\nurl = "{url}"\n{more}\n'
+
+
+API, AUDIT = table("api"), table("audit", "http://127.0.0.1:8081")
+
+
+class Node:
+    """Member a of three, with its ledger and its directory."""
+
+    def __init__(self, directory):
+        self.directory, self.history = directory, History()
+        self.restart()
+
+    def restart(self):
+        self.warnings = ConsumerWarnings(str(self.directory), self.history.ledger)
+
+    def apply(self, command):
+        self.history.apply(command)
+        self.warnings.on_define(command)
+
+    def read(self, *tables, nodes="abc"):
+        file = from_text(HEAD + "".join(tables), "f")
+        if "a" in nodes:
+            self.own = file
+        for node in nodes:
+            self.apply(Define(node, file.file_hash, file.routes, file.consumers))
+
+    def add_by_command(self, text):
+        self.apply(Define("a", NO_FILE, (), from_text(HEAD + text, "f").consumers))
+
+    @property
+    def found(self):
+        return [(each.kind, each.consumer) for each in self.warnings.find(self.own)]
+
+
+@pytest.fixture
+def node(tmp_path):
+    return Node(tmp_path)
+
+
+def test_a_renamed_consumer_is_reported_until_it_is_removed(node):
+    node.read(API)
+    assert node.found == []
+    node.read(table("backend"))
+    assert node.found == [("duplicate", "api"), ("orphaned", "api")]
+    assert all("`crowd consumer remove api`" in each.do for each in node.warnings.find(node.own))
+    node.history.apply(Dismiss(1, "refuse"))
+    assert node.found == []
+
+
+def test_a_consumer_is_no_orphan_while_any_members_file_names_it(node):
+    node.read(API, AUDIT)
+    node.read(API, nodes="ab")
+    assert node.found == []
+    node.read(API, nodes="c")
+    assert node.found == [("orphaned", "audit")]
+
+
+def test_a_consumer_added_by_command_is_no_orphan(node):
+    node.read(API)
+    node.add_by_command(AUDIT)
+    node.read(API + "concurrency = 3")
+    assert node.found == []
+
+
+def test_an_operator_can_keep_an_orphan(node):
+    node.read(API, AUDIT)
+    node.read(API)
+    node.add_by_command(AUDIT)
+    node.restart()
+    assert node.found == []
+
+
+def test_a_command_that_changed_a_files_consumer_does_not_hide_the_orphan(node):
+    node.read(API, AUDIT)
+    node.add_by_command(AUDIT + "concurrency = 3")
+    assert node.found == []
+    node.read(API)
+    commands, node.history = node.history.commands[1:], History()
+    node.restart()
+    for command in commands:  # a restart applies the log again
+        node.apply(command)
+    assert node.found == [("orphaned", "audit")]
+
+
+def test_an_orphan_is_still_reported_after_a_restart_from_a_checkpoint(node):
+    node.read(API, AUDIT)
+    node.read(API)
+    node.restart()
+    assert node.found == [("orphaned", "audit")]
+
+
+def test_a_corrupt_file_is_replaced(node):
+    node.read(API, AUDIT)
+    (node.directory / FILE_NAME).write_text("{")
+    node.restart()
+    assert node.found == []
+    node.read(API)
+    node.restart()
+    assert node.found == [("orphaned", "audit")]
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_duplicate"),
+    [
+        (API, table("two", "http://127.0.0.1:8080/", "concurrency = 2"), True),
+        (API, table("two", more='routes = ["/b"]'), True),
+        (table("one", more='routes = ["/a"]'), table("two", more='routes = ["/b"]'), False),
+        (API, table("two", more='path = "/audit"'), False),
+        (API, table("two", more='auth = {bearer = "env:OTHER_TENANT"}'), False),
+        (table("one", "void:"), table("two", "void:"), False),
+        *(
+            (
+                table("one", "kafka://k:9092", 'kafka = {topic = "leads"}'),
+                table("two", "kafka://k:9092", f'kafka = {{topic = "{topic}"}}'),
+                topic == "leads",
+            )
+            for topic in ("leads", "audit")
+        ),
+    ],
+)
+def test_duplicates_share_a_route_and_a_destination(node, one, other, is_duplicate):
+    node.read(one, other)
+    assert node.found == [("duplicate", "two")] * is_duplicate

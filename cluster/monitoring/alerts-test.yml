@@ -153,3 +153,123 @@ tests:
             exp_annotations:
               summary: A certificate of b ends in 13d 23h 29m 0s
               runbook_url: docs/operate.md#crowdcertificateends
+
+  - name: one node is down, then two, then all, and they return
+    interval: 1m
+    input_series:
+      - {series: 'up{job="crowd", instance="a"}', values: "1x4 0x29 1x10"}
+      - {series: 'up{job="crowd", instance="b"}', values: "1x14 0x19 1x10"}
+      - {series: 'up{job="crowd", instance="c"}', values: "1x24 0x9 1x10"}
+      - {series: 'crowd_raft_leader{job="crowd", instance="c"}', values: "1x14 0x9 stale _x9 1x10"}
+      - {series: 'up{job="other", instance="x"}', values: "0x45"}
+    alert_rule_test:
+      - {alertname: CrowdQuorumLost, eval_time: 14m, exp_alerts: []}
+      - alertname: CrowdQuorumLost
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: crowd, severity: page}
+            exp_annotations:
+              summary: "Half or more of the nodes of crowd are unreachable: it accepts no message"
+              runbook_url: docs/operate.md#crowdquorumlost
+      - alertname: CrowdQuorumLost
+        eval_time: 34m
+        exp_alerts:
+          - exp_labels: {job: crowd, severity: page}
+            exp_annotations:
+              summary: "Half or more of the nodes of crowd are unreachable: it accepts no message"
+              runbook_url: docs/operate.md#crowdquorumlost
+      - {alertname: CrowdQuorumLost, eval_time: 37m, exp_alerts: []}
+      - {alertname: CrowdTargetsAbsent, eval_time: 34m, exp_alerts: []}
+
+  - name: only Prometheus is cut off from the followers
+    interval: 1m
+    input_series:
+      - {series: 'up{job="crowd", instance="a"}', values: "1x10"}
+      - {series: 'up{job="crowd", instance="b"}', values: "0x10"}
+      - {series: 'up{job="crowd", instance="c"}', values: "0x10"}
+      - {series: 'crowd_raft_leader{job="crowd", instance="a"}', values: "1x10"}
+    alert_rule_test:
+      - {alertname: CrowdQuorumLost, eval_time: 9m, exp_alerts: []}
+
+  - name: a single node is down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="crowd", instance="a"}', values: "1x4 0x10"}
+    alert_rule_test:
+      - {alertname: CrowdQuorumLost, eval_time: 4m, exp_alerts: []}
+      - alertname: CrowdQuorumLost
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: crowd, severity: page}
+            exp_annotations:
+              summary: "Half or more of the nodes of crowd are unreachable: it accepts no message"
+              runbook_url: docs/operate.md#crowdquorumlost
+
+  - name: one of two clusters loses its targets
+    interval: 1m
+    input_series:
+      - {series: 'up{job="crowd-eu", instance="a"}', values: "1x4 stale _x14 1x10"}
+      - {series: 'up{job="crowd-us", instance="b"}', values: "1x30"}
+    alert_rule_test:
+      - {alertname: CrowdTargetsAbsent, eval_time: 4m, exp_alerts: []}
+      - alertname: CrowdTargetsAbsent
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: crowd-eu, severity: page}
+            exp_annotations:
+              summary: "Prometheus has no target for crowd-eu: no other alert can fire"
+              runbook_url: docs/operate.md#crowdtargetsabsent
+      - {alertname: CrowdTargetsAbsent, eval_time: 22m, exp_alerts: []}
+
+  - name: there is no crowd job at all
+    interval: 1m
+    input_series:
+      - {series: 'up{job="other", instance="x"}', values: "1x10"}
+    alert_rule_test:
+      - alertname: CrowdTargetsAbsent
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations:
+              summary: "Prometheus has no target for crowd: no other alert can fire"
+              runbook_url: docs/operate.md#crowdtargetsabsent
+
+  - name: backups stop, and the node that served the last one is down
+    interval: 1h
+    input_series:
+      - {series: 'crowd_last_backup_timestamp_seconds{job="crowd", instance="a"}', values: "3600x3 stale"}
+      - {series: 'crowd_last_backup_timestamp_seconds{job="crowd", instance="b"}', values: "0x30 111600x5"}
+    alert_rule_test:
+      - {alertname: CrowdBackupTooOld, eval_time: 26h, exp_alerts: []}
+      - alertname: CrowdBackupTooOld
+        eval_time: 29h
+        exp_alerts:
+          - exp_labels: {job: crowd, severity: ticket}
+            exp_annotations:
+              summary: "crowd has had no verified backup for more than 26 hours"
+              runbook_url: docs/operate.md#crowdbackuptooold
+      - {alertname: CrowdBackupTooOld, eval_time: 32h, exp_alerts: []}
+
+  - name: a consumer was renamed, and is removed later
+    interval: 1m
+    input_series:
+      - {series: 'crowd_consumer_misconfigured{job="crowd", instance="a", consumer="api", kind="duplicate"}', values: "1x20 stale"}
+      - {series: 'crowd_consumer_misconfigured{job="crowd", instance="a", consumer="api", kind="orphaned"}', values: "1x20 stale"}
+    alert_rule_test:
+      - alertname: CrowdConsumerDuplicate
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: crowd, consumer: api, severity: ticket}
+            exp_annotations:
+              summary: "api and another consumer deliver every message twice"
+              runbook_url: docs/operate.md#crowdconsumerduplicate
+      - {alertname: CrowdConsumerOrphaned, eval_time: 10m, exp_alerts: []}
+      - alertname: CrowdConsumerOrphaned
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {job: crowd, consumer: api, severity: ticket}
+            exp_annotations:
+              summary: "api is in no configuration file any more, and still receives messages"
+              runbook_url: docs/operate.md#crowdconsumerorphaned
+      - {alertname: CrowdConsumerDuplicate, eval_time: 22m, exp_alerts: []}
+      - {alertname: CrowdConsumerOrphaned, eval_time: 22m, exp_alerts: []}

@@ -19,6 +19,28 @@ groups:
           summary: "{{ $labels.instance }} runs and is not ready: its /readyz says why"
           runbook_url: docs/operate.md#crowdnodenotready
 
+      # Needs no metric from a node, so it fires when all are down. A reachable leader proves a quorum.
+      - alert: CrowdQuorumLost
+        expr: >-
+          avg by (job) (up{job=~"crowd.*"}) <= 0.5
+          unless max by (job) (crowd_raft_leader) == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Half or more of the nodes of {{ $labels.job }} are unreachable: it accepts no message"
+          runbook_url: docs/operate.md#crowdquorumlost
+
+      # A job that lost all its targets within the last day, or no crowd job at all.
+      - alert: CrowdTargetsAbsent
+        expr: >-
+          (group by (job) (max_over_time(up{job=~"crowd.*"}[1d])) unless group by (job) (up{job=~"crowd.*"}))
+          or on () absent(up{job=~"crowd.*"})
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "Prometheus has no target for {{ or $labels.job \"crowd\" }}: no other alert can fire"
+          runbook_url: docs/operate.md#crowdtargetsabsent
+
       - alert: CrowdNoLeader
         expr: max by (job) (crowd_raft_leader) == 0
         for: 30s
@@ -50,6 +72,22 @@ groups:
         annotations:
           summary: "{{ $labels.consumer }} has no room for what it refuses"
           runbook_url: docs/operate.md#crowdconsumerfull
+
+      - alert: CrowdConsumerDuplicate
+        expr: max by (job, consumer) (crowd_consumer_misconfigured{kind="duplicate"}) == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.consumer }} and another consumer deliver every message twice"
+          runbook_url: docs/operate.md#crowdconsumerduplicate
+
+      - alert: CrowdConsumerOrphaned
+        expr: max by (job, consumer) (crowd_consumer_misconfigured{kind="orphaned"}) == 1
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.consumer }} is in no configuration file any more, and still receives messages"
+          runbook_url: docs/operate.md#crowdconsumerorphaned
 
       - alert: CrowdMessagesWait
         expr: >-
@@ -99,3 +137,12 @@ groups:
         annotations:
           summary: "A certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           runbook_url: docs/operate.md#crowdcertificateends
+
+      # For daily backups. Only the node that served a backup reports it, and that node may be down now.
+      - alert: CrowdBackupTooOld
+        expr: time() - max by (job) (max_over_time(crowd_last_backup_timestamp_seconds[26h])) > 26 * 3600
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.job }} has had no verified backup for more than 26 hours"
+          runbook_url: docs/operate.md#crowdbackuptooold

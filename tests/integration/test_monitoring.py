@@ -27,6 +27,7 @@ from tests.integration.door import Authority, Single
 MONITORING = Path(__file__).parents[2] / "cluster" / "monitoring"
 RULES = (MONITORING / "alerts.yml").read_text()
 ALERTS = set(re.findall(r"alert: (\w+)", RULES))
+ONLY_WITH_PROMTOOL = {"CrowdTargetsAbsent", "CrowdConsumerDuplicate", "CrowdConsumerOrphaned"}
 LOW_BYTES = 450 << 20
 WITHIN_S = 150.0
 
@@ -198,8 +199,11 @@ def test_nodes_that_are_down(stage):
     stage.fires("CrowdNodeDown")
     nodes.kill(other)
     stage.fires("CrowdNoLeader", "CrowdNodeNotReady")
+    nodes.kill(leader)
+    stage.clears("CrowdNoLeader")  # no node is left to report it
+    stage.fires("CrowdQuorumLost")
     nodes.up()
-    stage.clears("CrowdNodeDown", "CrowdNoLeader", "CrowdNodeNotReady")
+    stage.clears("CrowdNodeDown", "CrowdNoLeader", "CrowdNodeNotReady", "CrowdQuorumLost")
 
 
 @pytest.mark.skipif(lack_of_mounts() is not None, reason=str(lack_of_mounts()))
@@ -235,8 +239,9 @@ def test_the_dashboard_shows_something_in_each_panel(stage):
 def test_each_alert_was_shown(stage):
     """By the tests before this one, in their order."""
     without = {"CrowdDiskLow"} if lack_of_mounts() else set()
-    assert stage.fired == ALERTS - without
-    assert not stage.firing()
+    stage.fires("CrowdBackupTooOld")  # nobody takes a backup here
+    assert stage.fired == ALERTS - without - ONLY_WITH_PROMTOOL
+    assert stage.firing() == {"CrowdBackupTooOld"}
 
 
 def test_the_rules_pass_their_own_tests():

@@ -14,6 +14,12 @@ from crowd.node.alerts import SOON, URGENT
 ROOT = Path(__file__).parents[2]
 MONITORING = ROOT / "cluster" / "monitoring"
 ALERTS = (MONITORING / "alerts.yml").read_text("utf-8")
+ONLY_IN_PROMETHEUS = {
+    "CrowdQuorumLost": "page",
+    "CrowdTargetsAbsent": "page",
+    "CrowdBackupTooOld": "ticket",
+}
+SEVERITIES = dict.fromkeys(URGENT, "page") | dict.fromkeys(SOON, "ticket") | ONLY_IN_PROMETHEUS
 
 
 def asked(text):
@@ -33,7 +39,7 @@ def test_each_alert_leads_to_its_row():
     names = re.findall(r"alert: (\w+)", ALERTS)
     page = (ROOT / "docs/operate.md").read_text("utf-8")
     rows = re.findall(r'^\| <a id="(\w+)"></a>(\S+) \|', page, re.MULTILINE)
-    shown = [f"**{name}**" if name in URGENT else name for name in names]
+    shown = [f"**{name}**" if SEVERITIES[name] == "page" else name for name in names]
     assert rows == list(zip(map(str.lower, names), shown, strict=True))
     links = re.findall(r"runbook_url: (\S+)", ALERTS)
     assert links == [f"docs/operate.md#{name.lower()}" for name in names]
@@ -41,7 +47,7 @@ def test_each_alert_leads_to_its_row():
 
 def test_a_nodes_own_page_has_the_same_alerts_and_they_are_as_urgent():
     severities = re.findall(r"alert: (\w+).*?severity: (\w+)", ALERTS, re.DOTALL)
-    assert dict(severities) == dict.fromkeys(URGENT, "page") | dict.fromkeys(SOON, "ticket")
+    assert dict(severities) == SEVERITIES
 
 
 def test_the_dashboard_is_json_whose_panels_all_ask_something():

@@ -124,6 +124,11 @@ def _confirm(ports: Sequence[AdminPort], port: AdminPort, order: str, report: Re
     status = send(port, "GET", "/api/status")
     left, index = sorted(status["members"]), status["applied_index"]
     direct, problems = _member_ports(ports, left)
+    if status.get("checkpoints"):
+        complain(
+            "note: existing checkpoints are not rewritten, and can hold a message or an error response "
+            "until the log is compacted past them"
+        )
     began_s = time.monotonic()
     reported_s = dict.fromkeys(left, began_s)
     while left and time.monotonic() < began_s + WAIT_S:

@@ -34,7 +34,7 @@ def test_commands_verbs_options_and_values_are_completed(complete):
     assert complete("crowd ") == list(COMMANDS)
     assert complete("crowd consumer re") == ["resume", "remove"]
     assert complete("crowd dead list --st") == ["--state"]
-    assert complete("crowd dead list --state ") == ["dead", "parked", "replay"]
+    assert complete("crowd dead list --state d") == ["delivered", "dead"]
 
 
 def test_names_are_those_that_the_node_knows(complete):

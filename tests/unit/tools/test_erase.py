@@ -115,6 +115,11 @@ def test_input_without_ids_is_a_usage_error(erase, node):
     assert (erase('{"letters": []}')[0], node.posted) == (2, [])
 
 
+def test_existing_checkpoints_are_pointed_out(erase, node):
+    node.routes["/api/status"] = status(members="abc", checkpoints=[4])
+    assert "existing checkpoints are not rewritten" in erase()[2]
+
+
 def test_a_running_replay_with_a_search_text_is_pointed_out(erase, node):
     node.routes["/api/replays"] = {"replays": [{"name": "crm.replay-1", "text": "…"}]}
     assert "`crowd replay cancel crm.replay-1` erases it" in erase()[2]

@@ -86,6 +86,9 @@ class ErasedIsGone(Check):
 
     def _look(self, process, index, value):
         story = self.truth.story
+        for each in _definitions(value):
+            if process.engine.ledger.consumer_id(each.name) is None and each != without_text(each):
+                self.fail(f"{process.name} still has the text of {each.name} in entry {index}")
         if isinstance(value, Bury):
             for letter in value.letters:
                 if (letter.position in story.erased) != is_blank(letter.message):

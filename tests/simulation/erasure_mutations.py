@@ -53,4 +53,8 @@ ERASED = (
         "            if self.done > done:\n", "            if False:\n",
         profile="erased", seeds=100,
     ),
+    Mutation(
+        "a replay's text stays", "the search text is erased when its replay ends", LEDGER + "erasures.py",
+        "                self._erase_texts(each, each)\n", "                pass\n", profile="replays", seeds=100,
+    ),
 )  # fmt: skip

@@ -114,8 +114,8 @@ class Searches:
         states = states_of(ledger, position)
         stored: bytes | None = None
         try:
-            place = ledger.place(position)
-            stored = self.engine.message(place.index, place.offset)
+            run = ledger.run(position)
+            stored = self.engine.message(run.index, run.offset + position - run.first)
         except (LookupError, DamagedEntryError):
             number = next((each for _, _, each in states if each), None)
             if number is not None:
@@ -131,7 +131,7 @@ def states_of(ledger: Any, position: Position) -> list[State]:
     Of a message that the ledger has let go, only those are known that have it as a letter.
     """
     found: list[State] = []
-    is_known = position >= ledger.first_known
+    is_known = position >= ledger.first_known or position in ledger.relocations
     for consumer, known in ledger.consumers.items():
         number = ledger.letter_at(consumer, position)
         if number is not None or (is_known and ledger.is_own(consumer, position)):
@@ -402,14 +402,16 @@ class EngineSearch:
     # --- Letters ----------------------------------------------------------------------------------
 
     async def _look_at_letters(self, before: int) -> None:
-        """Look at the letters below a position that are not found in the log."""
+        """Search the letters and relocated messages below a position whose original entry is gone."""
         letters = self._ledger.letters
         while self._looked_at < len(self._numbers):
             number = self._numbers[self._looked_at]
             letter = letters.get(number)
             if letter is not None and letter.position >= before:
-                return
+                break
             self._looked_at += 1
+            if letter is not None:
+                await self._search_relocated(letter.position)
             await self._breathe()
             if letter is None or letter.position <= self._lettered or not self._is_apart(letter):
                 continue
@@ -424,6 +426,29 @@ class EngineSearch:
                 if self._wanted.since_us <= hit.accepted_us < self._wanted.until_us:
                     self._tell_found(letter.position, hit.accepted_us, None, hit.found)
             self._through = max(self._through, letter.position)
+        await self._search_relocated(before)
+
+    async def _search_relocated(self, before: int) -> None:
+        """Search the copies of pending messages below a position whose original entry is gone."""
+        relocations, wanted = self._ledger.relocations, self._wanted
+        last = min(before, self._log_from) - 1
+        while self._in_log:
+            await self._breathe()
+            position = next(relocations.positions(self._lettered + 1, last), None)
+            if position is None:
+                return
+            self._lettered, copy = position, relocations.get(position)
+            if wanted.since_us <= copy.accepted_us < wanted.until_us:
+                try:
+                    stored = self._engine.message(copy.entry, copy.offset)
+                except (LookupError, DamagedEntryError):
+                    self._unread += 1
+                    continue
+                told = await self._asked(SearchRequest(wanted, message=stored))
+                self._unread += told.unread
+                for hit in told.hits:
+                    self._tell_found(position, copy.accepted_us, copy.route, hit.found)
+            self._through = max(self._through, position)
 
     def _fetch(self, number: int) -> None:
         self._letters.message(number).addCallback(self._go_on)

@@ -399,7 +399,7 @@ class Consumer:
         tip = head.accepted.tip
         expect(
             part.from_position <= part.watermark <= tip,
-            head.rows.first <= part.watermark + 1,
+            head.rows.first <= part.watermark + 1 or head.released.relocation is not None,
             not settled or part.watermark + 1 < settled[0][0] <= settled[-1][1] <= tip,
             part.skipped <= part.done <= part.own <= tip - part.from_position,
             part.backlog_bytes <= head.accepted.bytes_total,

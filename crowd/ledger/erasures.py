@@ -183,6 +183,22 @@ class Erasures:
     def _erase_texts(self, first_index: int, last_index: int) -> None:
         self._due.append(Erasure(first_index, last_index, frozenset(), {}, is_of_texts=True))
 
+    def relocated(
+        self, index: Index, positions: Sequence[Position], adopted: Container[Position],
+        beginning: Position,
+    ) -> None:  # fmt: skip
+        """Erase the copies in a `Relocate` entry whose messages were erased while it was in flight.
+
+        Up to `beginning` erased positions are not recorded, so every unused copy there is erased.
+        """
+        places = {
+            place
+            for place, position in enumerate(positions)
+            if position not in adopted and (position <= beginning or position in self._positions)
+        }
+        if places:
+            self._due.append(Erasure(index, index, frozenset(), {index: places}))
+
     def again(self, index: Index, rows: Rows) -> None:
         """Have all that is remembered erased once more up to an entry that came from a peer: it may not have done it."""
         places: dict[int, set[int]] = {}

@@ -9,14 +9,16 @@ A stored message is a CBOR array and never begins with a zero byte.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from crowd.model.command import Accept, Bury
+    from crowd.model.command import Accept, Bury, Relocate
+
+_Batch = TypeVar("_Batch", "Accept", "Relocate")
 
 NO_MESSAGE: Final = b"\1"
 """Above any blank, and below what every message begins with."""
@@ -30,7 +32,7 @@ def is_blank(stored: bytes) -> bool:
     return stored.startswith(b"\0")
 
 
-def blank_messages(batch: Accept, places: Collection[int]) -> Accept:
+def blank_messages(batch: _Batch, places: Collection[int]) -> _Batch:
     """Return a batch without what its messages at these places (from 0) say."""
     messages = tuple(
         bytes(len(message)) if place in places else message

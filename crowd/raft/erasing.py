@@ -29,6 +29,7 @@ from crowd.model.command import (
     Define,
     Index,
     Once,
+    Relocate,
     encode_command,
     open_entry,
     read_command,
@@ -55,8 +56,8 @@ AGAIN_S: Final = 0.5
 DAMAGED_S: Final = 60.0
 """So long a damaged entry is waited for: a peer may have it. Then it is passed over."""
 _KIND_AT: Final = len(REGULAR) + len(stamp(0)) + 1
-_WITH_MESSAGES: Final = (3, 13)
-"""The kinds of entries that hold messages: `Accept` and `Bury`."""
+_WITH_MESSAGES: Final = (3, 13, 24)
+"""The first byte of the kinds that hold messages: `Accept`, `Bury`, and `Relocate` (in CBOR, every kind from 24 on)."""
 _ONCE: Final = 20
 """The kind of an operator's request, which may define a replay."""
 
@@ -87,6 +88,9 @@ class _Sweep:
         value = read_command(body)
         if isinstance(value, Accept):
             value = blank_messages(value, self._places_in(value, index, ledger))
+        elif isinstance(value, Relocate):
+            erased = {at for at, each in enumerate(value.positions) if each in self._positions}
+            value = blank_messages(value, erased | self._places.get(index, set()))
         elif isinstance(value, Bury):
             value = blank_letters(
                 value,

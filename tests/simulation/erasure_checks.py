@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from crowd.config.replays import without_text
 from crowd.model.blank import is_blank
-from crowd.model.command import Accept, Bury, Define, Once, open_entry, read_command
+from crowd.model.command import Accept, Bury, Define, Once, Relocate, open_entry, read_command
 from crowd.model.errors import DamagedEntryError
 from crowd.raft.ports import REGULAR
 from tests.simulation.check import Check
@@ -24,7 +24,7 @@ def same_entry(one, other):
     first, second = read_command(first), read_command(second)
     if us != us_2 or type(first) is not type(second):
         return False
-    if not isinstance(first, Accept | Bury):
+    if not isinstance(first, Accept | Bury | Relocate):
         ours, theirs = _definitions(first), _definitions(second)
         is_same = [*map(without_text, ours)] == [*map(without_text, theirs)]
         return ours != theirs and first.order == second.order and is_same
@@ -93,6 +93,10 @@ class ErasedIsGone(Check):
             for letter in value.letters:
                 if (letter.position in story.erased) != is_blank(letter.message):
                     self.fail(f"{process.name} has letters of {letter.position} in entry {index}")
+        elif isinstance(value, Relocate):
+            for position, message in zip(value.positions, value.messages, strict=True):
+                if position in story.erased and not is_blank(message):
+                    self.fail(f"{process.name} has a copy of {position} in entry {index}")
         elif isinstance(value, Accept):
             for place, message in enumerate(value.messages):
                 name = value.session, value.number, place

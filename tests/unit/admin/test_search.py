@@ -15,7 +15,17 @@ from twisted.python.failure import Failure
 from crowd.admin import searcher
 from crowd.admin.search import SEARCHES_MAX, Searches
 from crowd.admin.sought import Wanted
-from crowd.model.command import Burial, Bury, Dismiss, Index, Release, Settle, encode_command, stamp
+from crowd.model.command import (
+    Burial,
+    Bury,
+    Dismiss,
+    Index,
+    Release,
+    Relocate,
+    Settle,
+    encode_command,
+    stamp,
+)
 from crowd.model.errors import UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
 from crowd.raft.frames import FrameDecoder, encode_frame
@@ -317,3 +327,27 @@ def test_a_message_is_had_from_the_log_or_from_a_letter(world):
     assert got[0][1] == stored(b"x")
     assert got[0][0]["consumers"][0] == {"name": "one", "state": "dead", "letter": 1}
     assert got[1] is None
+
+
+def test_a_relocated_message_is_found_after_its_entry_is_released(world):
+    for k in range(8):
+        world.cluster.accept(b"x%d" % k)
+    world.bury("one", 3)
+    world.cluster.append(
+        Settle(ConsumerId(1), ((Position(1), Position(1)), (Position(5), Position(6))))
+    )
+    world.cluster.append(Settle(ConsumerId(2), ((Position(1), Position(6)),)))
+    copies = stored(b"x1"), stored(b"x3")
+    world.cluster.append(Relocate(0, 6, (2, 4), (5, 6), copies))
+    floor = world.ledger.place(Position(6)).index
+    world.cluster.append(Release(floor))
+    world.first_index = floor + 1
+    assert world.find()[0] == [2, 3, 4, 7, 8]
+    world.ledger.forget(Index(floor + 1))
+    assert world.find()[0] == [2, 3, 4, 7, 8]
+    assert world.find(after=2, state="waiting", consumer="one")[0] == [4, 7, 8]
+    assert world.find(state="waiting", consumer="two")[0] == [7, 8]
+    assert world.find(text="x3")[0] == [4]
+    got = []
+    world.searches.message(Position(4)).addCallback(got.append)
+    assert got[0][1] == stored(b"x3")

@@ -24,8 +24,8 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument("--full", action="store_true", help="take a full backup")
     command.add_argument(
         "--keep",
-        metavar="DURATION|N",
-        help="delete backups older than DURATION, such as 7d, or all but the last N full backups; "
+        metavar="LIMIT",
+        help="delete backups older than a duration such as 7d, or keep a number of full backups; "
         "by default nothing is deleted",
     )
     add_json(command)

@@ -17,7 +17,7 @@ class Nobody:
     """Carries out nothing, for pages that ask for nothing."""
 
     def __init__(self, *_):
-        self.erase = self.show = self.send = self.history = None
+        self.erase = self.show = self.send = self.verified = self.history = None
 
 
 def asking(site):

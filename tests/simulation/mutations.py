@@ -434,7 +434,7 @@ MUTATIONS = (
         "if self._was_retained(checkpoint):",
         profile="backlog",
         also=(
-            ("crowd/ledger/ledger.py", "if through <= self.lowest_watermark:", "if True:"),
+            ("crowd/ledger/ledger.py", "if through <= self.lowest_watermark or", "if True or"),
         ),
     ),
     Mutation(

@@ -9,6 +9,7 @@ import msgspec
 from crowd import __version__
 from crowd.admin.consumers import letter_figures
 from crowd.delivery.trouble import KINDS
+from crowd.ledger.backlog import backlog_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -44,6 +45,7 @@ def of_node(engine: Engine, producers: Mapping[str, float]) -> dict[str, float |
     store, scrub = engine.store, journal.upkeep_counters
     votes = [member.votes for member in ledger.members.values()]
     keys, space = ledger.key_tally, engine.room.space
+    backlog = backlog_of(ledger)
     values: dict[str, float | Timings] = {
         f'crowd_build_info{{version="{__version__}"}}': 1,
         "crowd_log_format": ledger.format,
@@ -77,11 +79,12 @@ def of_node(engine: Engine, producers: Mapping[str, float]) -> dict[str, float |
         "crowd_checkpoints_damaged": len(store.damaged),
         "crowd_snapshot_sent_bytes_total": engine.snapshots.sent_bytes,
         "crowd_released_index": ledger.released_index,
+        "crowd_relocated_messages": len(ledger.relocations),
         'crowd_members{role="voter"}': votes.count(True),
         'crowd_members{role="learner"}': votes.count(False),
         "crowd_accepted_messages_total": ledger.tip,
-        "crowd_backlog_bytes": ledger.backlog_bytes,
-        "crowd_backlog_messages": ledger.backlog_messages,
+        "crowd_backlog_bytes": backlog.size_bytes,
+        "crowd_backlog_messages": backlog.messages,
         "crowd_retry_after_seconds": engine.proposer.retry_after_s,
         "crowd_idempotency_keys": ledger.keys_held,
         "crowd_idempotency_keys_max": ledger.key_bounds.count_max,

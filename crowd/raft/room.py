@@ -9,8 +9,10 @@ In the reactor only.
 
 from __future__ import annotations
 
+from operator import sub
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from crowd.ledger.backlog import Backlog, backlog_of, upper_bound_of
 from crowd.model.errors import BacklogFullError
 from crowd.raft.drain import DrainRate, Level, wait_s
 
@@ -62,6 +64,7 @@ class Room:
         self._space = space
         self._full_since_s: float | None = None
         self._drains = Drains(DrainRate(), DrainRate())
+        self._overlap = Backlog(0, 0)  # by how much the cheap bound last exceeded the backlog
         self._consumers: dict[ConsumerId, Drains] = {}
 
     @property
@@ -88,9 +91,10 @@ class Room:
 
     def _note(self) -> None:
         now_s, ledger = self._clock.seconds(), self._ledger
-        idle = not ledger.backlog_messages
-        self._drains.bytes.note(now_s, ledger.passed_bytes, idle=idle)
-        self._drains.messages.note(now_s, ledger.tip - ledger.backlog_messages, idle=idle)
+        backlog = self._backlog()
+        idle, accepted_bytes = not backlog.messages, ledger.passed_bytes + ledger.backlog_bytes
+        self._drains.bytes.note(now_s, accepted_bytes - backlog.size_bytes, idle=idle)
+        self._drains.messages.note(now_s, ledger.tip - backlog.messages, idle=idle)
         for gone in self._consumers.keys() - ledger.consumers.keys():
             del self._consumers[gone]
         for consumer in ledger.consumers.values():
@@ -101,17 +105,31 @@ class Room:
             drains.bytes.note(now_s, consumer.settled_bytes, idle=idle)
             drains.messages.note(now_s, consumer.done, idle=idle)
 
+    def _backlog(self) -> Backlog:
+        backlog, bound = backlog_of(self._ledger), upper_bound_of(self._ledger)
+        self._overlap = Backlog(*map(sub, bound, backlog))
+        return backlog
+
     @property
     def is_full(self) -> bool:
-        """Whether a backlog is at its bound: cheap, and to be asked after every entry."""
-        ledger, bounds = self._ledger, self._bounds
+        """Whether a backlog may be at its limit: cheap, to be called after every entry."""
+        return self._may_be_at_limit or any(
+            consumer.is_full and consumer.definition.when_full == "refuse"
+            for consumer in self._ledger.consumers.values()
+        )
+
+    @property
+    def _may_be_at_limit(self) -> bool:
+        ledger = self._ledger
+        if not self._is_at_limit(Backlog(ledger.backlog_messages, ledger.backlog_bytes)):
+            return False  # the usual case: even with delivered messages the log is below the limits
+        return self._is_at_limit(Backlog(*map(sub, upper_bound_of(ledger), self._overlap)))
+
+    def _is_at_limit(self, backlog: Backlog) -> bool:
+        bounds = self._bounds
         return (
-            0 < bounds.backlog_bytes <= ledger.backlog_bytes
-            or 0 < bounds.backlog_messages <= ledger.backlog_messages
-            or any(
-                consumer.is_full and consumer.definition.when_full == "refuse"
-                for consumer in ledger.consumers.values()
-            )
+            0 < bounds.backlog_bytes <= backlog.size_bytes
+            or 0 < bounds.backlog_messages <= backlog.messages
         )
 
     @property
@@ -140,11 +158,11 @@ class Room:
         if self.is_short:
             words = "the disk's floor of free space is reached"
             return BacklogFullError(words, retry_after_s=DISK_S)
-        ledger, bounds = self._ledger, self._bounds
+        backlog, bounds = self._backlog(), self._bounds
         after_s = _wait_s(
             self._drains,
-            (ledger.backlog_bytes, bounds.backlog_bytes),
-            (ledger.backlog_messages, bounds.backlog_messages),
+            (backlog.size_bytes, bounds.backlog_bytes),
+            (backlog.messages, bounds.backlog_messages),
         )
         if not after_s:
             return None

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from crowd import __version__
+from crowd.ledger.backlog import backlog_of
 from crowd.model.command import FORMAT_BEFORE, Index
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ def describe(engine: Engine) -> dict[str, Any]:
     """
     raft, journal, ledger = engine.raft, engine.journal, engine.ledger
     latest = max(ledger.digests, default=Index(0))
+    backlog = backlog_of(ledger)
     return {
         "name": engine.member.node,
         "cluster": engine.member.cluster,
@@ -66,8 +68,8 @@ def describe(engine: Engine) -> dict[str, Any]:
         "digest": {"index": latest, "sha256": ledger.digests.get(latest, b"").hex()},
         "now": {"index": ledger.applied_index, "sha256": ledger.digest().hex()},
         "position": ledger.tip,
-        "backlog_bytes": ledger.backlog_bytes,
-        "backlog_messages": ledger.backlog_messages,
+        "backlog_bytes": backlog.size_bytes,
+        "backlog_messages": backlog.messages,
         "retry_after_s": engine.proposer.retry_after_s,
         "producers_waiting": engine.proposer.waiting_count,
         "peers": {

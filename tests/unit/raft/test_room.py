@@ -162,3 +162,24 @@ def test_a_ledger_that_was_replaced_begins_anew():
     assert isinstance(error, BacklogFullError)
     assert error.retry_after_s == 1
     assert rig.drain(2, 10).hears_on[1][1] == 26
+
+
+def test_delivered_messages_behind_a_pending_one_are_no_backlog():
+    rig = Rig(
+        consumer("mailer", "/x"), consumer("shop", "/y"), backlog_bytes=1_000, backlog_messages=10
+    )
+    rig.accept(1).accept(50, on=2).history.settle(2, (2, 51))
+    assert not rig.room.is_full
+    assert rig.hears is None
+    rig.accept(9, on=2)
+    assert rig.room.is_full
+    assert rig.hears[0] == FULL
+
+
+def test_a_message_counts_once_for_consumers_with_the_same_routes():
+    rig = Rig(consumer("a", "/x"), consumer("b", "/x"), consumer("shop", "/y"), backlog_bytes=1_000)
+    rig.accept(9).accept(50, on=2).history.settle(3, (10, 59))
+    assert rig.hears is None
+    assert not rig.room.is_full
+    assert rig.accept(1).room.is_full
+    assert rig.hears[0] == FULL

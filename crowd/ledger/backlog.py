@@ -1,0 +1,68 @@
+"""The cluster's backlog: the pending messages of all consumers, as `limits.backlog` counts them.
+
+Delivered messages do not count, even while an older pending message keeps them in the log, and
+neither do replays. A message counts once for consumers with the same routes. It may count several
+times for consumers whose routes overlap in part, but the total never exceeds the size of the log
+from the oldest pending message on. Without any consumer, the whole log is the backlog.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from crowd.ledger.consumers import Consumer
+    from crowd.ledger.questions import Questions
+
+
+class Backlog(NamedTuple):
+    """A number of pending messages and their size."""
+
+    messages: int
+    size_bytes: int
+
+
+def backlog_of(ledger: Questions) -> Backlog:
+    """Return the cluster's backlog. Takes about a millisecond for each group of shared routes."""
+    groups: dict[int, list[Consumer]] = {}
+    parts = []
+    for consumer in _consumers(ledger):
+        if consumer.watermark < consumer.routes_changed_after:  # it may hold other routes' messages
+            parts.append(_own(consumer))
+        elif consumer.backlog:
+            groups.setdefault(consumer.routes, []).append(consumer)
+    for routes, group in groups.items():
+        total = _sum([_own(consumer) for consumer in group])
+        if len(group) > 1:
+            oldest = min(consumer.watermark for consumer in group)
+            total = _min(total, Backlog(*ledger.amount_after(oldest, routes)))
+        parts.append(total)
+    return _within_log(ledger, parts)
+
+
+def upper_bound_of(ledger: Questions) -> Backlog:
+    """Return a bound on `backlog_of` that is cheap enough to compute after every entry."""
+    return _within_log(ledger, [_own(consumer) for consumer in _consumers(ledger)])
+
+
+def _consumers(ledger: Questions) -> list[Consumer]:
+    return [consumer for consumer in ledger.consumers.values() if consumer.replay_of is None]
+
+
+def _within_log(ledger: Questions, parts: Sequence[Backlog]) -> Backlog:
+    log = Backlog(ledger.backlog_messages, ledger.backlog_bytes)
+    return _min(log, _sum(parts)) if ledger.consumers else log
+
+
+def _own(consumer: Consumer) -> Backlog:
+    return Backlog(consumer.backlog, consumer.backlog_bytes)
+
+
+def _sum(parts: Sequence[Backlog]) -> Backlog:
+    return Backlog(sum(part.messages for part in parts), sum(part.size_bytes for part in parts))
+
+
+def _min(one: Backlog, other: Backlog) -> Backlog:
+    return Backlog(min(one.messages, other.messages), min(one.size_bytes, other.size_bytes))

@@ -45,7 +45,10 @@ class Oldest:
             if consumer.replay_of is not None:
                 continue
             times_us = [now_us, self._parked_us(consumer) or now_us]
-            if consumer.backlog:
+            copy = ledger.relocations.get(consumer.watermark + 1)
+            if copy is not None:
+                times_us.append(copy.accepted_us)
+            elif consumer.backlog:
                 index = ledger.place(Position(consumer.watermark + 1)).index
                 time_us = self._times_us.get(index) or before.get(index)
                 if time_us is None and reads:

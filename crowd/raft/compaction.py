@@ -8,6 +8,7 @@ release means to the ledger (`crowd.model.command.Release`).
   and the letters of all entries up to it: the log may lose their bytes then. What they erase is gone by then.
 - The leader proposes a release up to a checkpoint below which every message is settled by every
   consumer and old enough: then a node that begins from that checkpoint lacks nothing.
+- A few old pending messages do not prevent that: ``relocation`` copies them forward first.
 - Each node's floor is its newest checkpoint at or below what was released; its log begins there.
 - All this follows the log's growth. On a disk that is short the door is closed, and the log does not
   grow: there a checkpoint is due with each entry, and the leader makes entries, until all that is
@@ -24,6 +25,7 @@ from twisted.logger import Logger
 
 from crowd.model.command import Index, Release
 from crowd.model.errors import DamagedEntryError, NoSpaceError
+from crowd.model.message import Position
 from crowd.raft.checkpoints import CapturePoint
 
 if TYPE_CHECKING:
@@ -130,10 +132,10 @@ class Compaction:
         if self.is_due and not self._store.busy and self._ledger.is_whole:
             self._take()
 
-    def mind(self, now_s: float, *, short: bool) -> None:
+    def mind(self, now_s: float, *, short: bool, can_relocate: bool = False) -> None:
         """Note whether the disk is `short` of room that a release would make. `now_s` is monotonic.
 
-        That is so while no message comes, all are settled, and the log still holds them. It goes
+        That is so while no message comes, all are settled or `can_relocate`, and the log still holds them. It goes
         on until what is released is beyond the entry by which this node's is cut, and some times
         more: other nodes' checkpoints are at other entries, and may come later.
         """
@@ -153,7 +155,7 @@ class Compaction:
         self._owed = (
             short
             and bool(ledger.consumers)
-            and ledger.lowest_watermark >= ledger.tip
+            and (ledger.lowest_watermark >= ledger.tip or can_relocate)
             and now_s - self._still_since_s >= STILL_S
             and (goal is None or ledger.released_index < goal)
         )
@@ -191,14 +193,39 @@ class Compaction:
         before it and the log bring the same ledger back. But where no further one finds room,
         nothing else would ever make some.
         """
-        ledger, found = self._ledger, self._store.checkpoints
+        ledger = self._ledger
         lowest = ledger.lowest_watermark
-        for checkpoint in reversed(found if self._is_refused else found[:-1]):
-            if checkpoint.index <= ledger.released_index:
-                return None
+        for checkpoint in self._candidates():
             if checkpoint.tip <= lowest and self._was_retained(checkpoint):
                 return Release(floor=Index(checkpoint.index)) if ledger.consumers else None
+        pinned = self.pinned()
+        if pinned is not None and self._was_relocated(pinned):
+            return Release(floor=Index(pinned.index))
         return None
+
+    def pinned(self) -> Checkpoint | None:
+        """Return the next checkpoint to release if only pending messages prevent that, else None."""
+        ledger = self._ledger
+        oldest = next(reversed(self._candidates()), None)
+        if oldest is None or not ledger.consumers or oldest.tip <= ledger.lowest_watermark:
+            return None
+        return oldest if self._was_retained(oldest) else None
+
+    def _candidates(self) -> list[Checkpoint]:
+        """Return the checkpoints that a release may reach, newest first."""
+        found = self._store.checkpoints
+        usable = reversed(found if self._is_refused else found[:-1])
+        return [each for each in usable if each.index > self._ledger.released_index]
+
+    def _was_relocated(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the pending messages before a checkpoint have copies after it.
+
+        A later checkpoint must record the copies, so that `crowd repair` can name the lost messages
+        if their entry is corrupt.
+        """
+        relocations, newest = self._ledger.relocations, self._store.checkpoints[-1]
+        is_recorded = self._is_refused or newest.index >= relocations.last_index
+        return is_recorded and relocations.covers(Index(checkpoint.index), Position(checkpoint.tip))
 
     def nudge(self) -> Release | None:
         """Return what a leader should propose to move a log on that does not grow, or None.

@@ -36,6 +36,7 @@ from crowd.model.command import (
     RaiseFormat,
     Refound,
     Release,
+    Relocate,
     Term,
     decode_command,
     encode_command,
@@ -66,6 +67,7 @@ from crowd.raft.logclock import LogClock
 from crowd.raft.membership import Membership, MembershipState
 from crowd.raft.ports import REGULAR
 from crowd.raft.proposer import Proposer
+from crowd.raft.relocation import Relocator
 from crowd.raft.repairs import Repairs
 from crowd.raft.replays import ended_replays
 from crowd.raft.room import Room
@@ -251,6 +253,9 @@ class Engine(Service):
             piece_bytes=self._bounds.piece_bytes,
         )
         self.room = Room(self._clock, self.journal, self.ledger, self._bounds, self._seams.space)
+        self._relocator = Relocator(
+            self.ledger, self, self.room, self.formats.obstacle, self._bounds.upgrade_bytes
+        )
         self._scrubbing = Scrubbing(
             self.journal, self.store, self.damaged,
             checkpoints_every=self._bounds.checkpoints_every,
@@ -508,7 +513,9 @@ class Engine(Service):
             self.repairs.look()
         if self.repairs.highest > self.raft.commit_index:
             self.raft.step_down()  # perhaps no other has that entry: those who vote decide
-        self.compaction.mind(self._clock.seconds(), short=self.room.is_short)
+        short = self.room.is_short
+        can_relocate = short and self._relocator.can_free(self.ledger.tip)
+        self.compaction.mind(self._clock.seconds(), short=short, can_relocate=can_relocate)
         if self._installing is None:
             self.compaction.follow()
             self.compaction.look()
@@ -546,6 +553,10 @@ class Engine(Service):
         for command in (change, release, *ended_replays(self.ledger, tight=self.room.is_tight)):
             if command is not None:
                 self.propose(command)
+        if self.room.for_offers:
+            step = self._relocator.next_command(self.compaction.pinned())
+            if step is not None:
+                self.propose(step)
 
     # --- What enters the log --------------------------------------------------------------------
 
@@ -679,7 +690,7 @@ class Engine(Service):
             self.changes.follow_ledger()
             self._urgent = True
             self.proposer.leader_changed()  # what was offered before the birth is void
-        elif isinstance(value, Release | RaiseFormat):
+        elif isinstance(value, Release | Relocate | RaiseFormat):
             self._urgent = True
 
     def _command_in(self, body: bytes) -> Command:
@@ -699,7 +710,15 @@ class Engine(Service):
         newest, messages = self._newest
         if index == newest:
             return messages
-        return self.accepted(index).messages
+        return self.stored(index)[1]
+
+    def stored(self, index: int) -> tuple[int, tuple[bytes, ...]]:
+        """Return the log time and messages of an `Accept` or `Relocate` entry. Raises DamagedEntryError."""
+        log_time_us, body = open_entry(self.journal.entry(index)[0], len(REGULAR))
+        value = read_command(body)
+        if not isinstance(value, Accept | Relocate):
+            raise DamagedError("an entry that should hold messages", place=f"entry {index}")
+        return log_time_us, value.messages
 
     def accepted(self, index: int) -> Accept:
         """Return what an accepted entry holds; raise DamagedEntryError on bad bytes."""
@@ -819,6 +838,7 @@ class Engine(Service):
         self._proposed.clear()
         self._newest = 0, ()
         self._offered.clear()
+        self._relocator.reset()
         self.snapshots.reset()
         for hook in self.leader_hooks:
             hook()

@@ -18,6 +18,7 @@ Leaves the files to ``journal/salvage``, and what people are told and asked to `
 from __future__ import annotations
 
 import secrets
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -25,8 +26,8 @@ import msgspec
 from crowd.ledger import Ledger
 from crowd.model.blank import NO_MESSAGE, is_blank
 from crowd.model.command import (
+    ERASE_SINCE,
     ERASED_AT_ONCE,
-    FORMAT,
     RANGES_MAX,
     Accept,
     Control,
@@ -39,6 +40,8 @@ from crowd.model.command import (
     OpenSession,
     RaiseFormat,
     Refound,
+    Release,
+    Relocate,
     SessionId,
     Settle,
     Term,
@@ -56,6 +59,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from crowd.model.command import Command
+    from crowd.model.message import ConsumerId
     from crowd.raft.journal.memory import Memory
     from crowd.raft.journal.ports import FileSystem
     from crowd.raft.journal.shape import Entry
@@ -169,6 +173,7 @@ class _Story:
         self._entries: list[Entry] = []  # of this segment
         self._term = 0
         self._blank: set[int] = set()  # positions of messages without content
+        self._lost: set[int] = set()  # indexes of lost entries
         self._session = SessionId(0)  # that of messages which are accepted again
         self._number = self._kept_tip = 0
 
@@ -179,6 +184,8 @@ class _Story:
             header = msgspec.structs.replace(header, next_index=self._ledger.applied_index + 1)
         for command, index, term in segment.entries:
             self._term = max(self._term, term, self._terms.get(index, 0))
+            if command == LOST:
+                self._lost.add(index)
             if self._session:
                 self._accept_again(command)
             elif index <= self._base_index:  # nobody applies it any more
@@ -199,15 +206,17 @@ class _Story:
         before_log = Position(ledger.position_from(Index(self._first_index), 0) - 1)
         for each in list(ledger.consumers.values()):
             if before_log > each.watermark:  # all consumers had it, or it would be here
-                self._say(Settle(each.id, ((Position(1), before_log),)))
+                self._settle_released(each.id, before_log)
             if self.losses.others and each.watermark:  # for a node that joins: it applies the log
                 had = (Position(1), each.watermark), *each.settled
                 self._say(Settle(each.id, had[:RANGES_MAX]))
-        gone = [
+        lost_copies = self._repair_relocations(before_log)
+        blank = (
             position
-            for position in map(Position, sorted(self._blank))
+            for position in map(Position, self._blank)
             if position > ledger.beginning and not ledger.is_erased(position)
-        ]
+        )
+        gone = sorted({*blank, *lost_copies})
         for position in gone:
             waits = tuple(
                 each.definition.name
@@ -216,10 +225,40 @@ class _Story:
             )
             self.losses.messages.append(LostMessage(position, ledger.ids.of(position), waits))
         if gone:
-            self._say(RaiseFormat(FORMAT))
+            self._say(RaiseFormat(ERASE_SINCE))
         for start in range(0, len(gone), ERASED_AT_ONCE):
             self._say(Erase(tuple(gone[start : start + ERASED_AT_ONCE])))
         return len(self._entries) > count
+
+    def _settle_released(self, consumer: ConsumerId, last: Position) -> None:
+        """Settle a consumer's messages up to `last`, except those that were relocated."""
+        ledger = self._ledger
+        ranges = []
+        for before, after in pairwise((0, *ledger.relocations.positions(1, last), last + 1)):
+            pending = ledger.pending(consumer, Position(before), 1)
+            if pending and pending[0] < after:
+                ranges.append((Position(before + 1), Position(after - 1)))
+        for start in range(0, len(ranges), RANGES_MAX):
+            self._say(Settle(consumer, tuple(ranges[start : start + RANGES_MAX])))
+
+    def _repair_relocations(self, before_log: Position) -> list[Position]:
+        """Make relocated messages readable again, and return the pending ones whose only copy is lost."""
+        ledger = self._ledger
+        if ledger.beginning < before_log and ledger.lowest_watermark < before_log:
+            self._say(Release(Index(self._first_index - 1)))  # the original `Release` was lost
+        lost = [
+            position
+            for position in ledger.relocations.positions(1, ledger.tip)
+            if (copy := ledger.relocations.get(position)) is not None and copy.entry in self._lost
+        ]
+        if lost and lost[-1] > ledger.beginning:  # the originals remain: copy them again
+            self._say(Relocate(Position(0), Position(0), (), (), ()))
+        return [
+            position
+            for position in lost
+            if position <= ledger.beginning
+            and not all(ledger.is_settled(consumer, position) for consumer in ledger.consumers)
+        ]
 
     def _put(self, command: bytes) -> None:
         """Have a command be the next entry."""
@@ -277,7 +316,7 @@ class _Story:
         founder = Member(node, ledger.members[node].address, self._memory.journal_id)
         self.losses.uncounted, self.losses.after = 1, ledger.ids.of(ledger.tip)
         self._kept_tip = ledger.tip
-        self._say(RaiseFormat(FORMAT))
+        self._say(RaiseFormat(ERASE_SINCE))
         self._say(Refound(ledger.cluster, secrets.token_hex(4), founder))
         self._open_session()
         self._session = SessionId(ledger.applied_index)

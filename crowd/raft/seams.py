@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from crowd.raft.compaction import Pace
+from crowd.raft.relocation import UPGRADE_BYTES
 from crowd.raft.replication import Window
 from crowd.raft.wire import SNAPSHOT_PIECE_BYTES_MAX
 
@@ -73,6 +74,11 @@ class Bounds(NamedTuple):
     checkpoints_every: int = 120
     backlog_messages: int = 0
     retention_bytes: int = 0
+
+    @property
+    def upgrade_bytes(self) -> int:
+        """The size of a pinned log from which the leader raises the log's format to relocate messages."""
+        return min(self.backlog_bytes or UPGRADE_BYTES, UPGRADE_BYTES)
 
     def floor(self, space: Space) -> int:
         """Return how many bytes must stay free on this file system."""

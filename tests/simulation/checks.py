@@ -23,6 +23,7 @@ from tests.simulation import (
     log_checks,
     node_checks,
     pace_checks,
+    relocation_checks,
     replay_checks,
     trial_checks,
     wait_checks,
@@ -43,6 +44,7 @@ ROOMS = (
     wait_checks,
     erasure_checks,
     replay_checks,
+    relocation_checks,
 )
 CHECKS = tuple(
     value

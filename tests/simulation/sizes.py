@@ -7,10 +7,12 @@ that an earlier one left.
 
 from __future__ import annotations
 
+import random
+
 from crowd.delivery import dispatcher
 from crowd.delivery.planning import backlog, hold, outcome
 from crowd.ledger import definitions
-from crowd.raft import erasing, formats, proposer
+from crowd.raft import erasing, formats, proposer, relocation, seams
 from crowd.raft.journal import sectors
 from crowd.raft.letters import audit, fetching
 
@@ -27,6 +29,10 @@ BATCH_MESSAGES = 12
 """So that groups meet the end of a batch."""
 ROUTES_BEFORE = 9
 """What an old node has room for, so that some ask for more."""
+RELOCATING = 0.4
+"""The share of runs in which the leader relocates pending messages whenever they pin the log."""
+RELOCATION_READ_BYTES = 600
+"""So that a pass takes several entries, and faults interrupt it."""
 _OWN = tuple(
     (module, name, getattr(module, name))
     for module, names in (
@@ -41,6 +47,8 @@ _OWN = tuple(
         (definitions, ("FIRST_FORMAT_MAX",)),
         (erasing, ("DAMAGED_S", "PIECE_BYTES")),
         (formats, ("FIRST_FORMAT_MAX",)),
+        (relocation, ("GARBAGE_FACTOR", "READ_BYTES_MAX")),
+        (seams, ("UPGRADE_BYTES",)),
     )
     for name in names
 )
@@ -61,6 +69,9 @@ def use(plan):
     audit.ROWS_AT_ONCE = ROWS_AT_ONCE
     sectors.BLOCK_BYTES = BLOCK_BYTES
     erasing.DAMAGED_S, erasing.PIECE_BYTES = 2.0, ERASING_PIECE_BYTES
+    if random.Random(f"{plan.seed} relocation").random() < RELOCATING:
+        relocation.GARBAGE_FACTOR, relocation.READ_BYTES_MAX = 0, RELOCATION_READ_BYTES
+        seams.UPGRADE_BYTES = 1
     if plan.mixed:
         definitions.FIRST_FORMAT_MAX = formats.FIRST_FORMAT_MAX = (ROUTES_BEFORE, 256)
     if plan.bytes_a_second:

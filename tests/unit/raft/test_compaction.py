@@ -4,6 +4,7 @@ import errno
 
 import pytest
 
+from crowd.ledger.relocations import Relocations
 from crowd.model.command import Release
 from crowd.raft.checkpoints import Checkpoint
 from crowd.raft.compaction import (
@@ -48,6 +49,7 @@ class State:
         self.is_whole = True
         self.log_time_us, self.consumers, self.tip = 1_000_000, {1: None}, 100
         self.beginning, self.is_whole = 0, True
+        self.relocations = Relocations()
 
     def capture(self):
         return (b"state",)

@@ -1,0 +1,44 @@
+"""Invariants of log cleaning: a released log still holds every pending message, unchanged.
+
+Which messages are pending comes from ``story``, and their bytes from the entry that accepted them.
+"""
+
+from __future__ import annotations
+
+from crowd.model.blank import is_blank
+from crowd.model.command import Relocate, open_entry, read_command
+from crowd.raft.ports import REGULAR
+from tests.simulation.check import Check
+
+
+class PendingMessagesStayReadable(Check):
+    """I3: when entries are released, each message that is pending there has an exact copy in a later one."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self.relocated = 0
+        """How often a release depended on a copy."""
+
+    def released(self, process, floor):
+        story, ledger = self.truth.story, process.engine.ledger
+        pending = {
+            position
+            for consumer in story.living()
+            for position in story.own(consumer)
+            if position not in consumer.fates and self.truth.positions[position][0] <= floor
+        }
+        for position in sorted(pending):
+            self.relocated += 1
+            if not self._is_copy(position, ledger.run(position), floor):
+                self.fail(f"entries up to {floor} are released; pending {position} has no copy")
+                return
+
+    def _is_copy(self, position, run, floor):
+        entry = self.truth.entries[run.index][1]
+        if run.index <= floor or entry[:1] != REGULAR:
+            return False
+        value = read_command(open_entry(entry, len(REGULAR))[1])
+        if not isinstance(value, Relocate) or value.positions[run.offset] != position:
+            return False
+        copy = value.messages[run.offset]
+        return copy == self.truth.positions[position][1] and not is_blank(copy)

@@ -1,0 +1,59 @@
+"""The guards of log cleaning, in the format of ``mutations``."""
+
+from __future__ import annotations
+
+from tests.simulation.mutation import Mutation
+
+INDEX = "crowd/ledger/relocations.py"
+LEDGER_TESTS = "tests/unit/ledger/test_relocations.py::"
+ENGINE_TESTS = "tests/unit/raft/test_relocation.py::"
+RELOCATIONS = (
+    Mutation(
+        "release beyond the pass", "a release waits until the pass has covered its messages", INDEX,
+        "return through <= self.cursor and floor < self.started_index",
+        "return floor < self.started_index", profile="straggling", seeds=60,
+    ),
+    Mutation(
+        "release the copies", "copies are copied again before their entries are released", INDEX,
+        "return through <= self.cursor and floor < self.started_index",
+        "return through <= self.cursor",
+        test=LEDGER_TESTS + "test_copies_are_copied_again_before_their_entry_is_released",
+    ),
+    Mutation(
+        "read the released original", "a released message is read from its copy",
+        "crowd/ledger/questions.py", "        return copy or self._rows.run(position)\n",
+        "        return self._rows.run(position)\n", profile="straggling", seeds=60,
+    ),
+    Mutation(
+        "cache a released location", "delivery drops a location whose entry was released",
+        "crowd/delivery/lane.py", "run.index <= around.ledger.released_index", "False",
+        profile="straggling", seeds=200,
+    ),
+    Mutation(
+        "adopt an incomplete step", "a step must copy every pending message in its range", INDEX,
+        "            if not pending <= copied:\n                return ()\n", "",
+        test=LEDGER_TESTS + "test_a_step_that_misses_a_pending_message_has_no_effect",
+    ),
+    Mutation(
+        "a step leaves a gap", "a step starts at the cursor", INDEX,
+        "return after in {0, self.cursor} and ", "return ",
+        test=LEDGER_TESTS + "test_a_step_must_continue_at_the_cursor",
+    ),
+    Mutation(
+        "a new consumer inside the pass", "a new consumer rewinds the pass", "crowd/ledger/ledger.py",
+        "                self.relocations.rewind(consumer.watermark)\n", "                pass\n",
+        test=LEDGER_TESTS + "test_a_new_consumer_rewinds_the_pass",
+    ),
+    Mutation(
+        "a copy survives its erasure", "erasure covers relocated copies", "crowd/raft/erasing.py",
+        "blank_messages(value, erased | self._places.get(index, set()))",
+        "blank_messages(value, self._places.get(index, set()))",
+        test=ENGINE_TESTS + "test_erasure_removes_the_copies",
+    ),
+    Mutation(
+        "a copy in flight survives its erasure", "a copy that is logged after the erasure is erased",
+        "crowd/ledger/ledger.py",
+        "        self._erasures.relocated(index, command.positions, adopted, self.beginning)\n", "",
+        test=ENGINE_TESTS + "test_erasure_removes_a_copy_that_was_in_flight",
+    ),
+)  # fmt: skip

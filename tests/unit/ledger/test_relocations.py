@@ -1,0 +1,257 @@
+"""Relocated messages stay pending and readable, on nodes with and without their original rows."""
+
+from __future__ import annotations
+
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from crowd.ledger import Ledger
+from crowd.ledger.backlog import backlog_of, upper_bound_of
+from crowd.model.codec import pack, unpack
+from crowd.model.command import (
+    Accept,
+    Dismiss,
+    Erase,
+    RaiseFormat,
+    Release,
+    Relocate,
+    Skip,
+    decode_command,
+    encode_command,
+)
+from crowd.model.errors import MalformedCommandError, MalformedError
+from crowd.raft.relocation import Relocator
+from crowd.raft.seams import Space
+from tests.unit.ledger.history import History, consumer, route
+
+MAILER, SHOP = 1, 2
+MAIL, ORDERS = 1, 2
+GARBAGE = b"g" * 200_000
+ROOMY = SimpleNamespace(space=Space(1 << 40, 1 << 40), is_tight=False, is_short=False)
+
+
+def copies(after, through, *positions):
+    count = len(positions)
+    return Relocate(after, through, positions, (7,) * count, (b"mmm",) * count)
+
+
+@pytest.fixture
+def history():
+    """Positions 1 and 6 are pending for the mailer; the shop has had the eight others."""
+    history = History(chunk_rows=1)
+    history.apply(RaiseFormat(3))
+    history.define(
+        route("/mail"), route("/orders"), consumer("mailer", "/mail"), consumer("shop", "/orders")
+    )
+    history.session = history.open()
+    for position in range(1, 11):
+        history.accept(history.session, MAIL if position in {1, 6} else ORDERS)
+    history.settle(SHOP, (1, 10))
+    history.floor = history.ledger.applied_index
+    return history
+
+
+def releases(history, floor):
+    history.apply(Release(floor))
+    return history.ledger.released_index == floor
+
+
+def test_relocated_messages_stay_pending_after_their_entries_are_released(history):
+    ledger = history.ledger
+    assert not releases(history, history.floor)
+    index = history.apply(copies(0, 10, 1, 6))
+    assert releases(history, history.floor)
+    ledger.forget(history.floor)
+    assert ledger.first_known == 11
+    assert ledger.pending(MAILER, 0, 10) == [1, 6]
+    assert (ledger.run(6).index, ledger.run(6).offset) == (index, 1)
+    assert backlog_of(ledger) == (2, 6)
+    history.settle(MAILER, (1, 1))
+    assert (ledger.watermark(MAILER), backlog_of(ledger)) == (5, (1, 3))
+    history.settle(MAILER, (6, 6))
+    assert (ledger.watermark(MAILER), backlog_of(ledger)) == (10, (0, 0))
+    assert releases(history, ledger.applied_index)
+    assert not ledger.relocations
+
+
+def test_a_step_that_misses_a_pending_message_has_no_effect(history):
+    history.apply(copies(0, 10, 1))
+    assert not history.ledger.relocations
+    assert not releases(history, history.floor)
+
+
+def test_a_step_must_continue_at_the_cursor(history):
+    history.apply(copies(0, 3, 1))
+    history.apply(copies(6, 10))
+    assert not releases(history, history.floor)
+    history.apply(copies(3, 10, 6))
+    assert releases(history, history.floor)
+
+
+def test_copies_are_copied_again_before_their_entry_is_released(history):
+    first = history.apply(copies(0, 10, 1, 6))
+    assert not releases(history, first)
+    second = history.apply(copies(0, 10, 1, 6))
+    assert releases(history, first)
+    assert history.ledger.run(1).index == second
+
+
+def test_a_new_consumer_rewinds_the_pass(history):
+    history.apply(copies(0, 10, 1, 6))
+    history.define(consumer("audit", from_="position:9"))
+    assert not releases(history, history.floor)
+    history.apply(copies(8, 10, 9, 10))
+    assert releases(history, history.floor)
+    assert history.ledger.pending(3, 0, 10) == [9, 10]
+
+
+def test_a_checkpoint_with_altered_records_is_rejected(history):
+    history.apply(copies(0, 10, 1, 6))
+    head, *rest = history.ledger.capture()
+    *before, (*rows, records), digests = unpack(head)
+    for altered in (records[:-1], records[:-1] + b"\x01", b""):
+        with pytest.raises(MalformedError):
+            Ledger().restore([pack([*before, [*rows, altered], digests]), *rest])
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        copies(2, 5, 2),
+        copies(2, 5, 6),
+        copies(0, 5, 3, 2),
+        copies(5, 4),
+        Relocate(0, 5, (1,), (), (b"m",)),
+    ],
+)
+def test_an_inconsistent_command_is_rejected(command):
+    with pytest.raises(MalformedCommandError):
+        decode_command(encode_command(command))
+
+
+class Pair:
+    """Two ledgers with one log: `full` keeps all rows, `lean` drops them and restarts often."""
+
+    def __init__(self, seed):
+        self.chance = random.Random(seed)
+        self.history, self.lean = History(), Ledger(chunk_rows=2)
+        self.full = self.history.ledger
+        self.lean.skip(1, 0)
+        self.history.apply(RaiseFormat(3))
+        self.history.define(route("/a"), route("/b"), route("/c"), consumer("c0", "/a"))
+        self.session, self.number = self.history.open(), 0
+        self.accepted = {}
+        """Each position's bytes and log time."""
+        self.pending = {1: set()}
+        self.relocator = Relocator(self.lean, self, ROOMY, lambda _: "", 0)
+        self.sync()
+
+    def stored(self, index):
+        assert index > self.full.released_index
+        return 1_000_000 * index, self.history.commands[index - 2].messages
+
+    def proposed_index(self):
+        return self.full.applied_index
+
+    def sync(self):
+        for index in range(self.lean.applied_index + 1, self.full.applied_index + 1):
+            self.lean.apply(index, 1, 1_000_000 * index, self.history.commands[index - 2])
+        self.lean.forget(self.lean.released_index)
+        if self.chance.random() < 0.2:
+            self.lean.restore(self.lean.capture())
+
+    def accept(self):
+        routes = tuple(self.chance.choices((1, 2, 3), (1, 5, 5), k=self.chance.randint(1, 5)))
+        messages = tuple(b"m" + self.chance.randbytes(self.chance.randrange(40)) for _ in routes)
+        self.number, first = self.number + 1, self.full.tip + 1
+        index = self.history.apply(Accept(self.session, self.number, self.number, routes, messages))
+        for position, (on, message) in enumerate(zip(routes, messages, strict=True), first):
+            self.accepted[position] = message, 1_000_000 * index
+            for number, pending in self.pending.items():
+                if self.full.consumers[number].routes >> on & 1:
+                    pending.add(position)
+
+    def accept_garbage(self):
+        """Accept a large message that nobody needs, so that relocation pays off."""
+        self.number, position = self.number + 1, self.full.tip + 1
+        self.history.apply(Accept(self.session, self.number, self.number, (3,), (GARBAGE,)))
+        self.history.apply(Erase((position,)))
+        self.sync()
+
+    def settle(self):
+        number, first = (
+            self.chance.choice(list(self.pending)),
+            self.chance.randint(1, self.full.tip + 1),
+        )
+        last = first + self.chance.choice((0, 3, 30))
+        if self.chance.random() < 0.05:
+            first = 1
+            self.history.apply(Skip(number, last))
+        else:
+            self.history.settle(number, (first, last))
+        self.pending[number] -= set(range(first, last + 1))
+
+    def erase(self):
+        position = self.chance.randint(1, self.full.tip + 1)
+        self.history.apply(Erase((position,)))
+        for pending in self.pending.values():
+            pending.discard(position)
+
+    def define(self):
+        name = f"c{self.chance.randrange(4)}"
+        paths = self.chance.sample(("/a", "/b", "/c"), self.chance.randrange(3))
+        self.history.define(consumer(name, *paths, from_=self.chance.choice(("now", "beginning"))))
+        number = self.full.consumer_id(name)
+        self.pending.setdefault(number, set(self.full.pending(number, 0, 10_000)))
+
+    def dismiss(self):
+        if len(self.pending) > 1:
+            number = self.chance.choice(list(self.pending))
+            self.history.apply(Dismiss(number, "drop"))
+            del self.pending[number]
+
+    def clean(self):
+        """Relocate and release up to a recent entry, with other entries in between."""
+        self.accept_garbage()
+        floor = max(1, self.full.applied_index - self.chance.randrange(10))
+        pinned = SimpleNamespace(index=floor, tip=self.full.position_from(floor + 1, 0) - 1)
+        if floor > self.full.released_index:
+            while command := self.relocator.next_command(pinned):
+                if self.chance.random() < 0.3:
+                    self.chance.choice((self.accept, self.settle, self.define))()
+                self.history.apply(command)
+                self.sync()
+            self.history.apply(Release(floor))
+            assert self.full.released_index == floor
+
+    def check(self):
+        assert self.lean.digest() == self.full.digest()
+        for number, pending in self.pending.items():
+            assert self.lean.pending(number, 0, 10_000) == sorted(pending)
+            assert self.lean.backlog(number) == len(pending)
+            assert pending or not self.lean.consumers[number].backlog_bytes
+        distinct = set().union(*self.pending.values())
+        for position in distinct:
+            run, copy = self.lean.run(position), self.lean.relocations.get(position)
+            time_us, messages = self.stored(run.index)
+            found = (
+                messages[run.offset + position - run.first],
+                copy.accepted_us if copy else time_us,
+            )
+            assert found == self.accepted[position]
+        assert len(distinct) <= backlog_of(self.lean).messages <= upper_bound_of(self.lean).messages
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_any_history_keeps_pending_messages_readable_and_nodes_identical(seed):
+    pair = Pair(seed)
+    steps = (pair.accept, pair.settle, pair.clean, pair.define, pair.erase, pair.dismiss)
+    without_rows = 0
+    for step in pair.chance.choices(steps, (30, 40, 8, 3, 2, 1), k=200):
+        step()
+        pair.sync()
+        pair.check()
+        without_rows += pair.lean.lowest_watermark + 1 < pair.lean.first_known
+    assert without_rows

@@ -64,6 +64,7 @@ from crowd.model.errors import (
 from crowd.node import garbage, polling
 from crowd.node.agreement import agreement, difference, overruled
 from crowd.node.announcements import Announcements
+from crowd.node.consumer_warnings import ConsumerWarnings
 from crowd.node.history import History
 from crowd.node.leftovers import PidFile, free_socket
 from crowd.node.messages import EngineMessageLog, EngineStandings
@@ -295,6 +296,8 @@ class Node(Service):
         for text in (node.admin, *(split_port(text).endpoint for text in node.http)):
             free_socket(text)
         self.dispatcher.startService()  # type: ignore[no-untyped-call]  # Twisted's
+        self._consumer_warnings = ConsumerWarnings(node.directory, self.engine.ledger)
+        self.engine.define_hooks.append(self._consumer_warnings.on_define)
         self._listen(node.admin, token)
         self.ingress.listening.addErrback(self._cannot_listen, ", ".join(node.http))
         self.ingress.listening.addCallback(self._announcements.listening)
@@ -397,7 +400,7 @@ class Node(Service):
         own, ledger = self._configuration, self.engine.ledger
         if ledger.file_hashes.get(own.node.name) != own.file_hash:
             return []  # the log has not heard yet of the consumers in this node's file
-        return list(loose_ends(ledger, own.routes))
+        return [*loose_ends(ledger, own.routes), *self._consumer_warnings.find(own)]
 
     def _administers(self, port: Any) -> None:
         self._admin_port = port

@@ -197,10 +197,10 @@ def read_limits(table: Table, node: NodeSettings) -> tuple[Limits, KeyBounds]:
             The bodies of all requests that are not answered yet. Beyond it [large bodies
             wait](../internals/http.md#slow-and-large-bodies)."""),
         backlog_bytes=table.read("backlog", kinds.SIZE, "20 GiB", """
-            What all consumers together may have waiting. Beyond it producers get
-            [503](../guarantees.md#when-does-crowd-refuse)."""),
+            What all consumers together may have pending; delivered messages do not count. Beyond it producers get
+            [503](../guarantees.md#when-does-crowd-refuse). The log can be [larger](../internals/relocation.md#when-the-leader-relocates)."""),
         backlog_messages=table.read("backlog_messages", kinds.MESSAGES, 50_000_000, """
-            The same in messages. It bounds memory, as `limits.backlog` bounds disk."""),
+            The same in messages."""),
         retention_us=table.read("retention", kinds.RETENTION, retention, """
             How long a message stays in the log [after every consumer has had it](../guarantees.md#how-long-are-things-kept), for
             `crowd find`, [`crowd replay`](../how-to/replay.md) and `from = "beginning"`. It takes disk beyond `limits.backlog`.

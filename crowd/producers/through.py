@@ -4,6 +4,7 @@
 Decides which reads are asked at all, and what a reader hears when the upstream fails. They
 touch neither the log nor the engine: any node passes them on, with or without a quorum. Leaves
 the heads to ``crowd/http/client``, and the way out to ``crowd/http/server/stream``.
+``pass_through`` extends this proxy to every method.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ class Passage:
     def acquire(self, stream: Stream) -> bool:
         """Take a slot until `over`, or respond 503 and return False."""
         if self._upstream.full:
-            self.fail(stream, AttemptFailedError(FailureKind.BUSY, "too many are under way"))
+            self.fail(stream, AttemptFailedError(FailureKind.BUSY, "too many reads are in flight"))
             return False
         self._begun_s = self._upstream.begin()
         return True

@@ -138,6 +138,7 @@ class Erasing:
         self._due: list[Erasure] = []
         self._sweep: _Sweep | None = None
         self._timer: Timer | None = None
+        self._is_rewriting = False
         self._damaged_since_s: float | None = None
         self._unreadable: set[int] = set()
 
@@ -176,7 +177,8 @@ class Erasing:
             self._timer = None
 
     def _soon(self, delay_s: float) -> None:
-        if self._timer is None:
+        # One rewrite at a time: each completion advances the sweep, so two at once would skip an entry.
+        if self._timer is None and not self._is_rewriting:
             self._timer = self._clock.callLater(delay_s, self._go_on)
 
     def _go_on(self) -> None:
@@ -219,6 +221,7 @@ class Erasing:
             self._unreadable.discard(entry[1])
             blank = sweep.blank(entry, self._ledger)
             if blank is not None:
+                self._is_rewriting = True
                 self._journal.replace(blank, lambda is_whole: self._replaced(sweep, is_whole))
                 return True
             sweep.next_index = entry[1] + 1
@@ -226,9 +229,9 @@ class Erasing:
         return True
 
     def _replaced(self, sweep: _Sweep, is_whole: bool) -> None:  # noqa: FBT001  a writer's report
-        if sweep is self._sweep:
-            sweep.next_index += is_whole
-            self._soon(0.0 if is_whole else AGAIN_S)
+        self._is_rewriting = False
+        sweep.next_index += is_whole  # harmless if a snapshot has replaced the sweep
+        self._soon(0.0 if is_whole else AGAIN_S)
 
     def _wait_for(self, sweep: _Sweep, error: DamagedEntryError) -> None:
         """Have a damaged entry mended, and pass over it if nobody has it."""

@@ -131,6 +131,25 @@ def test_who_gets_the_erased_entries_has_the_same_ledger_in_the_end(lacked):
     assert len(disks_with(cluster)) == 3, "the third is there"
 
 
+def test_an_erasure_that_arrives_during_a_rewrite_makes_the_sweep_skip_nothing():
+    cluster = begin("a", size=1)
+    for _ in range(8):
+        cluster.fill(1, SECRET)
+    engine = cluster.engines["a"]
+    cluster.run(1.5)
+    replace, completions = engine.journal.replace, []
+    engine.journal.replace = lambda entry, done: replace(  # a stalled disk
+        entry, lambda is_whole: completions.append((done, is_whole))
+    )
+    erase(cluster, *range(1, 8)).run(0.1)
+    erase(cluster, 8).run(0.1)
+    engine.journal.replace = replace
+    for done, is_whole in completions:
+        done(is_whole)
+    cluster.run_until(lambda: settled(cluster))
+    assert disks_with(cluster) == []
+
+
 def test_no_checkpoint_covers_an_erasure_before_it_is_done():
     """A node that ends in the middle begins with it again."""
     cluster = begin("a", size=1, pace=BRISK)

@@ -19,6 +19,7 @@ from crowd.admin.dead_pages import shown_message
 from crowd.admin.query import Query, asked_period
 from crowd.admin.sought import State, Wanted
 from crowd.http.server.problems import BAD_QUERY, NOT_HERE, TOO_MANY_READS, UNKNOWN_MESSAGE
+from crowd.model.blank import is_blank
 from crowd.model.quantity import duration_us
 
 if TYPE_CHECKING:
@@ -150,6 +151,8 @@ class FindPages:
         def show(found: tuple[dict[str, Any], bytes] | None) -> Reply:
             if found is None:
                 return wrong(NOT_HERE, f"found no copy of message {message} on this node").reply
+            if is_blank(found[1]):
+                return wrong(UNKNOWN_MESSAGE, f"message {message} was erased").reply
             return answered(
                 lambda: told(200, {"found": found[0], "message": shown_message(found[1])})
             )

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.request import urlopen
 
 import pytest
 
 from crowd.cli import main
-from tests.integration.cluster import Nodes, eventually, free_ports
+from tests.integration.cluster import Nodes, eventually
 
 MAIL = "ana.souza@example.com"
 CREDENTIALS = {
@@ -18,6 +21,30 @@ CREDENTIALS = {
     "cookie": "id=s3cret",
     "Proxy-Authorization": "s3cret",
 }
+
+
+class RejectingConsumer(BaseHTTPRequestHandler):
+    """Rejects every request, and quotes its body in the error."""
+
+    def do_POST(self):
+        error = b"invalid: " + self.rfile.read(int(self.headers["Content-Length"]))
+        self.send_response(422)
+        self.send_header("Content-Length", str(len(error)))
+        self.end_headers()
+        self.wfile.write(error)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def consumer_port():
+    with ThreadingHTTPServer(("127.0.0.1", 0), RejectingConsumer) as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        yield server.server_port
+        server.shutdown()
+        thread.join()
 
 
 class Operator:
@@ -57,13 +84,15 @@ class Operator:
 
 
 @pytest.fixture
-def operator(tmp_path, capsys, monkeypatch):
+def operator(tmp_path, consumer_port, capsys, monkeypatch):
     """Three nodes, and a consumer that rejects everything with a response that quotes the address."""
-    port = free_ports(3) + 35
-    consumer = {"name": "crm", "url": f"http://127.0.0.1:{port}", "answers": {"dead": ["422"]}}
+    consumer = {
+        "name": "crm",
+        "url": f"http://127.0.0.1:{consumer_port}",
+        "answers": {"dead": ["422"]},
+    }
     nodes = Nodes(tmp_path, extra={"consumer": [consumer, {"name": "audit", "url": "void:"}]})
     try:
-        nodes.sink(port, "--status", "422")
         operator = Operator(nodes, capsys, monkeypatch)
         assert operator.run(None, "format", "raise", "--yes")[0] == 0
         yield operator
@@ -100,6 +129,7 @@ def test_a_healthy_cluster_lists_and_erases_everything(operator):
             operator.count(follower, *flags) == len(operator.letters(follower, *flags)) == expected
         )
     letter = operator.letters(follower)[7]
+    assert MAIL in letter["words"], "the stored error response has to be erased too"
     for cursor in (letter["id"], str(letter["number"])):
         assert len(operator.letters(follower, "--after", cursor)) == 122
         assert operator.count(follower, "--after", cursor) == 129 - ids.index(letter["id"])
@@ -126,6 +156,11 @@ def test_a_healthy_cluster_lists_and_erases_everything(operator):
     assert not operator.files_with("s3cret")
     eventually("the replay ends and its text is erased", lambda: not operator.files_with(MAIL))
     operator.nodes.same_ledgers()
+    for showing in (("find", "--id", ids[0]), ("why", ids[0])):
+        code, out, err = operator.run(leader, *showing)
+        assert code == 1
+        assert "erased" in err
+        assert MAIL not in out + err
 
 
 def test_a_node_down_removed_or_partitioned_is_never_reported_as_success(operator):
@@ -161,3 +196,25 @@ def test_a_node_down_removed_or_partitioned_is_never_reported_as_success(operato
         code, _, err = operator.run(leader, *command)
         assert code == 1
         assert "is not connected to a leader" in err
+
+
+def test_a_restored_cluster_finds_and_erases_messages_under_their_old_ids(operator, tmp_path):
+    nodes = operator.nodes
+    ids = post(operator, 3)
+    assert operator.run(None, "backup", str(tmp_path / "backup"))[0] == 0
+    assert operator.run(None, "erase", *ids, "--yes")[0] == 0
+    lost = nodes.post("a")[1]["Crowd-Message-Id"]
+    nodes.kill("a", "b", "c")
+    for name in "abc":
+        shutil.rmtree(operator.directory / name)
+    assert main(["restore", str(tmp_path / "backup"), str(operator.directory / "a.toml")]) == 0
+    nodes.up()
+    nodes.post("a", b"takes the position of the lost message")
+
+    assert operator.run(None, "erase", lost, "--yes")[0] == 1
+    code, found, _ = operator.run("b", "find", MAIL, "--json")
+    assert (code, [json.loads(line)["id"] for line in found.splitlines()]) == (0, ids)
+    code, out, err = operator.run("b", "erase", "-", "--yes", stdin=found)
+    assert (code, out.count(": erased")) == (0, 3), err
+    assert operator.count("c") == 1
+    assert not operator.files_with(MAIL)

@@ -279,7 +279,7 @@ class BackupPages:
         engine: Engine,
         access_check: AccessCheck,
         *,
-        record: Callable[[int], Deferred[None]] | None = None,
+        record: Callable[[int], Deferred[None]],
         wall_us: Callable[[], int] = _wall_us,
     ) -> None:
         self._clock = clock
@@ -325,7 +325,7 @@ class BackupPages:
             backup = self._access_check.body(request, VerifiedBackup, example)
         except AskedWrongError as error:
             return error.reply
-        if backup.tag != self._engine.ledger.tag or self._record is None:
+        if backup.tag != self._engine.ledger.tag:
             return wrong(CHANGE_REFUSED, "that backup is of another cluster").reply
         taken_us = min(backup.taken_us, self._wall_us())  # a future time would silence the alert
         recorded = self._recording.run(self._record, taken_us)

@@ -13,9 +13,11 @@ behind it, or it costs time and not truth.
 from __future__ import annotations
 
 from tests.simulation.delivery_mutations import DELIVERY
+from tests.simulation.disaster_mutations import DISASTERS
 from tests.simulation.erasure_mutations import ERASED
 from tests.simulation.key_mutations import KEYED
 from tests.simulation.mutation import Mutation
+from tests.simulation.relocation_mutations import RELOCATIONS
 from tests.simulation.replay_mutations import REPLAYS
 from tests.simulation.version_mutations import VERSIONED
 
@@ -520,4 +522,6 @@ MUTATIONS = (
     *VERSIONED,
     *ERASED,
     *REPLAYS,
+    *RELOCATIONS,
+    *DISASTERS,
 )  # fmt: skip

@@ -1,0 +1,142 @@
+"""The invariants of the disaster simulation, checked against an oracle that is independent of crowd.
+
+The oracle labels each disk with the `History` that it belongs to: a restore, a recovery and a bootstrap
+start one, and an empty disk joins the history of the first leader whose data it stores.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from crowd.model.message import parse_message_id
+from crowd.raft.wire import AppendEntries
+from tests.simulation.producers import ID, token_of
+
+
+class Acknowledged(NamedTuple):
+    """A message that got a 200, and the log entry that holds it."""
+
+    id: str
+    index: int
+    term: int
+
+
+class History:
+    """One cluster, from its bootstrap, restore or recovery on."""
+
+    def __init__(self, number, parent=None):
+        self.number = number
+        self.parent = parent
+        self.owed = {}
+        """By token: the acknowledged messages that this cluster must deliver."""
+        self.entries = {}
+        self.members = {}
+        """The members' names after each entry, by index."""
+        self.replays = {}
+        """The replays that this cluster must finish, with the first index at which each was seen."""
+
+    def descends_from(self, other):
+        return self is other or (self.parent is not None and self.parent.descends_from(other))
+
+
+class DisasterChecks:
+    """Receives the simulation's events. Those without a method here are ignored."""
+
+    def __init__(self, world):
+        self.world = world
+        self.histories = []
+        self.delivered = {}
+        """By consumer or replay: the ids under which each token arrived."""
+        self.renamed = set()
+        """Tokens that a recovery was allowed to give a new id."""
+        self._history_of = {}
+        self._tokens = {}
+
+    def __getattr__(self, event):
+        return lambda *_: None
+
+    def new_history(self, disk, parent=None):
+        history = self._history_of[disk] = History(len(self.histories), parent)
+        self.histories.append(history)
+        return history
+
+    def history_of(self, disk):
+        return self._history_of.get(disk)
+
+    # --- NoForeignMember, OneHistory ----------------------------------------------------------------
+
+    def opened(self, process, journal):
+        process.disk, process.leader_history = process.node.system, None
+        if journal.last_index == 1:
+            self._history_of.pop(process.disk, None)  # a crash lost all that it had received
+        receive = process.engine.peer_message
+
+        def checked(name, message):
+            sender = process.links.ends[name].connection.ends[name].process
+            ours, theirs = self.history_of(process.disk), self.history_of(sender.disk)
+            if None not in (ours, theirs) and ours is not theirs:
+                self.world.fail(
+                    "NoForeignMember",
+                    f"{process.name} of history {ours.number} took a {type(message).__name__} "
+                    f"from {name} of history {theirs.number}",
+                )
+            if isinstance(message, AppendEntries):
+                process.leader_history = theirs
+            receive(name, message)
+
+        process.engine.peer_message = checked
+
+    def appended(self, process, *_):
+        if process.disk in self._history_of:
+            return
+        if process.engine.raft.is_leader:
+            self.new_history(process.disk)
+        else:
+            self._history_of[process.disk] = process.leader_history
+
+    def applied(self, process, index, term, command):
+        history, ledger = self.history_of(process.disk), process.engine.ledger
+        if history.entries.setdefault(index, (term, command)) != (term, command):
+            self.world.fail("OneHistory", f"{process.name} applied a different entry {index}")
+        history.members[index] = frozenset(ledger.members)
+        for consumer in ledger.consumers.values():
+            if consumer.replay_of:
+                history.replays.setdefault(consumer.definition.name, index)
+
+    # --- NoIdUsedTwice ------------------------------------------------------------------------------
+
+    def answered(self, process, one, wire):
+        if wire[9:12] != b"200":
+            return
+        start = wire.index(ID) + len(ID)
+        message_id = wire[start : start + 25].decode()
+        self._assigned(message_id, one.token)
+        index = process.engine.ledger.place(parse_message_id(message_id)[1]).index
+        history = self.history_of(process.disk)
+        history.owed[one.token] = Acknowledged(message_id, index, history.entries[index][0])
+
+    def answering(self, request, answers):
+        for (message, naming), answer in zip(request.items, answers, strict=True):
+            token = token_of(message)
+            self._assigned(naming.id, token)
+            if getattr(answer, "status", 0) == 200:
+                arrived = self.delivered.setdefault(request.definition.name, {})
+                arrived.setdefault(token, set()).add(naming.id)
+
+    def _assigned(self, message_id, token):
+        if (first := self._tokens.setdefault(message_id, token)) != token:
+            self.world.fail("NoIdUsedTwice", f"{message_id} names both {first} and {token}")
+
+    # --- NothingLost, IdsAreStable --------------------------------------------------------------------
+
+    def ended_with(self, history, consumers, periods):
+        """Check the drained cluster. `periods` are the tokens that each replay covers."""
+        expected = dict.fromkeys(consumers, history.owed)
+        expected |= {name: periods[name] & history.owed.keys() for name in sorted(history.replays)}
+        for name, tokens in expected.items():
+            arrived = self.delivered.get(name, {})
+            for token in sorted(tokens):
+                if token not in arrived:
+                    self.world.fail("NothingLost", f"{name} never got {token}")
+                elif history.owed[token].id not in arrived[token] and token not in self.renamed:
+                    self.world.fail("IdsAreStable", f"{name} got {token} as {arrived[token]}")

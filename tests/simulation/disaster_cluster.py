@@ -1,0 +1,165 @@
+"""Simulated machines on which crowd's own backup, restore and recover code runs.
+
+Nodes, disks, network, producers and consumers are those of ``cluster``. The backup folder is a real one.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import random
+
+import msgspec
+from twisted.internet.defer import maybeDeferred, succeed
+from twisted.web.http_headers import Headers
+
+from crowd.admin.access_check import AccessCheck
+from crowd.admin.backup import BackupPages
+from crowd.model.errors import CrowdError
+from crowd.raft.letters import LetterStore
+from crowd.raft.offline import OfflineNode
+from crowd.raft.storage import open_storage
+from crowd.tools.admin_port import AnsweredError
+from crowd.tools.restore import load, select_members, write_checkpoint
+from tests.simulation import manners
+from tests.simulation.cluster import Cluster
+from tests.simulation.disaster_checks import DisasterChecks
+from tests.simulation.disk import DIRECTORY
+from tests.simulation.network import Network
+from tests.simulation.process import CLUSTER
+from tests.simulation.producers import Producers
+from tests.simulation.world import WALL_AT_START_US
+from tests.unit.raft.letters.fakes import FaultyShelf
+
+TOKEN = "0" * 64
+STEP_S = 0.02
+
+
+class DisasterCluster(Cluster):
+    """A cluster whose history may fork, and is therefore checked by `DisasterChecks`."""
+
+    def __init__(self, plan, *, keep_trace=False):
+        super().__init__(plan, keep_trace=keep_trace, raise_errors=keep_trace)
+        world = self.world
+        self.chance = random.Random(f"{plan.seed} disasters")
+        self.checks = DisasterChecks(world)
+        self.network = Network(world, self.nodes, self.checks, latency_s=plan.latency_s)
+        self.producers = Producers(
+            world, self.nodes, lambda: self.names, self.checks, self.chance, plan=plan
+        )
+        self.consumer_definitions = tuple(
+            msgspec.structs.replace(each, answers=manners.REFUSES)
+            for each in self.consumer_definitions
+        )
+
+    def pause(self, seconds):
+        """Let time pass. Raises the violation, if there is one."""
+        self.world.run(self.world.now + seconds)
+        if self.world.violation is not None:
+            raise self.world.violation
+
+    def wall_us(self):
+        return WALL_AT_START_US + int(self.world.now * 1e6)
+
+    def offline(self, node):
+        """Return a stopped node's directory, as `crowd restore` and `crowd recover` open it."""
+
+        def storage(writer):
+            return open_storage(
+                DIRECTORY, cluster=CLUSTER, node=node.name, filesystem=node.system, writer=writer,
+                background=writer, letters=lambda: LetterStore(FaultyShelf(node.system), writer),
+                segment_bytes=self.plan.segment_bytes, draw=self.chance.randbytes,
+            )  # fmt: skip
+
+        node.system.kill()
+        return OfflineNode(DIRECTORY, cluster=CLUSTER, node=node.name, storage=storage)
+
+    def restore(self, node, chain):
+        """Restore a chain onto a node's empty disk; return the log's state and the members."""
+        node.system.make_directory(DIRECTORY)
+        write_checkpoint(chain[0], node.system, DIRECTORY)
+        with self.offline(node) as opened:
+            load(chain, opened, lambda _: None)
+            return self.refound(node, opened)
+
+    def refound(self, node, opened):
+        """Found a new cluster from an opened directory; return the log's state and the members."""
+        state = opened.read_state()
+        members = select_members(node.name, state.members, node.peers)
+        opened.refound(state, members, self.chance.randbytes(4).hex(), self.wall_us())
+        return state, members
+
+
+class Request:
+    """As much of Twisted's request as the backup's handlers use."""
+
+    def __init__(self, query="", body=None):
+        pairs = (each.partition("=") for each in query.split("&") if each)
+        self.args = {key.encode(): [value.encode()] for key, _, value in pairs}
+        self.requestHeaders = Headers(
+            {"Authorization": [f"Bearer {TOKEN}"], "Content-Type": ["application/json"]}
+        )
+        self.content = io.BytesIO(json.dumps(body).encode())
+        self.transport = self
+        self.chunks = []
+        self.producer = None
+        self.is_lost = False
+
+    def getHeader(self, name):  # noqa: N802  Twisted's name
+        return self.requestHeaders.getRawHeaders(name, [None])[0]
+
+    def setHeader(self, *_):  # noqa: N802  Twisted's name
+        pass
+
+    def registerProducer(self, producer, _streaming):  # noqa: N802  Twisted's name
+        self.producer = producer
+
+    def unregisterProducer(self):  # noqa: N802  Twisted's name
+        self.producer = None
+
+    def write(self, data):
+        self.chunks.append(data)
+
+    def loseConnection(self):  # noqa: N802  Twisted's name
+        self.is_lost = True
+
+
+class SimulatedSource:
+    """A `crowd.tools.backup.Source` that calls a simulated process's handlers while time passes.
+
+    ``recorded`` are the times that the node stored for its metric.
+    """
+
+    def __init__(self, cluster, process):
+        self._cluster, self._process = cluster, process
+        self.recorded = []
+        self._pages = BackupPages(
+            process.clock, process.engine, AccessCheck(TOKEN), wall_us=cluster.wall_us,
+            record=lambda taken_us: succeed(self.recorded.append(taken_us)),
+        )  # fmt: skip
+
+    def download(self, query):
+        process, request, replies = self._process, Request(query), []
+        process.turn(lambda: self._pages.send(request).addCallbacks(replies.append, process.broke))
+        try:
+            while process.alive and not replies and not request.is_lost:
+                self._cluster.pause(STEP_S)
+                if process.alive and request.producer is not None:
+                    process.turn(request.producer.resumeProducing)
+                while request.chunks:
+                    yield request.chunks.pop(0)
+        finally:
+            if process.alive and request.producer is not None:
+                process.turn(request.producer.stopProducing)
+        if replies and replies[0] is not None:
+            raise AnsweredError(json.loads(replies[0].body)["detail"], status=replies[0].status)
+
+    def seems_current(self, last_index):
+        raise AssertionError("only asked about a 0.2.0 node")
+
+    def report_verified(self, header):
+        request = Request(body={"tag": header.tag, "taken_us": header.taken_us})
+        replies = []
+        maybeDeferred(self._pages.verified, request).addBoth(replies.append)
+        if replies[0].status != 200:
+            raise CrowdError(replies[0].body.decode())

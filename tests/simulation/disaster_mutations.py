@@ -1,0 +1,49 @@
+"""Safeguards of backup, restore and recover. Without any of them the disaster simulation fails."""
+
+from __future__ import annotations
+
+from tests.simulation.mutation import Mutation
+
+SIMULATION = "tests/simulation/test_disasters.py::test_invariants_hold[40]"
+FOLDER = "crowd/tools/backup_folder.py"
+OFFLINE = "crowd/raft/offline.py"
+
+DISASTERS = (
+    Mutation(
+        "backup of any cluster", "a folder belongs to one lineage", FOLDER,
+        "if not newest or {tag, *ancestors} & set(newest):", "if True:", test=SIMULATION,
+    ),
+    Mutation(
+        "backup without a quorum", "a current backup has every acknowledged write",
+        "crowd/admin/backup.py", "                await confirm_current(self._clock, self._engine)\n",
+        "                pass\n", test=SIMULATION,
+    ),
+    Mutation(
+        "backup never expires", "--keep deletes old chains", "crowd/tools/backup.py",
+        "                path.unlink()\n", "                pass\n", test=SIMULATION,
+    ),
+    Mutation(
+        "backup prunes the newest chain", "the newest chain never expires", FOLDER,
+        "if file.path not in protected:", "if True:", test=SIMULATION,
+    ),
+    Mutation(
+        "restore uses the file's members", "the members come from the log", "crowd/tools/restore.py",
+        "if use_file or not had_peers", "if True or not had_peers", test=SIMULATION,
+    ),
+    Mutation(
+        "restore omits dead letters", "a backup carries the letters' bytes", "crowd/tools/restore.py",
+        "            node.keep(letters)\n", "", test=SIMULATION,
+    ),
+    Mutation(
+        "restore admits old data", "peers compare the cluster's identity", "crowd/raft/membership.py",
+        "raise PeerRejectedError(FOREIGN_CLUSTER)", "is_provisional = False", test=SIMULATION,
+    ),
+    Mutation(
+        "recover keeps unconfirmed ids", "an uncommitted message gets a new id", OFFLINE,
+        "        if state.unconfirmed:\n", "        if False:\n", test=SIMULATION,
+    ),
+    Mutation(
+        "recover renames all messages", "a committed message keeps its id", OFFLINE,
+        "learners, state.confirmed)", "learners, 0)", test=SIMULATION,
+    ),
+)  # fmt: skip

@@ -1,0 +1,420 @@
+"""Seeded sequences of backups, restores, recoveries and replays, amid traffic and faults.
+
+    python -m tests.simulation.disasters --seeds 0:200
+    python -m tests.simulation.disasters --seed 17 --trace
+
+The operator is careless: the backup job runs against any node, configuration files are out of date, and
+machines come back with old disks. ``disaster_checks`` has the invariants of the cluster. These are those
+of the commands:
+
+- CurrentMeansComplete: a backup reported as current has all that was acknowledged before it began.
+- OneLineage: a folder gets files only from its own cluster and its descendants.
+- FilesAreImmutable: a file never changes, and only ``--keep`` deletes one.
+- RetentionHolds: ``--keep N`` leaves at most N full backups.
+- MembersSurvive: a restored or recovered cluster has the members of its log.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import sys
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+from twisted.logger import globalLogPublisher
+
+from crowd.admin.replays import ReplayRequest
+from crowd.model.errors import ChangeRefusedError, CrowdError
+from crowd.model.message import parse_message_id
+from crowd.tools.backup import take
+from crowd.tools.backup_folder import Folder, Retention
+from crowd.tools.restore import select_chain
+from tests.simulation import sizes, versions
+from tests.simulation.cluster import MACHINES, ROUTES, _watch_log, address_of
+from tests.simulation.disaster_cluster import DisasterCluster, SimulatedSource
+from tests.simulation.node import Node
+from tests.simulation.plans import Plan
+from tests.simulation.world import ViolationError
+
+STEPS = 16
+MACHINES_MAX = 6
+HEAL_WITHIN_S = 40.0
+STUCK_AFTER_S = 8.0
+"""An empty node that is no voter by then has followed a leader of another cluster, and is wiped again."""
+
+
+class Scenario:
+    """One run. ``live`` is the history that the operator considers the cluster."""
+
+    def __init__(self, seed, folder, *, keep_trace=False):
+        draw = random.Random(f"{seed} plan").choice
+        plan = Plan(
+            seed, "disasters", draw((1, 3, 3, 3, 3, 5)), (), consumers=1, mannerly=0.0,
+            checkpoint_entries=draw((15, 40, 10_000)), retention_us=draw((0, 2_000_000)),
+        )  # fmt: skip
+        self.cluster = cluster = DisasterCluster(plan, keep_trace=keep_trace)
+        self.chance, self.checks, self.world = cluster.chance, cluster.checks, cluster.world
+        self.folder = folder
+        self.live = None
+        self.backed_up = None
+        """The history and the last index of the folder's newest backup."""
+        self.periods = {}
+        self.done = Counter()
+
+    def run(self):
+        """Run it; return the violation, or None."""
+        watching = _watch_log(self.world)
+        try:
+            self._run()
+        except ViolationError as violation:
+            return violation
+        finally:
+            globalLogPublisher.removeObserver(watching)
+            sizes.put_back()
+            versions.put_back()
+        return None
+
+    def _run(self):
+        self.start_all()
+        self.wait_for(lambda: self.cluster.is_born, "the cluster is not bootstrapped")
+        self.live = self.checks.histories[0]
+        self.traffic(1.0)
+        self.backup(self.cluster.leader)
+        operations, weights = zip(*OPERATIONS.items(), strict=True)
+        for operation in self.chance.choices(operations, weights, k=STEPS):
+            self.world.trace(f"operation {operation.__name__}")
+            if operation(self) is not False:
+                self.done[operation.__name__] += 1
+            self.traffic(self.chance.choice((0.05, 0.3, 0.8)))
+        self.heal()
+        self.wait_for(self._drain, "messages are still pending")
+        self.checks.ended_with(self.live, ["consumer-0"], self.periods)
+        if self.live.descends_from(self.backed_up[0]) and not self.backup(self.leader):
+            self.fail("Liveness", "the healthy cluster cannot be backed up")
+        self.cluster.pause(0)
+
+    # --- Helpers ------------------------------------------------------------------------------------
+
+    def fail(self, check, words):
+        self.world.fail(check, words)
+        raise self.world.violation
+
+    def traffic(self, seconds):
+        times = sorted(self.chance.uniform(0, seconds) for _ in range(1 + int(seconds * 12)))
+        self.cluster.producers.plan(times, ROUTES, 40)
+        self.cluster.pause(seconds)
+
+    def wait_for(self, condition, otherwise):
+        until_s = self.world.now + HEAL_WITHIN_S
+        while not condition():
+            if self.world.now > until_s:
+                self.fail("Liveness", otherwise)
+            self.cluster.pause(0.1)
+
+    def start_all(self):
+        for node in self.cluster.present():
+            node.start()
+
+    def history_of(self, node):
+        return self.checks.history_of(node.system)
+
+    @property
+    def leader(self):
+        """The live cluster's leader, if a majority follows one."""
+        live = (p for p in self.cluster.processes() if self.history_of(p.node) is self.live)
+        return next((p for p in live if p.engine.may_attempt()), None)
+
+    def is_healthy(self):
+        """Return whether exactly the members run, all vote, and no membership change is pending."""
+        if (leader := self.leader) is None:
+            return False
+        engine, processes = leader.engine, self.cluster.processes()
+        return (
+            engine.raft.roster_is_settled
+            and {p.name for p in processes}
+            == engine.membership.voters
+            == set(engine.ledger.members)
+            and all(engine.is_voter(p.name) for p in processes)
+            and all(p.engine.roster_index() == engine.ledger.members_index for p in processes)
+            and not any(n.startswith("member") for p in processes for n in p.engine._wanted)
+        )
+
+    def wipe(self, node, *, power=True):
+        """Replace a machine's disk; like a new installation, its file then lists today's members."""
+        node.kill(power=power)
+        node.replace_disk()
+
+    def heal(self):
+        """End all faults, wipe the nodes that the manual says to wipe, and wait until all members vote."""
+        cluster, began_s = self.cluster, self.world.now
+        cluster.network.heal()
+
+        def is_healed():
+            if (leader := self.leader) is not None:
+                cluster.names = sorted(leader.engine.ledger.members)
+            is_late = self.world.now - began_s > STUCK_AFTER_S
+            for name, node in cluster.nodes.items():
+                history = self.history_of(node)
+                if leader is not None and name not in cluster.names:
+                    node.kill(power=False)
+                elif history not in (None, self.live) or (is_late and not history):
+                    self.wipe(node)
+            for node in cluster.nodes.values():
+                if node.name in cluster.names or (
+                    self.history_of(node) is self.live and not leader
+                ):
+                    node.start()
+            return self.is_healthy()
+
+        self.wait_for(is_healed, "the members do not all vote")
+
+    def _drain(self):
+        for consumer in self.cluster.consumers.values():
+            consumer.cure()
+        if (leader := self.leader) is None:
+            return False
+        ledger = leader.engine.ledger
+        if dead := tuple(n for n in ledger.letters if ledger.letters[n].state == "dead"):
+            self._ask(leader, lambda: leader.dead_letters.replay(dead, to=None, rate=None))
+        is_pending = ledger.letters or any(each.backlog for each in ledger.consumers.values())
+        return not is_pending and not self.cluster.producers.waiting
+
+    def _ask(self, process, call):
+        """Return the result of an operator's request, or None if it was rejected."""
+        results = [None]
+
+        def turn():
+            try:
+                results.append(call())
+            except ChangeRefusedError as error:
+                self.world.trace(f"{process.name} rejects: {error}")
+
+        process.turn(turn)
+        return results[-1]
+
+    # --- Faults -------------------------------------------------------------------------------------
+
+    def partition(self, names=None):
+        everyone = sorted(self.cluster.nodes)
+        names = names or self.chance.sample(everyone, self.chance.randint(1, len(everyone)) // 2)
+        pairs = [(one, two) for one in names for two in everyone if two not in names]
+        self.cluster.network.block([*pairs, *(pair[::-1] for pair in pairs)])
+
+    def crash(self):
+        node = self.chance.choice(self.cluster.present())
+        self.world.after(self.chance.uniform(0, 0.1), lambda: node.kill(power=True))
+        node.start_in(self.chance.uniform(0.2, 2.0))
+
+    def consumer_fault(self):
+        consumer = self.cluster.consumers["consumer-0"]
+        consumer.put(self.chance.choice(("gone", "gone", "refusing", "well")))
+
+    def change_members(self):
+        self.heal()
+        cluster, leader = self.cluster, self.leader
+        if cluster.plan.size == 1:
+            return False
+        followers = [name for name in cluster.names if name != leader.name]
+        if len(followers) >= 2 and self.chance.random() < 0.6:
+            name = self.chance.choice(followers)
+            if self.chance.random() < 0.5:
+                leader.engine.changes.expel(name)
+            else:
+                self.wipe(cluster.nodes[name])
+        elif len(cluster.nodes) < MACHINES_MAX:
+            name = MACHINES[len(cluster.nodes)]
+            cluster.names.append(name)
+            cluster.nodes[name] = Node(cluster, name, cluster.addresses())
+            leader.engine.changes.enroll(name, address_of(name))
+        self.start_all()
+        self.traffic(0.8)
+        return None
+
+    # --- Commands -----------------------------------------------------------------------------------
+
+    def replay(self):
+        if (leader := self.leader) is None:
+            return False
+        ledger = leader.engine.ledger
+        if (consumer := ledger.consumer_id("consumer-0")) is None:
+            return False
+        until = ledger.watermark(consumer)  # pending messages are not replayed
+        since = self.chance.randint(ledger.beginning + 1, until + 1)
+        request = ReplayRequest("consumer-0", ledger.ids.of(since), None, rate="20/s", text=None)
+        if (begun := self._ask(leader, lambda: leader.replays.begin(request))) is None:
+            return False
+        self.cluster.serve_replay(begun["name"], "consumer-0")
+        # The log may be compacted before the replay is applied, so its start is read from the ledger.
+        self.periods[begun["name"]] = set()
+        self.cluster.pause(0.1)
+        if (number := ledger.consumer_id(begun["name"])) is not None:
+            first = ledger.watermark(number) + 1
+            self.periods[begun["name"]] = {
+                token
+                for token, each in self.live.owed.items()
+                if first <= parse_message_id(each.id)[1] <= until
+            }
+        return None
+
+    def backup(self, process=None):
+        """Run `crowd backup` against one node; return whether it succeeded."""
+        processes = self.cluster.processes()
+        process = process or (self.chance.choice(processes) if processes else None)
+        history = process and self.history_of(process.node)
+        if history is None:
+            return False
+        needed = max((each.index for each in history.owed.values()), default=0)
+        before = {path: path.read_bytes() for path in self.folder.iterdir()}
+        keep = self.chance.choice((None, Retention(1), Retention(2), Retention(0, 3_000_000)))
+        source = SimulatedSource(self.cluster, process)
+        try:
+            result = take([source], self.folder, full=self.chance.random() < 0.1, keep=keep)
+        except CrowdError as error:
+            self.world.trace(f"the backup fails: {error}")
+            result = None
+        is_current = result is not None and result.current
+        self.done["current" if is_current else "stale" if result else "rejected"] += 1
+        for path, content in before.items():
+            if path.read_bytes() != content if path.exists() else not (is_current and keep):
+                self.fail("FilesAreImmutable", f"{path.name} was changed or deleted")
+        if source.recorded and not is_current:
+            self.fail("CurrentMeansComplete", "the metric was set by a backup that failed")
+        if result is None:
+            return False
+        if self.backed_up and not history.descends_from(self.backed_up[0]):
+            self.fail("OneLineage", f"history {history.number} wrote to another one's folder")
+        if is_current and result.file.last_index < needed:
+            self.fail("CurrentMeansComplete", f"{result.file.path.name} lacks entry {needed}")
+        if is_current and keep and 0 < keep.count < len(list(self.folder.glob("full-*"))):
+            self.fail("RetentionHolds", f"more than {keep.count} full backups are left")
+        self.backed_up = history, result.file.last_index
+        return is_current
+
+    def backup_isolated_node(self):
+        if not (processes := self.cluster.processes()):
+            return False
+        process = self.chance.choice(processes)
+        self.partition([process.name])
+        self.traffic(self.chance.choice((0.3, 2.0)))
+        if process.alive:
+            self.backup(process)
+        return None
+
+    def restore(self):
+        """Lose the cluster and restore it. Other machines may come back empty, or with their old disks."""
+        cluster, (parent, last_index) = self.cluster, self.backed_up
+        if self.chance.random() < 0.5:
+            self.change_members()
+        if self.chance.random() < 0.3:
+            self._bootstrap_by_accident()
+        for node in cluster.nodes.values():
+            node.kill(power=True)
+        members = parent.members[last_index]
+        node = cluster.nodes[min(members)]
+        own_file = node.peers
+        self.wipe(node)
+        node.peers = own_file
+        try:
+            _, restored = cluster.restore(node, select_chain(Folder(self.folder), None))
+        except CrowdError as error:
+            self.fail("NothingLost", f"the restore fails: {error}")
+        owed = {token: each for token, each in parent.owed.items() if each.index <= last_index}
+        self._continue_from(node, parent, owed, last_index)
+        self._start_others(node, restored, members)
+
+    def _bootstrap_by_accident(self):
+        """Have all machines restart with empty disks, and the backup job run before the restore."""
+        self.cluster.network.heal()
+        for node in self.cluster.nodes.values():
+            self.wipe(node)
+        self.start_all()
+        self.wait_for(lambda: self.cluster.is_born, "the empty nodes do not bootstrap")
+        self.backup(self.cluster.leader)
+
+    def recover(self):
+        """Recover from one voter, often a leader that the others have left behind."""
+        cluster, parent = self.cluster, self.live
+        self.heal()
+        is_leader = self.chance.random() < 0.7
+        node = self.leader.node if is_leader else self.chance.choice(cluster.present())
+        members = set(cluster.names)
+        self.partition([node.name])
+        self.traffic(self.chance.choice((0.05, 2.5, 2.5)))
+        node.kill(power=self.chance.random() < 0.5)
+        with cluster.offline(node) as opened:
+            journal = opened.journal
+            known_committed = max(journal.getRaftCommitIndex(), journal.first_index)
+            owed = {
+                token: each
+                for token, each in parent.owed.items()
+                if each.index <= journal.last_index
+                and (each.index <= known_committed or journal.term_at(each.index) == each.term)
+            }
+            state, recovered = cluster.refound(node, opened)
+        self.done["renamed messages"] += state.unconfirmed
+        self.checks.renamed |= {t for t, each in owed.items() if each.index > known_committed}
+        self._continue_from(node, parent, owed, known_committed)
+        self._start_others(node, recovered, members)
+
+    def _continue_from(self, node, parent, owed, shared_index):
+        self.live = self.checks.new_history(node.system, parent)
+        self.live.owed = owed
+        self.live.entries = {i: each for i, each in parent.entries.items() if i <= shared_index}
+        self.live.replays = {name: i for name, i in parent.replays.items() if i <= shared_index}
+        self.world.trace(f"{node.name} founds history {self.live.number}")
+
+    def _start_others(self, founder, members, expected):
+        cluster = self.cluster
+        if set(members) != expected:
+            self.fail("MembersSurvive", f"found {sorted(members)}; expected {sorted(expected)}")
+        cluster.names = sorted(members)
+        cluster.network.heal()
+        for node in cluster.nodes.values():
+            if node is not founder and self.chance.random() < 0.5:
+                self.wipe(node)
+        for node in cluster.present():
+            node.start_in(self.chance.uniform(0, 0.5))
+        self.traffic(1.0)
+
+
+OPERATIONS = {
+    Scenario.backup: 6, Scenario.backup_isolated_node: 1.5, Scenario.restore: 1.5,
+    Scenario.recover: 1.5, Scenario.replay: 2, Scenario.partition: 1, Scenario.heal: 1,
+    Scenario.crash: 2, Scenario.consumer_fault: 3, Scenario.change_members: 1.5,
+}  # fmt: skip
+"""What a step does, with its weight."""
+
+
+def run_seed(seed, *, keep_trace=False):
+    """Run one seed; return its violation or None, and the scenario."""
+    with tempfile.TemporaryDirectory(prefix="crowd-disasters-") as folder:
+        scenario = Scenario(seed, Path(folder), keep_trace=keep_trace)
+        return scenario.run(), scenario
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    which = parser.add_mutually_exclusive_group(required=True)
+    which.add_argument("--seeds", metavar="FIRST:LAST", help="run these; LAST is excluded")
+    which.add_argument("--seed", type=int, help="run one")
+    parser.add_argument("--trace", action="store_true", help="print every event")
+    options = parser.parse_args()
+    seeds = range(*map(int, options.seeds.split(":"))) if options.seeds else [options.seed]
+    done, violations = Counter(), 0
+    for seed in seeds:
+        violation, scenario = run_seed(seed, keep_trace=options.trace)
+        done += scenario.done
+        if options.trace:
+            print(scenario.world.trace_text)
+        if violation is not None:
+            violations += 1
+            print(f"seed {seed}: {violation}", flush=True)
+    print(f"{len(seeds)} seeds, {violations} violations")
+    print(", ".join(f"{name} {count}" for name, count in sorted(done.items())))
+    return 1 if violations else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

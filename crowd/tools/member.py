@@ -126,7 +126,8 @@ def _asked(ports: Sequence[AdminPort], change: Change) -> tuple[dict[str, Any], 
     """Return the node to ask, and where."""
     status = status_of(ports)
     nodes = [node for node in status["nodes"] if "error" not in node]
-    others = [node for node in nodes if node["name"] != change.name]
+    is_member = [node for node in nodes if node.get("standing") not in {"unborn", "outsider"}]
+    others = [node for node in is_member if node["name"] != change.name]
     best = best_node(status | {"nodes": others or status["nodes"]})
     (port,) = (port for port in ports if port.admin == best["admin"])
     return best, port

@@ -142,13 +142,14 @@ class Traffic:
             answer = connection.getresponse()
             answer.read()
             status, headers = answer.status, dict(answer.getheaders())
+            message_id = answer.getheader("Crowd-Message-Id")  # a balancer may change its case
         except (OSError, HTTPException):
-            status, headers = 0, {}
+            status, headers, message_id = 0, {}, None
         finally:
             connection.close()
         ended = time.time()
         line = {
-            "time": ended, "id": headers.get("Crowd-Message-Id"), "status": status,
+            "time": ended, "id": message_id, "status": status,
             "latency": ended - begun, "url": url + PATH, "sha256": sha256,
         }  # fmt: skip
         with self._lock:

@@ -42,7 +42,9 @@ def _lose(stage: Stage, folder: object, *left: str) -> None:
     stage.cluster.same_ledgers()
     if folder is not None:
         stage.crowd("backup", str(folder), "--directory", str(stage.cluster.directory))
-    stage.cluster.kill(*stage.names)
+    stage.cluster.kill(*stage.others(*left))
+    for name in left:
+        stage.cluster.terminate(name)  # as the guide says; it stores how much is committed
     for name in stage.others(*left):
         shutil.rmtree(stage.cluster.nodes[name].directory)
 

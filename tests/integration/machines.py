@@ -43,7 +43,7 @@ COMMANDS = {
         stop() {{ [ ! -e $number ] || {{ kill "$(cat $number)"; tail --pid="$(cat $number)" -f /dev/null; rm $number; }}; }}
         case "$*" in
         "stop crowd") stop ;;
-        "enable --now crowd")
+        "enable --now crowd" | "start crowd")
             command=$(sed -n s/^ExecStart=//p /etc/systemd/system/crowd.service)
             install -d -m 700 -o crowd /var/lib/crowd
             cd /

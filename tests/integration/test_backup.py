@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
+import time
+from urllib.request import urlopen
 
 from crowd.cli import main
 from tests.integration.cluster import Nodes, eventually, free_ports
@@ -132,5 +135,44 @@ def test_what_new_machines_accepted_before_a_restore_is_not_thrown_away(tmp_path
         assert nodes.post("b")[0] == 200
         for each in new:
             assert main(["why", each, "--admin", nodes.nodes["b"].admin]) == 0
+    finally:
+        nodes.close()
+
+
+def last_backup_s(nodes, name):
+    with urlopen(f"{nodes.nodes[name].admin}/metrics", timeout=10) as response:
+        found = re.search(
+            rb"^crowd_last_backup_timestamp_seconds (.+)$", response.read(), re.MULTILINE
+        )
+    return float(found[1])
+
+
+def test_only_a_node_with_a_quorum_gives_a_successful_backup(tmp_path, capsys):
+    nodes = Nodes(tmp_path)
+    command = ["backup", str(tmp_path / "backup"), "--json", "--directory", str(tmp_path / "nodes")]
+    try:
+        post(nodes, "a", 3, "before")
+        nodes.kill("a")
+        began_s = time.time()
+        capsys.readouterr()
+        assert main(command) == 0, "one node may be down"
+        first = json.loads(capsys.readouterr().out)
+        served = first["node"]
+        (other,) = {"b", "c"} - {served}
+        recorded_s = last_backup_s(nodes, served)
+        assert began_s <= recorded_s <= time.time()
+        assert last_backup_s(nodes, other) == 0
+
+        post(nodes, served, 3, "after")
+        nodes.kill(other)
+        assert main(command) == 1
+        out, err = capsys.readouterr()
+        assert re.search(r"STALE: .* newest entry is from 20.*, \d+ s ago", err)
+        assert not json.loads(out)["current"]
+        assert json.loads(out)["last_index"] > first["last_index"], "it may be the last copy"
+
+        nodes.kill(served)
+        nodes.up()
+        assert last_backup_s(nodes, served) == recorded_s
     finally:
         nodes.close()

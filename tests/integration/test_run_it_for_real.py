@@ -1,4 +1,4 @@
-"""docs/how-to/run-it-for-real.md, followed word for word on machines with a balancer in front."""
+"""The production and disaster recovery guides, followed literally from a workstation that is not a node."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from tests.integration.cluster import eventually
 from tests.integration.machines import Machines, blocks, lack
 
 PAGE = blocks(ROOT / "docs/how-to/run-it-for-real.md")
+RECOVERY = ROOT / "docs/how-to/backup.md"
 API_PORT = 8080
 SINGLE = """
 cluster/install ~/crowd && export PATH=~/crowd/bin:$PATH
@@ -86,3 +87,48 @@ def test_a_single_node_becomes_three_and_keeps_its_messages(machines, traffic):
     figures = traffic.wait_delivered()
     assert figures["acknowledged"] == 2
     assert figures["missing"] == 0
+
+
+@pytest.mark.long
+def test_cluster_is_restored_and_then_recovered_with_all_its_messages(machines, traffic):
+    guide, url = blocks(RECOVERY), f"http://{machines.address('e')}"
+
+    def post(number):
+        eventually("a 200", lambda: traffic.post(url, b'{"n": %d}' % number)[0] == 200)
+
+    def lose(*names):
+        for name in names:
+            machines.kill(name)
+            machines.boot(name)
+
+    for heading in ("1. The nodes' files", "2. The nodes", "3. The balancer"):
+        follow(machines, heading)
+    machines.type("""sed -i 's|^retain = .*|retain = "1 GiB"|' ~/leads/?.toml""")
+    follow(machines, "Change the configuration")
+    assert "1 GiB" in machines.type("ssh root@10.0.0.13 cat /etc/crowd/node.toml")
+    new_shell = RECOVERY.read_text("utf-8").partition("```sh\n")[2].partition("```")[0]
+    machines.type(f"unset -f put\n{new_shell}")
+    with traffic.held():
+        post(1)
+        (back_up,) = guide["Back up"]
+        assert "verified and current" in machines.type(back_up)
+
+        lose("a", "b", "c")
+        take_out, install, *others = guide["Restore after losing all nodes"]
+        machines.type(take_out + install)
+        machines.type(
+            "curl --retry 99 --retry-delay 1 --retry-all-errors -fsS http://10.0.0.12:2106/readyz"
+        )
+        assert traffic.post(url, b'{"n": 0}')[0] == 503, "the empty cluster gets no requests"
+        assert "Nothing was written" in machines.type(f"! {back_up}")
+        assert "1 message for upstream" in "".join(map(machines.type, others))
+        post(2)
+
+        machines.type(back_up)
+        lose("a", "b")
+        said = "".join(map(machines.type, guide["Recover after losing quorum"]))
+        assert "2 messages for upstream" in said
+        post(3)
+    assert "members: a votes, b votes, c votes" in machines.type("crowd status --directory ~/leads")
+    figures = traffic.wait_delivered()
+    assert (figures["acknowledged"], figures["missing"]) == (3, 0)

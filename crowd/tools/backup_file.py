@@ -57,6 +57,11 @@ class Header(msgspec.Struct, frozen=True):
         """Whether the file can be restored without an earlier one."""
         return not self.after_term
 
+    @property
+    def complete_us(self) -> int:
+        """The time up to which the backup is known to have every acknowledged message."""
+        return self.taken_us if self.current else self.log_time_us
+
 
 class BackupFile(msgspec.Struct, frozen=True):
     """A file with the entries from ``first_index`` to ``last_index``; a full one has the earlier state too."""

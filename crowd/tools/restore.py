@@ -76,7 +76,7 @@ def restore(
             state = node.read_state()
             members = _members(configuration, state, use_file=use_file)
             new_tag = _refound(node, state, members)
-    report(f"Restored cluster {header.tag} as of {timestamp(header.taken_us)}.")
+    report(f"Restored cluster {header.tag} as of {timestamp(header.complete_us)}.")
     _report_contents(state, report)
     _report_next_steps(configuration, members, new_tag, report)
     return _summary(state) | {
@@ -159,7 +159,7 @@ def select_chain(folder: Folder, tag: str | None, *, partial: bool = False) -> l
     if not partial and (last.last_index < folder.last_index(last.header.tag) or folder.unreadable):
         raise CrowdError(
             f"{folder.path}: backups after entry {last.last_index} are missing or unreadable{corrupt}. "
-            f"Put the files back, or pass --partial to restore the state of {timestamp(last.header.taken_us)}"
+            f"Put the files back, or pass --partial to restore the state of {timestamp(last.header.complete_us)}"
         )
     return chain
 

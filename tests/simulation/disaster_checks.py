@@ -30,8 +30,8 @@ class History:
         self.owed = {}
         """By token: the acknowledged messages that this cluster must deliver."""
         self.entries = {}
-        self.members = {}
-        """The members' names after each entry, by index."""
+        self.states = {}
+        """The members' names and the ledger's digest after each entry, by index."""
         self.replays = {}
         """The replays that this cluster must finish, with the first index at which each was seen."""
 
@@ -49,6 +49,8 @@ class DisasterChecks:
         """By consumer or replay: the ids under which each token arrived."""
         self.renamed = set()
         """Tokens that a recovery was allowed to give a new id."""
+        self.rejected = set()
+        """Tokens of rejected writes, which need not be delivered."""
         self._history_of = {}
         self._tokens = {}
 
@@ -98,7 +100,8 @@ class DisasterChecks:
         history, ledger = self.history_of(process.disk), process.engine.ledger
         if history.entries.setdefault(index, (term, command)) != (term, command):
             self.world.fail("OneHistory", f"{process.name} applied a different entry {index}")
-        history.members[index] = frozenset(ledger.members)
+        if index not in history.states:
+            history.states[index] = frozenset(ledger.members), ledger.digest()
         for consumer in ledger.consumers.values():
             if consumer.replay_of:
                 history.replays.setdefault(consumer.definition.name, index)
@@ -135,7 +138,7 @@ class DisasterChecks:
         expected |= {name: periods[name] & history.owed.keys() for name in sorted(history.replays)}
         for name, tokens in expected.items():
             arrived = self.delivered.get(name, {})
-            for token in sorted(tokens):
+            for token in sorted(set(tokens) - self.rejected):
                 if token not in arrived:
                     self.world.fail("NothingLost", f"{name} never got {token}")
                 elif history.owed[token].id not in arrived[token] and token not in self.renamed:

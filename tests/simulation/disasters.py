@@ -11,6 +11,7 @@ of the commands:
 - OneLineage: a folder gets files only from its own cluster and its descendants.
 - FilesAreImmutable: a file never changes, and only ``--keep`` deletes one.
 - RetentionHolds: ``--keep N`` leaves at most N full backups.
+- RestoreIsExact: the restored ledger has the digest that the original had at that entry.
 - MembersSurvive: a restored or recovered cluster has the members of its log.
 """
 
@@ -26,6 +27,7 @@ from pathlib import Path
 from twisted.logger import globalLogPublisher
 
 from crowd.admin.replays import ReplayRequest
+from crowd.model.command import REJECT_SINCE, RaiseFormat, Reject
 from crowd.model.errors import ChangeRefusedError, CrowdError
 from crowd.model.message import parse_message_id
 from crowd.tools.backup import take
@@ -211,6 +213,23 @@ class Scenario:
         consumer = self.cluster.consumers["consumer-0"]
         consumer.put(self.chance.choice(("gone", "gone", "refusing", "well")))
 
+    def reject(self):
+        """Log a pending message as rejected, as for a client that got the API's 4xx."""
+        if (leader := self.leader) is None or not leader.engine.ledger.consumers:
+            return False
+        engine = leader.engine
+        self._ask(leader, lambda: engine.propose(RaiseFormat(REJECT_SINCE)))
+        self.cluster.consumers["consumer-0"].put("gone")
+        self.traffic(0.2)
+        if not leader.alive or not self.live.owed:
+            return False
+        token, message = max(self.live.owed.items(), key=lambda pair: pair[1].index)
+        self.checks.rejected.add(token)
+        positions = (parse_message_id(message.id)[1],)
+        consumer = engine.ledger.consumer_id("consumer-0")
+        self._ask(leader, lambda: engine.propose(Reject(consumer, positions)))
+        return None
+
     def change_members(self):
         self.heal()
         cluster, leader = self.cluster, self.leader
@@ -311,15 +330,19 @@ class Scenario:
             self._bootstrap_by_accident()
         for node in cluster.nodes.values():
             node.kill(power=True)
-        members = parent.members[last_index]
+        members, digest = parent.states[last_index]
         node = cluster.nodes[min(members)]
         own_file = node.peers
         self.wipe(node)
         node.peers = own_file
         try:
-            _, restored = cluster.restore(node, select_chain(Folder(self.folder), None))
+            state, restored = cluster.restore(node, select_chain(Folder(self.folder), None))
         except CrowdError as error:
             self.fail("NothingLost", f"the restore fails: {error}")
+        if state.ledger.digest() != digest:
+            self.fail("RestoreIsExact", f"the ledger differs at entry {last_index}")
+        self.done["restores with relocations"] += bool(state.ledger.relocations.started_index)
+        self.done["restores with rejections"] += bool(state.ledger._rejections.state())
         owed = {token: each for token, each in parent.owed.items() if each.index <= last_index}
         self._continue_from(node, parent, owed, last_index)
         self._start_others(node, restored, members)
@@ -383,6 +406,7 @@ OPERATIONS = {
     Scenario.backup: 6, Scenario.backup_isolated_node: 1.5, Scenario.restore: 1.5,
     Scenario.recover: 1.5, Scenario.replay: 2, Scenario.partition: 1, Scenario.heal: 1,
     Scenario.crash: 2, Scenario.consumer_fault: 3, Scenario.change_members: 1.5,
+    Scenario.reject: 1.5,
 }  # fmt: skip
 """What a step does, with its weight."""
 

@@ -418,7 +418,7 @@ MUTATIONS = (
     # --- Checkpoints and snapshots (I3, D4, D5, D10, D11) --------------------------------------------------
     Mutation(
         "I7 a short disk stays short", "checkpoints come where the log does not grow",
-        RAFT + "engine.py", "short=self.room.is_short)", "short=False)",
+        RAFT + "engine.py", "short = self.room.is_short\n", "short = False\n",
     ),
     Mutation(
         "I7 nothing moves a still log", "the leader makes entries on a short disk", RAFT + "engine.py",

@@ -91,7 +91,23 @@ class ErasePages:
             "done": is_heard and not is_erasing(self._engine),
             "unreadable_entries": self._engine.erasing.unreadable_entries,
             "full": not self._engine.ledger.can_erase,
+            "empty_members": self._empty_members(),
         })  # fmt: skip
+
+    def _empty_members(self) -> list[str]:
+        """Return the members that have certainly received no data, so that their absence does not matter.
+
+        Only a leader can know: they were added in its current term, and never connected to it.
+        """
+        engine = self._engine
+        return [
+            name
+            for name, member in engine.ledger.members.items()
+            if engine.raft.is_leader
+            and not (member.votes or engine.membership.is_present(name) or name in engine.left_s)
+            and member.since >= engine.journal.first_index
+            and engine.journal.term_at(member.since) == engine.raft.term
+        ]
 
     def _position(self, name: str) -> Position:
         ledger = self._engine.ledger

@@ -84,13 +84,23 @@ def erase(ports: Sequence[AdminPort], ids: Sequence[str], *, as_json: bool = Fal
     problems = _confirm(ports, port, order, report)
     for problem in problems:
         complain(problem)
+    _point_out_other_copies(port)
+    return 1 if problems else 0
+
+
+def _point_out_other_copies(port: AdminPort) -> None:
+    """Print a note for each place in the cluster that an erasure does not reach, if it is in use."""
+    if send(port, "GET", "/api/status").get("checkpoints"):
+        complain(
+            "note: existing checkpoints are not rewritten, and can hold a message or an error response "
+            "until the log is compacted past them"
+        )
     for replay in send(port, "GET", "/api/replays")["replays"]:
         if replay.get("text") is not None:
             complain(
                 f"note: the search text of {replay['name']} is stored until that replay ends; "
                 f"`crowd replay cancel {replay['name']}` erases it"
             )
-    return 1 if problems else 0
 
 
 def _commit(port: AdminPort, token: str, ids: Sequence[str], report: Report) -> str:
@@ -124,11 +134,11 @@ def _confirm(ports: Sequence[AdminPort], port: AdminPort, order: str, report: Re
     status = send(port, "GET", "/api/status")
     left, index = sorted(status["members"]), status["applied_index"]
     direct, problems = _member_ports(ports, left)
-    if status.get("checkpoints"):
-        complain(
-            "note: existing checkpoints are not rewritten, and can hold a message or an error response "
-            "until the log is compacted past them"
-        )
+    for name in set(left).intersection(
+        send(port, "GET", f"/api/erase/{order}").get("empty_members", ())
+    ):
+        complain(f"{name}: has never connected, so it has nothing to erase")
+        left.remove(name)
     began_s = time.monotonic()
     reported_s = dict.fromkeys(left, began_s)
     while left and time.monotonic() < began_s + WAIT_S:

@@ -177,7 +177,11 @@ def test_a_node_down_removed_or_partitioned_is_never_reported_as_success(operato
 
     nodes.start()
     eventually("it is back", lambda: operator.run(leader, "erase", ids[0], "--yes")[0] == 0)
-    assert operator.run(leader, "member", "remove", down)[0] == 0
+    operator.run(leader, "member", "add", "z", f"127.0.0.1:{nodes.plan.port + 9}", "--wait", "2s")
+    code, _, err = operator.run(leader, "erase", ids[0], "--yes")
+    assert (code, "z: has never connected" in err) == (0, True), err
+    for name in ("z", down):
+        assert operator.run(leader, "member", "remove", name)[0] == 0
     code, _, err = operator.run(None, "erase", ids[1], "--yes")
     assert code == 1
     assert "is not a member, so nothing is erased there" in err

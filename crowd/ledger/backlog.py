@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from crowd.ledger.questions import Questions
 
 
-class Backlog(NamedTuple):
+class PendingTotal(NamedTuple):
     """A number of pending messages and their size."""
 
     messages: int
     size_bytes: int
 
 
-def backlog_of(ledger: Questions) -> Backlog:
+def backlog_of(ledger: Questions) -> PendingTotal:
     """Return the cluster's backlog. Takes about a millisecond for each group of shared routes."""
     groups: dict[int, list[Consumer]] = {}
     parts = []
@@ -37,12 +37,12 @@ def backlog_of(ledger: Questions) -> Backlog:
         total = _sum([_own(consumer) for consumer in group])
         if len(group) > 1:
             oldest = min(consumer.watermark for consumer in group)
-            total = _min(total, Backlog(*ledger.amount_after(oldest, routes)))
+            total = _min(total, PendingTotal(*ledger.amount_after(oldest, routes)))
         parts.append(total)
     return _within_log(ledger, parts)
 
 
-def upper_bound_of(ledger: Questions) -> Backlog:
+def upper_bound_of(ledger: Questions) -> PendingTotal:
     """Return a bound on `backlog_of` that is cheap enough to compute after every entry."""
     return _within_log(ledger, [_own(consumer) for consumer in _consumers(ledger)])
 
@@ -51,18 +51,20 @@ def _consumers(ledger: Questions) -> list[Consumer]:
     return [consumer for consumer in ledger.consumers.values() if consumer.replay_of is None]
 
 
-def _within_log(ledger: Questions, parts: Sequence[Backlog]) -> Backlog:
-    log = Backlog(ledger.backlog_messages, ledger.backlog_bytes)
+def _within_log(ledger: Questions, parts: Sequence[PendingTotal]) -> PendingTotal:
+    log = PendingTotal(ledger.backlog_messages, ledger.backlog_bytes)
     return _min(log, _sum(parts)) if ledger.consumers else log
 
 
-def _own(consumer: Consumer) -> Backlog:
-    return Backlog(consumer.backlog, consumer.backlog_bytes)
+def _own(consumer: Consumer) -> PendingTotal:
+    return PendingTotal(consumer.backlog, consumer.backlog_bytes)
 
 
-def _sum(parts: Sequence[Backlog]) -> Backlog:
-    return Backlog(sum(part.messages for part in parts), sum(part.size_bytes for part in parts))
+def _sum(parts: Sequence[PendingTotal]) -> PendingTotal:
+    return PendingTotal(
+        sum(part.messages for part in parts), sum(part.size_bytes for part in parts)
+    )
 
 
-def _min(one: Backlog, other: Backlog) -> Backlog:
-    return Backlog(min(one.messages, other.messages), min(one.size_bytes, other.size_bytes))
+def _min(one: PendingTotal, other: PendingTotal) -> PendingTotal:
+    return PendingTotal(min(one.messages, other.messages), min(one.size_bytes, other.size_bytes))

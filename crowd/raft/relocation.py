@@ -46,7 +46,7 @@ ROUNDS_MAX: Final = 4
 """Queries per consumer for one entry. Each scans up to 16 384 positions, in about a millisecond."""
 
 
-class Log(Protocol):
+class LeaderLog(Protocol):
     """The leader's log, as far as relocation uses it."""
 
     def stored(self, index: Index) -> tuple[int, tuple[bytes, ...]]:
@@ -86,7 +86,7 @@ class Relocator:
     def __init__(
         self,
         ledger: Ledger,
-        log: Log,
+        log: LeaderLog,
         disk: Disk,
         obstacle: Callable[[int], str],
         upgrade_bytes: int,

@@ -12,7 +12,7 @@ from __future__ import annotations
 from operator import sub
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from crowd.ledger.backlog import Backlog, backlog_of, upper_bound_of
+from crowd.ledger.backlog import PendingTotal, backlog_of, upper_bound_of
 from crowd.model.errors import BacklogFullError
 from crowd.raft.drain import DrainRate, Level, wait_s
 
@@ -64,7 +64,7 @@ class Room:
         self._space = space
         self._full_since_s: float | None = None
         self._drains = Drains(DrainRate(), DrainRate())
-        self._overlap = Backlog(0, 0)  # by how much the cheap bound last exceeded the backlog
+        self._overlap = PendingTotal(0, 0)  # by how much the cheap bound last exceeded the backlog
         self._consumers: dict[ConsumerId, Drains] = {}
 
     @property
@@ -105,9 +105,9 @@ class Room:
             drains.bytes.note(now_s, consumer.settled_bytes, idle=idle)
             drains.messages.note(now_s, consumer.done, idle=idle)
 
-    def _backlog(self) -> Backlog:
+    def _backlog(self) -> PendingTotal:
         backlog, bound = backlog_of(self._ledger), upper_bound_of(self._ledger)
-        self._overlap = Backlog(*map(sub, bound, backlog))
+        self._overlap = PendingTotal(*map(sub, bound, backlog))
         return backlog
 
     @property
@@ -121,11 +121,11 @@ class Room:
     @property
     def _may_be_at_limit(self) -> bool:
         ledger = self._ledger
-        if not self._is_at_limit(Backlog(ledger.backlog_messages, ledger.backlog_bytes)):
+        if not self._is_at_limit(PendingTotal(ledger.backlog_messages, ledger.backlog_bytes)):
             return False  # the usual case: even with delivered messages the log is below the limits
-        return self._is_at_limit(Backlog(*map(sub, upper_bound_of(ledger), self._overlap)))
+        return self._is_at_limit(PendingTotal(*map(sub, upper_bound_of(ledger), self._overlap)))
 
-    def _is_at_limit(self, backlog: Backlog) -> bool:
+    def _is_at_limit(self, backlog: PendingTotal) -> bool:
         bounds = self._bounds
         return (
             0 < bounds.backlog_bytes <= backlog.size_bytes

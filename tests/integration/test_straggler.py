@@ -14,8 +14,8 @@ pytestmark = pytest.mark.long
 
 ORDER = b"x" * 1_000_000
 ORDERS = 700
-LOG_BYTES_MAX = 450 << 20
-"""A few checkpoint intervals of 64 MiB, and the segments at both ends."""
+LOG_BYTES_MAX = 576 << 20
+"""Checkpoints are 64 MiB apart: four intervals, two more on a follower, and the segments at both ends."""
 
 
 class Mailer:

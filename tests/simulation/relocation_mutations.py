@@ -11,7 +11,7 @@ RELOCATIONS = (
     Mutation(
         "release beyond the pass", "a release waits until the pass has covered its messages", INDEX,
         "return through <= self.cursor and floor < self.started_index",
-        "return floor < self.started_index", profile="straggling", seeds=60,
+        "return floor < self.started_index", profile="backlog", seeds=100,
     ),
     Mutation(
         "release the copies", "copies are copied again before their entries are released", INDEX,
@@ -22,12 +22,12 @@ RELOCATIONS = (
     Mutation(
         "read the released original", "a released message is read from its copy",
         "crowd/ledger/questions.py", "        return copy or self._rows.run(position)\n",
-        "        return self._rows.run(position)\n", profile="straggling", seeds=60,
+        "        return self._rows.run(position)\n", profile="backlog", seeds=100,
     ),
     Mutation(
         "cache a released location", "delivery drops a location whose entry was released",
         "crowd/delivery/lane.py", "run.index <= around.ledger.released_index", "False",
-        profile="straggling", seeds=200,
+        test="tests/unit/delivery/test_relocated.py::test_a_retry_reads_the_copy_and_keeps_the_order",
     ),
     Mutation(
         "adopt an incomplete step", "a step must copy every pending message in its range", INDEX,

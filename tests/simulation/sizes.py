@@ -12,7 +12,7 @@ import random
 from crowd.delivery import dispatcher
 from crowd.delivery.planning import backlog, hold, outcome
 from crowd.ledger import definitions
-from crowd.raft import erasing, formats, proposer, relocation, seams
+from crowd.raft import compaction, erasing, formats, proposer, relocation, seams
 from crowd.raft.journal import sectors
 from crowd.raft.letters import audit, fetching
 
@@ -48,6 +48,7 @@ _OWN = tuple(
         (erasing, ("DAMAGED_S", "PIECE_BYTES")),
         (formats, ("FIRST_FORMAT_MAX",)),
         (relocation, ("GARBAGE_FACTOR", "READ_BYTES_MAX")),
+        (compaction, ("SIZE_FACTOR",)),
         (seams, ("UPGRADE_BYTES",)),
     )
     for name in names
@@ -72,6 +73,7 @@ def use(plan):
     if random.Random(f"{plan.seed} relocation").random() < RELOCATING:
         relocation.GARBAGE_FACTOR, relocation.READ_BYTES_MAX = 0, RELOCATION_READ_BYTES
         seams.UPGRADE_BYTES = 1
+        compaction.SIZE_FACTOR = 0  # a release past pending messages takes three checkpoints
     if plan.mixed:
         definitions.FIRST_FORMAT_MAX = formats.FIRST_FORMAT_MAX = (ROUTES_BEFORE, 256)
     if plan.bytes_a_second:

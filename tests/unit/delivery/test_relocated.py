@@ -1,0 +1,35 @@
+"""Delivery follows a pending message to its relocated copy."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.delivery.entries import KEPT_BYTES_MAX
+from crowd.delivery.planning.outcome import Answered
+from crowd.model.command import Release, Relocate
+from crowd.model.definition import BatchBounds
+from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored
+
+
+@pytest.mark.parametrize("batch", [None, BatchBounds("ndjson", 1)], ids=["single", "batches"])
+def test_a_retry_reads_the_copy_and_keeps_the_order(batch):
+    cluster = Cluster(
+        consumer("mailer", routes=("/a",), order="all", batch=batch),
+        consumer("shop", routes=("/b",)),
+    )
+    node, is_up = Node(cluster), False
+    node.answer = lambda *_: OK if is_up else Answered(503)
+    node.dispatcher.lead()
+    cluster.accept(b"1", b"2")
+    floor = cluster.ledger.applied_index
+    node.pass_s(3)
+    assert set(node.bodies("mailer")) == {b"1"}
+    cluster.accept(b"3" * KEPT_BYTES_MAX, route=2)  # evicts the first entry from the cache
+    cluster.append(Relocate(0, 2, (1, 2), (1, 1), (stored(b"1"), stored(b"2"))))
+    cluster.append(Release(floor))
+    del cluster.log[floor]
+    node.attempts.clear()
+    is_up = True
+    node.pass_s(120, step=0.1)
+    assert not node.fatal
+    assert node.bodies("mailer") == [b"1", b"2"]

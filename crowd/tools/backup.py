@@ -37,7 +37,7 @@ UNAVAILABLE: Final = 503
 _END_FRAME_BYTES_MAX: Final = 64
 
 
-class Source(Protocol):
+class BackupServer(Protocol):
     """A node that serves backups. The methods raise CrowdError."""
 
     def download(self, query: str) -> Generator[bytes, None, None]:
@@ -51,7 +51,7 @@ class Source(Protocol):
 
 
 class AdminSource:
-    """A `Source` behind an admin port. `status` is the node's ``/api/status`` from before the backup."""
+    """A `BackupServer` behind an admin port. `status` is the node's ``/api/status`` from before the backup."""
 
     def __init__(self, port: AdminPort, status: dict[str, Any]) -> None:
         self._port = port
@@ -73,7 +73,7 @@ class AdminSource:
         send(self._port, "POST", "/api/backup/verified", body, token=token_of(self._port))
 
 
-def sources_of(ports: Sequence[AdminPort]) -> list[Source]:
+def sources_of(ports: Sequence[AdminPort]) -> list[BackupServer]:
     """Return the nodes in the order in which to try them: followers first, to spare the leader."""
 
     def rank(pair: tuple[AdminPort, dict[str, Any]]) -> tuple[bool, bool, int]:
@@ -101,7 +101,7 @@ class Result(msgspec.Struct):
 
 
 def take(
-    sources: Sequence[Source],
+    sources: Sequence[BackupServer],
     path: Path,
     *,
     full: bool = False,
@@ -113,9 +113,9 @@ def take(
     If none is current, stale data is still stored where it extends the folder: it may be the last copy.
     """
     with _locked(path) as part:
-        run = _Run(Folder(path), part, keep, progress, full=full)
+        run = _BackupRun(Folder(path), part, keep, progress, full=full)
         errors: list[str] = []
-        stale: list[Source] = []
+        stale: list[BackupServer] = []
         result: Result | None = None
         for source in sources:
             try:
@@ -136,7 +136,7 @@ def take(
         return result
 
 
-class _Run:
+class _BackupRun:
     """One run of the command, which holds the folder's lock."""
 
     def __init__(
@@ -151,7 +151,7 @@ class _Run:
         self._folder, self._part, self._keep = folder, part, keep
         self._progress, self._full = progress, full
 
-    def take_from(self, source: Source, *, allow_stale: bool) -> Result:
+    def take_from(self, source: BackupServer, *, allow_stale: bool) -> Result:
         """Download and store one backup. Raises CrowdError before anything in the folder has changed."""
         folder = self._folder
         suffix = "&stale=allow" if allow_stale else ""
@@ -230,7 +230,7 @@ class _Run:
         return warnings
 
     def _receive(
-        self, source: Source, query: str, is_wanted: Callable[[Header], bool]
+        self, source: BackupServer, query: str, is_wanted: Callable[[Header], bool]
     ) -> tuple[Header, int, int] | None:
         """Write a backup to the temporary file and verify it; return its header, last index and term.
 
@@ -284,7 +284,11 @@ class _Run:
         return True
 
     def _finish(
-        self, source: Source, result: Result, chain: Sequence[BackupFile], ancestors: dict[str, int]
+        self,
+        source: BackupServer,
+        result: Result,
+        chain: Sequence[BackupFile],
+        ancestors: dict[str, int],
     ) -> None:
         """Report a current backup to the node, and prune."""
         header = result.header

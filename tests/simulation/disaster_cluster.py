@@ -125,7 +125,7 @@ class Request:
 
 
 class SimulatedSource:
-    """A `crowd.tools.backup.Source` that calls a simulated process's handlers while time passes.
+    """A `crowd.tools.backup.BackupServer` that calls a simulated process's handlers while time passes.
 
     ``recorded`` are the times that the node stored for its metric.
     """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.simulation.mutation import Mutation
 
-SIMULATION = "tests/simulation/test_disasters.py::test_invariants_hold[40]"
+SIMULATION = "tests/simulation/test_disasters.py::test_invariants_hold[20]"
 FOLDER = "crowd/tools/backup_folder.py"
 OFFLINE = "crowd/raft/offline.py"
 

@@ -54,7 +54,7 @@ class Scenario:
         draw = random.Random(f"{seed} plan").choice
         plan = Plan(
             seed, "disasters", draw((1, 3, 3, 3, 3, 5)), (), consumers=1, mannerly=0.0,
-            checkpoint_entries=draw((15, 40, 10_000)), retention_us=draw((0, 2_000_000)),
+            checkpoint_entries=draw((10, 10, 30, 10_000)), retention_us=draw((0, 0, 2_000_000)),
         )  # fmt: skip
         self.cluster = cluster = DisasterCluster(plan, keep_trace=keep_trace)
         self.chance, self.checks, self.world = cluster.chance, cluster.checks, cluster.world
@@ -82,6 +82,9 @@ class Scenario:
         self.start_all()
         self.wait_for(lambda: self.cluster.is_born, "the cluster is not bootstrapped")
         self.live = self.checks.histories[0]
+        if self.chance.random() < 0.6:  # some messages become dead letters
+            consumer = self.cluster.consumers["consumer-0"]
+            consumer.poison_every, consumer.poison_status = 7, 422
         self.traffic(1.0)
         self.backup(self.cluster.leader)
         operations, weights = zip(*OPERATIONS.items(), strict=True)
@@ -260,7 +263,7 @@ class Scenario:
         if (consumer := ledger.consumer_id("consumer-0")) is None:
             return False
         until = ledger.watermark(consumer)  # pending messages are not replayed
-        since = self.chance.randint(ledger.beginning + 1, until + 1)
+        since = self.chance.randint(ledger.beginning, max(ledger.beginning, until)) + 1
         request = ReplayRequest("consumer-0", ledger.ids.of(since), None, rate="20/s", text=None)
         if (begun := self._ask(leader, lambda: leader.replays.begin(request))) is None:
             return False
@@ -336,12 +339,15 @@ class Scenario:
         self.wipe(node)
         node.peers = own_file
         try:
-            state, restored = cluster.restore(node, select_chain(Folder(self.folder), None))
+            chain = select_chain(Folder(self.folder), None)
+            state, restored = cluster.restore(node, chain)
         except CrowdError as error:
             self.fail("NothingLost", f"the restore fails: {error}")
         if state.ledger.digest() != digest:
             self.fail("RestoreIsExact", f"the ledger differs at entry {last_index}")
         self.done["restores with relocations"] += bool(state.ledger.relocations.started_index)
+        self.done["restores with dead letters"] += bool(state.ledger.letters)
+        self.done["restores from a checkpoint"] += chain[0].first_index > 2
         self.done["restores with rejections"] += bool(state.ledger._rejections.state())
         owed = {token: each for token, each in parent.owed.items() if each.index <= last_index}
         self._continue_from(node, parent, owed, last_index)

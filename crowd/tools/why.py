@@ -53,7 +53,7 @@ def _accepted(found: Found) -> str:
     route = "a route that is not kept" if found["route"] is None else f"route {found['route']}"
     if accepted is None:
         return f"on {route}; when it was accepted is not at hand"
-    by = accepted["by"] or "a node that has started again twice since, or left"
+    by = accepted["by"] or "a node that is no longer on record"
     words = f"accepted {moment(accepted['at_us'])} by {by}, on {route}"
     if "target" not in accepted:
         return words

@@ -37,6 +37,4 @@ def test_what_is_not_known_is_said_to_be_so():
     assert lines[1] == "  on a route that is not kept; when it was accepted is not at hand"
     assert "and 3 more consumers" in lines
     lines = why_lines(FOUND | {"accepted": {"at_us": 0, "by": None}})
-    assert lines[1].endswith(
-        "by a node that has started again twice since, or left, on route /leads"
-    )
+    assert lines[1].endswith("by a node that is no longer on record, on route /leads")

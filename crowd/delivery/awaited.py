@@ -1,17 +1,14 @@
-"""Answers of consumers that somebody waits for, on the leader. Pure: times are arguments.
+"""The leader's table of waiting clients, and the responses that it keeps for them. Pure.
 
-Decides who is told how a message ended and when, what is kept of the answer, and for how long.
-Leaves to ``lane`` which messages are awaited, to the ledger what it shows, and to whoever asks what
-an answer is good for.
+A message is marked if its client waits (`crowd.model.message.wait_mark`), so its response is kept
+before anybody asks: the leader may deliver a message before a follower has applied it. A later
+request with the same idempotency key finds the response for `KEPT_S`. All others get the state in
+the ledger.
 
-A message says itself that its answer is awaited (`crowd.model.message.wait_mark`), so an attempt keeps the
-answer before anybody has asked: a follower applies what the leader delivers already. Who asks late
-finds it here for `KEPT_S`; who asks early is told. All others hear what the ledger shows.
+Invariant: ``dead`` and ``rejected`` are reported only once the ledger shows them, and so is every
+response on a route with ``answer = "upstream"``. Otherwise the next leader would send the write again.
 
-Invariant: ``dead`` is said once the ledger shows it. The next leader of one that said so before would
-know nothing of it, attempt the message again, and may deliver it. What was delivered stays delivered.
-The same holds for any answer that a route's producers get as their own (`crowd.model.message.ANSWER_MARK`): who has
-it never causes another request.
+Invariant: a response is not evicted before its client has had time to ask for it.
 """
 
 from __future__ import annotations
@@ -22,28 +19,29 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol, TypeAlia
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     from crowd.model.message import ConsumerId, Position
 
 Field = tuple[bytes, bytes]
-State: TypeAlias = Literal["delivered", "dead", "settled", "unknown"]
+State: TypeAlias = Literal["delivered", "rejected", "dead", "settled", "unknown"]
 
-BODY_BYTES_MAX: Final = 1 << 20
-"""What is kept of an answer's body, as much as a request may have by default: a page with a form on it is soon
-over 100 KiB. A larger one is the consumer's to be asked for again."""
+PINNED_S: Final = 5.0
+"""How long a response is safe from eviction while its client's node has not asked for it."""
 
-FIELDS_MAX: Final = 256
-HEAD_BYTES_MAX: Final = 32 << 10
-"""And of its head; both as of answers to reads, or half of it."""
+PINNED_BYTES_MAX: Final = 128 << 20
+"""Responses that no client has received yet: eight of the largest."""
+
+SMALL_BYTES: Final = 4 << 10
+"""A response of this size always fits, such as the error that replaces a larger one."""
 
 KEPT_S: Final = 60.0
 """How long an answer is kept: a follower asks within a commit's time, and after a stall of its own; who heard
 nothing and comes again with the same key, within a client's timeout or two."""
 
 KEPT_MAX: Final = 512
-KEPT_BYTES_MAX: Final = 16 << 20
-"""Bound what is kept; the oldest go first. At a thousand a second, half a second's answers."""
+KEPT_BYTES_MAX: Final = 32 << 20
+"""Limits of the responses that are kept for repeated requests. The oldest are evicted first."""
 
 ASKED_MAX: Final = 4_096
 """Who may be told: the waits of four nodes at their bound (`crowd.node.waits.WAITS_MAX`)."""
@@ -51,13 +49,6 @@ ASKED_MAX: Final = 4_096
 LOOK_EVERY_S: Final = 0.1
 """How often the ledger is looked at for all that is asked of a consumer: a millisecond for the most of
 them. Mostly their attempts tell them first."""
-
-_HOP_BY_HOP: Final = frozenset({
-    b"connection", b"keep-alive", b"proxy-connection", b"proxy-authenticate", b"te",
-    b"trailer", b"transfer-encoding", b"upgrade",
-})  # fmt: skip
-_OURS: Final = frozenset({b"content-length", b"date", b"idempotent-replayed"})
-"""What the answer that is sent says of itself."""
 
 
 class Ending(msgspec.Struct, frozen=True, gc=False):
@@ -129,6 +120,8 @@ class Awaited:
         self._asked_count = 0
         self._kept: OrderedDict[tuple[ConsumerId, Position], _KeptEnding] = OrderedDict()
         self._kept_bytes = 0
+        self._pinned: OrderedDict[tuple[ConsumerId, Position], _KeptEnding] = OrderedDict()
+        self._pinned_bytes = 0
         self.is_put_off: Callable[[ConsumerId, Position], bool] = lambda *_: False
         """Tells whether who asks for a message hears at once that its answer takes longer."""
 
@@ -140,7 +133,26 @@ class Awaited:
     @property
     def kept(self) -> int:
         """How many answers are kept."""
-        return len(self._kept)
+        return len(self._kept) + len(self._pinned)
+
+    @property
+    def has_uncommitted(self) -> bool:
+        """Whether a client waits for a response whose outcome is not in the ledger yet."""
+        return any(not of.dying.isdisjoint(of.asked) for of in self._of.values())
+
+    def has_room_for(self, ending: Ending) -> bool:
+        """Return whether a response fits within the memory limit."""
+        size = ending.size_bytes
+        return size <= SMALL_BYTES or self._pinned_bytes + size <= PINNED_BYTES_MAX
+
+    def is_asked_for(self, position: Position) -> bool:
+        """Return whether a client waits for any consumer's response to this message."""
+        return any(position in of.asked for of in self._of.values())
+
+    def is_decided(self, consumer: ConsumerId, position: Position) -> bool:
+        """Return whether the client's response is final: the API's, or crowd's own 200."""
+        kept = self._entry(consumer, position)
+        return kept is not None and kept.is_certain
 
     def asks(self, consumer: ConsumerId, position: Position, until_s: float = 0.0) -> bool:
         """Return whether anybody waits for this message, and until `until_s` or longer.
@@ -169,14 +181,20 @@ class Awaited:
         what the ledger shows, None for nothing yet.
         """
         self._forget(now_s)
-        kept = self._kept.get((consumer, position))
+        kept = self._entry(consumer, position)
+        if kept is not None and kept.ending is UNKNOWN and end is not None:
+            kept = None  # the message has ended since
         if kept is not None and (kept.is_certain or _shows(end, kept.ending)):
+            self._unpin(consumer, position)
             tell(kept.ending)
             return
         if end is not None:
             tell(Ending(end))
             return
-        if self._is_full(now_s) or self.is_put_off(consumer, position):
+        is_put_off = kept is None and self.is_put_off(consumer, position)
+        if is_put_off:
+            self.put_off(consumer, position, now_s)
+        if is_put_off or self._is_full(now_s):
             tell(UNKNOWN)
             return
         asking = self._of.setdefault(consumer, _OfConsumer()).asked.setdefault(position, {})
@@ -207,8 +225,16 @@ class Awaited:
 
     def put_off(self, consumer: ConsumerId, position: Position, now_s: float) -> None:
         """Tell who waits for this message, and who asks late, that its answer takes longer."""
+        of = self._of.get(consumer)
+        if of is not None and position in of.dying:
+            return  # the API has responded, and the outcome is being committed
         self._keep(consumer, position, UNKNOWN, now_s, is_certain=True)
         self._tell(consumer, position, UNKNOWN)
+        self._unpin(consumer, position)
+
+    def interrupt(self, consumer: ConsumerId, position: Position, error: Ending) -> None:
+        """End the waits for a message with an error while its request is still in flight."""
+        self._tell(consumer, position, error)
 
     def ended(
         self, consumer: ConsumerId, position: Position, ending: Ending, now_s: float
@@ -233,7 +259,7 @@ class Awaited:
         for position in ledger.settled_of(consumer, wanted) if wanted else ():
             end = ledger.ended_as(consumer, position)
             if end is not None:
-                self._shown(consumer, position, "settled" if end == "rejected" else end)
+                self._shown(consumer, position, end)
 
     def due_s(self, consumer: ConsumerId) -> float | None:
         """Return when `look` is to be called next, or None if only an entry asks for it."""
@@ -248,27 +274,39 @@ class Awaited:
                 self._tell_all(of.asked.pop(position, {}), UNKNOWN)
 
     def clear(self) -> None:
-        """Tell all that nobody can tell here any more, and keep nothing."""
+        """Drop everything: this node no longer leads.
+
+        A client whose outcome may still be committed is not told anything: its node asks the next leader.
+        """
         self._kept.clear()
-        self._kept_bytes = 0
+        self._pinned.clear()
+        self._kept_bytes = self._pinned_bytes = 0
+        for of in self._of.values():
+            for position in of.dying:
+                self._asked_count -= len(of.asked.pop(position, {}))
         for consumer in list(self._of):
             self.gone(consumer)
 
     # --- Within -----------------------------------------------------------------------------------
 
+    def _entry(self, consumer: ConsumerId, position: Position) -> _KeptEnding | None:
+        return self._pinned.get((consumer, position)) or self._kept.get((consumer, position))
+
     def _shown(self, consumer: ConsumerId, position: Position, end: State) -> None:
-        self._of[consumer].dying.discard(position)
-        kept, ending = self._kept.get((consumer, position)), Ending(end)
+        kept, ending = self._entry(consumer, position), Ending(end)
         if kept is not None and _shows(end, kept.ending):
             ending = kept.ending
-            self._kept[consumer, position] = kept._replace(is_certain=True)
+            table = self._pinned if (consumer, position) in self._pinned else self._kept
+            table[consumer, position] = kept._replace(is_certain=True)
         self._tell(consumer, position, ending)
 
     def _tell(self, consumer: ConsumerId, position: Position, ending: Ending) -> None:
         of = self._of.get(consumer)
         if of is not None:
             of.dying.discard(position)
-            self._tell_all(of.asked.pop(position, {}), ending)
+            if position in of.asked:
+                self._unpin(consumer, position)
+                self._tell_all(of.asked.pop(position), ending)
 
     def _tell_all(self, asking: dict[str, _Asking], ending: Ending) -> None:
         self._asked_count -= len(asking)
@@ -280,15 +318,33 @@ class Awaited:
         *, is_certain: bool,
     ) -> None:  # fmt: skip
         self._forget(now_s)
+        self._unpin(consumer, position)
         before = self._kept.pop((consumer, position), None)
         if before is not None:
             self._kept_bytes -= before.ending.size_bytes
-        self._kept[consumer, position] = _KeptEnding(now_s + KEPT_S, ending, is_certain)
-        self._kept_bytes += ending.size_bytes
+        self._pinned[consumer, position] = _KeptEnding(now_s + KEPT_S, ending, is_certain)
+        self._pinned_bytes += ending.size_bytes
+        if len(self._pinned) > ASKED_MAX:
+            self._unpin(*next(iter(self._pinned)))
+
+    def _unpin(self, consumer: ConsumerId, position: Position) -> None:
+        """Move a response to those that may be evicted."""
+        entry = self._pinned.pop((consumer, position), None)
+        if entry is None:
+            return
+        size = entry.ending.size_bytes
+        self._pinned_bytes -= size
+        self._kept[consumer, position] = entry
+        self._kept_bytes += size
         while len(self._kept) > KEPT_MAX or self._kept_bytes > KEPT_BYTES_MAX:
             self._drop_oldest()
 
     def _forget(self, now_s: float) -> None:
+        while self._pinned:
+            key, oldest = next(iter(self._pinned.items()))
+            if now_s < oldest.until_s - (KEPT_S - PINNED_S if oldest.is_certain else 0.0):
+                break
+            self._unpin(*key)
         while self._kept and next(iter(self._kept.values())).until_s <= now_s:
             self._drop_oldest()
 
@@ -314,33 +370,6 @@ class Awaited:
 def _shows(end: State | None, ending: Ending) -> bool:
     """Return whether the ledger, which has `end`, shows that a message ended so.
 
-    It does not always keep that what is settled was delivered.
+    It does not always keep why a message was settled.
     """
-    return end == ending.state or (end == "settled" and ending.state == "delivered")
-
-
-def ending_of(state: State, status: int, headers: Iterable[Field], body: bytes) -> Ending:
-    """Return the ending with a consumer's whole answer, as far as it is passed back.
-
-    All end-to-end fields are, in their order and case, and ``Via`` is added; not what frames the
-    answer, nor what only crowd says. An answer over the bounds is left out; so is one in a transfer
-    coding beside ``chunked``, which nobody could read without that field.
-    """
-    lowered = [(name.lower(), name, value) for name, value in headers]
-    codings = [value.strip().lower() for low, _, value in lowered if low == b"transfer-encoding"]
-    if codings not in ([], [b"chunked"]):
-        return Ending(state)
-    dropped = _HOP_BY_HOP | _OURS
-    for low, _, value in lowered:
-        if low == b"connection":
-            dropped |= {token.strip().lower() for token in value.split(b",")}
-    kept = [
-        (name, value)
-        for low, name, value in lowered
-        if low not in dropped and not low.startswith(b"crowd-")
-    ]
-    kept.append((b"Via", b"1.1 crowd"))
-    size = sum(len(name) + len(value) for name, value in kept)
-    if len(kept) > FIELDS_MAX or size > HEAD_BYTES_MAX or len(body) > BODY_BYTES_MAX:
-        return Ending(state)
-    return Ending(state, status, tuple(kept), body)
+    return end == ending.state or (end == "settled" and ending.state in {"delivered", "rejected"})

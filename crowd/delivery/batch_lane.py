@@ -10,7 +10,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.lane import MEND_S, Lane, told
+from crowd.delivery.lane import MEND_S, Lane
 from crowd.delivery.planning.batch_plan import BatchPlan
 from crowd.delivery.planning.outcome import Failed, Outcome, in_words
 from crowd.http.client.failure import FailureKind
@@ -120,10 +120,13 @@ class BatchLane(Lane):
             for place, attempt in enumerate(batch)
             if messages[attempt.position].headers[-1:] == self._mark
         ]
+        repeatable = self.plan.rules.idempotent
         items = [
             (
                 messages.pop(position),
-                Naming(ids.of(position), position, attempt.number, self.is_replay),
+                Naming(
+                    ids.of(position), position, attempt.number, self.is_replay, False, repeatable
+                ),
             )
             for attempt in batch
             for position in (attempt.position,)
@@ -175,11 +178,14 @@ class BatchLane(Lane):
             self._buries(died, now_s, bad)
         elif delivered:
             self._reports.heard(now_s)
+        if not plan.rules.idempotent:
+            self._reports.hurry(now_s)
         self.last_problem = "" if bad is None else in_words(bad)
         for place, position in awaited:
             answer = answers[place]
             if outcomes[place] is Outcome.DELIVERED:
-                around.awaited.delivered(self.consumer, position, told("delivered", answer), now_s)
+                ending = self._response("delivered", answer)
+                around.awaited.delivered(self.consumer, position, ending, now_s)
             elif any(each.position == position for each in plan.endings.dead[dead:]):
                 self._ended("dead", position, answer, now_s)
         self.stirred = True

@@ -17,7 +17,7 @@ from twisted.internet.defer import succeed
 from twisted.logger import Logger
 
 from crowd.config import options
-from crowd.delivery.awaited import BODY_BYTES_MAX
+from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
 from crowd.delivery.credentials import Credentials
 from crowd.delivery.forms.form import Form
 from crowd.delivery.planning.outcome import (
@@ -36,6 +36,7 @@ from crowd.http.client.endpoint import endpoint_to
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool import Pool
 from crowd.http.client.request import parse_destination
+from crowd.http.client.response_slots import ResponseSlots
 from crowd.model.definition import origin_of
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 
@@ -72,6 +73,7 @@ class HTTPCourier:
         self._credentials = credentials
         self._wall_s = wall_s
         self._client = Client(pool)
+        self._slots = ResponseSlots()
         self._redirects_said: set[bool] = set()
 
     @property
@@ -91,10 +93,10 @@ class HTTPCourier:
             return succeed(Failed(FailureKind.UNSIGNED, str(error)))
         outgoing = self._form.request(message, naming, keys, int(self._wall_s()), own)
         if naming.awaited and self._form.is_plain:
-            asked = self._ask_all(outgoing)
+            asked = self._ask_all(outgoing, naming)
             args = message, bool(own)
             return asked.addCallbacks(self._answered_all, self._failed, callbackArgs=args)
-        asked = self._ask(outgoing)
+        asked = self._ask(outgoing, naming)
         return asked.addCallbacks(self._answered, self._failed, callbackArgs=(message,))
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
@@ -103,7 +105,7 @@ class HTTPCourier:
             keys, own = self._keyring.current(), self._credentials.fields()
         except SecretUnreadableError as error:
             return succeed([Failed(FailureKind.UNSIGNED, str(error))] * len(items))
-        asked = self._ask(self._form.batch(items, keys, int(self._wall_s()), own))
+        asked = self._ask(self._form.batch(items, keys, int(self._wall_s()), own), items[0][1])
 
         def answered(response: Any) -> list[Answer]:
             return self._form.answers(items, self._answered(response, None), response.original.body)
@@ -113,14 +115,18 @@ class HTTPCourier:
 
         return asked.addCallbacks(answered, failed)
 
-    def _ask(self, outgoing: Outgoing) -> Deferred[Any]:
-        return self._client.ask(Delivery(outgoing.head, outgoing.body, outgoing.answer_bytes_max))
+    def _ask(self, outgoing: Outgoing, naming: Naming) -> Deferred[Any]:
+        exchange = Delivery(outgoing.head, outgoing.body, outgoing.answer_bytes_max)
+        if not naming.repeatable:
+            exchange.resent = True  # so that the pool does not resend it on another connection
+        return self._client.ask(exchange)
 
-    def _ask_all(self, outgoing: Outgoing) -> Deferred[Any]:
-        """Ask, and have the answer kept as a whole."""
-        return self._client.ask(
-            Delivery(outgoing.head, outgoing.body, BODY_BYTES_MAX, awaited=True)
-        )
+    def _ask_all(self, outgoing: Outgoing, naming: Naming) -> Deferred[Any]:
+        """Send a request whose complete response is kept for a waiting client."""
+        exchange = Delivery(outgoing.head, outgoing.body, BODY_BYTES_MAX, awaited=True)
+        exchange.slots, exchange.on_slow_body = self._slots, naming.on_slow_body
+        exchange.resent = not naming.repeatable
+        return self._client.ask(exchange)
 
     def close(self) -> None:
         """Let attempts under way end, and start no more."""
@@ -153,10 +159,12 @@ class HTTPCourier:
     ) -> Answer:  # fmt: skip
         """Return the answer with all of it, but for a 401 where crowd `logs_in`: that is for crowd alone."""
         answer, original = self._answered(response, message), response.original
-        if original.whole and not (logs_in and answer.status == 401):
-            whole = tuple(original.fields), original.body
-            return msgspec.structs.replace(answer, whole=whole)
-        return answer
+        if logs_in and answer.status == 401:
+            return answer
+        if original.whole:
+            return msgspec.structs.replace(answer, whole=(tuple(original.fields), original.body))
+        dropped = TOO_LARGE if len(original.body) >= BODY_BYTES_MAX else INCOMPLETE
+        return msgspec.structs.replace(answer, dropped=dropped)
 
     def _redirected(
         self, answer: Answered, locations: list[bytes], message: Message | None

@@ -206,6 +206,7 @@ class Dispatcher(Service):
     def report(self) -> None:
         """Propose all that the next leader should know: this one is about to make way."""
         for lane in self._lanes.values():
+            lane.abandon_unrepeatable()
             lane.settle(self._clock.seconds(), at_once=True)
 
     def spent(self, seconds: float) -> None:
@@ -228,7 +229,8 @@ class Dispatcher(Service):
 
     def _drain(self, until_s: float, drained: Deferred[None]) -> None:
         now_s = self._clock.seconds()
-        if now_s < until_s and any(lane.plan.in_flight for lane in self._lanes.values()):
+        is_busy = any(lane.plan.in_flight for lane in self._lanes.values())
+        if now_s < until_s and (is_busy or self.awaited.has_uncommitted):
             self._clock.callLater(DRAIN_LOOK_S, self._drain, until_s, drained)
             return
         self.report()
@@ -277,6 +279,7 @@ class Dispatcher(Service):
             return lane
         # What is under way was taken by another order: what is not delivered soon is repeated.
         now_s = self._clock.seconds()
+        lane.abandon_unrepeatable()
         lane.settle(now_s, at_once=True)
         lane.give_way()
         before = lane.plan.remember(now_s)
@@ -315,7 +318,7 @@ class Dispatcher(Service):
         if self._next_s <= started_s:
             self._ask_nothing()  # this is what was asked for
         slice_s = SLICE_S
-        if self._producers_wait():
+        if self._producers_wait() and not self.awaited.asked:  # else they wait for delivery itself
             slice_s = self.budget.slice_s(started_s, self._others_s())
             if slice_s <= 0:
                 self._leave_off()

@@ -15,7 +15,13 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.config.replays import is_replay
-from crowd.delivery.awaited import Ending, ending_of
+from crowd.delivery.client_response import (
+    NO_MEMORY,
+    gets_original_request,
+    no_response,
+    response_to,
+    unavailable,
+)
 from crowd.delivery.own_answers import OwnAnswers
 from crowd.delivery.planning.attempts import Lately, tried_of
 from crowd.delivery.planning.backlog import LETTERS_MAX, READ_MAX
@@ -28,6 +34,7 @@ from crowd.delivery.planning.outcome import (
     Outcome,
     in_words,
     is_final,
+    is_rejection,
     outcome_of,
 )
 from crowd.delivery.planning.pace import AttemptRate
@@ -35,7 +42,8 @@ from crowd.delivery.planning.plan import Plan
 from crowd.delivery.planning.rules import Rules
 from crowd.delivery.planning.trial import letter_number, letter_place
 from crowd.delivery.ports import StoredCourier
-from crowd.delivery.reports import BURY_AWAITED_S, Reports, remembered_of
+from crowd.delivery.rejection_gate import POLL_S, RejectionGate
+from crowd.delivery.reports import Reports, remembered_of
 from crowd.delivery.sieve import SIFT_EVERY_S, SIFTED_MAX, sieve_of
 from crowd.delivery.trouble import Herald
 from crowd.http.client.failure import FailureKind
@@ -52,7 +60,7 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
-    from crowd.delivery.awaited import Awaited, State
+    from crowd.delivery.awaited import Awaited, Ending, State
     from crowd.delivery.entries import Entries
     from crowd.delivery.memory_budget import MemoryBudget
     from crowd.delivery.planning.attempts import Attempts
@@ -85,6 +93,10 @@ LETTERS_EVERY_S: Final = 0.1
 CAME_MAX: Final = 4
 """Letters that are looked at again when bytes came. They come mostly one by one, in the order in
 which they were asked for; what is passed over is looked at again after `LEASE_S`."""
+
+
+_IDEMPOTENT_METHODS: Final = frozenset({b"PUT", b"DELETE"})
+"""The stored methods that are idempotent by definition (RFC 9110, 9.2.2)."""
 
 
 class Surroundings(NamedTuple):
@@ -152,6 +164,8 @@ class Lane:
     """What the ledger last said of news for it."""
     last_problem = ""
     _gives_way = False
+    _opening_s: float | None = None  # when the next letter's key is looked for again
+    _successes = 0  # deliveries that the circuit breaker has counted
     _takes_stored: StoredCourier | None = None  # its courier, if that decodes messages itself
     _log = Logger()
 
@@ -208,9 +222,9 @@ class Lane:
         )
         self._reports.dead_bytes_max = definition.dead.bytes_max
         self._own = OwnAnswers(
-            consumer, around.awaited, ledger, around.clock, self._message, rules.order.key
+            consumer, self.plan, around.awaited, ledger, around.clock, self._message
         )
-        self._opening_s: float | None = None  # when the next letter's key is looked for again
+        self._gate = RejectionGate(consumer, ledger, around.awaited, self._stored)
         self._sought, self._sought_until_s = 0, now_s
         self._read: set[int] = set()  # letters whose keys are known, of those
         self._keys_unknown = rules.order.any and rules.holds_dead  # of letters from before
@@ -301,7 +315,7 @@ class Lane:
             self._passed = known.passed
             plan.pass_over(known.passed)
         self._around.awaited.look(self.consumer, ledger, now_s)
-        self._own.look(now_s, stands=paused or plan.hold.held)
+        self._own.look(now_s)
         self._look_at_letters(now_s)
         self._open_letters(now_s)
         if self._came:
@@ -314,12 +328,20 @@ class Lane:
         elif wanted > 0:
             pending = ledger.pending(self.consumer, plan.cursor, wanted)
             if plan.rules.order.reads:
-                self._take_with_keys(pending, now_s)
+                self._take_with_keys(self._past_gate(pending, now_s), now_s)
             else:
-                plan.take(pending)
+                plan.take(self._past_gate(pending, now_s), now_s=now_s)
             self._more = bool(pending) and plan.cursor < ledger.tip
             if not pending:
                 self._own.caught_up()
+
+    def _past_gate(self, pending: Sequence[Position], now_s: float) -> Sequence[Position]:
+        """Return the pending messages before the first one that another consumer may still reject."""
+        count = self._gate.passing(pending, self._own.old_through, now_s)
+        if count == len(pending):
+            return pending
+        self._read_from_s = now_s + POLL_S
+        return pending[:count]
 
     def _sift(self, sieve: Sieve, now_s: float) -> None:
         """Take messages that a replay's filter lets through; the others end here."""
@@ -327,12 +349,12 @@ class Lane:
         if plan.paused:
             return
         pending = self._around.ledger.pending(self.consumer, plan.cursor, SIFTED_MAX)
-        sifted, others = sieve.sift(pending)
+        sifted, others = sieve.sift(self._past_gate(pending, now_s))
         self._read_from_s = now_s + (MEND_S if sieve.is_damaged else SIFT_EVERY_S)
         if plan.rules.order.reads:
             self._take_with_keys(sifted, now_s, others)
         else:
-            plan.take(sifted, (), others)
+            plan.take(sifted, (), others, now_s)
         if others:
             self._reports.heard(now_s)
         self._more = bool(pending)
@@ -387,7 +409,7 @@ class Lane:
             read_bytes += len(stored)
             if read_bytes > READ_BYTES_MAX:
                 break
-        self.plan.take(pending[: len(keys)], keys, others)
+        self.plan.take(pending[: len(keys)], keys, others, now_s)
 
     def _key(self, stored: bytes) -> bytes | None:
         try:
@@ -528,7 +550,18 @@ class Lane:
 
     def puts_off(self, position: Position) -> bool:
         """Return whether who waits for a message hears at once that its answer takes longer."""
-        return self._own.puts_off(position)
+        is_put_off = self._own.puts_off(position)
+        if self.plan.urgent:
+            self._stir()
+        return is_put_off
+
+    def _stir(self) -> None:
+        self.stirred = True
+        self._around.wake()
+
+    def _body_is_slow(self, position: Position) -> None:
+        self._own.record_slow_body(position)
+        self._stir()
 
     def _message(self, position: Position) -> Message | None:
         """Return a message as far as it can be read now."""
@@ -540,8 +573,11 @@ class Lane:
 
     def _once_asked(self, answer: Answer, position: Position) -> Answer | Deferred[Answer]:
         """Put a refusal off that its producer may be about to ask for."""
-        is_refusal = is_final(answer, self.plan.rules.answers) and not self.plan.hold.held
-        return self._own.once_asked(answer, position) if is_refusal else answer
+        answers = self.plan.rules.answers
+        is_refusal = is_rejection(answer, answers) or is_final(answer, answers)
+        if is_refusal and outcome_of(answer, answers) is not Outcome.DELIVERED:
+            return self._own.once_asked(answer, position)
+        return answer
 
     # --- Attempts -----------------------------------------------------------------------------------
 
@@ -551,10 +587,10 @@ class Lane:
         What was just taken is pending. What waited may have been settled by an operator, or by the
         lane before this one, whose last outcomes were under way.
         """
-        plan = self.plan
-        return (
-            again or plan.rules.order.any or position <= plan.backlog.watermark
-        ) and self._around.ledger.is_settled(self.consumer, position)
+        plan, ledger = self.plan, self._around.ledger
+        may_be = again or plan.rules.order.any or position <= plan.backlog.watermark
+        may_be = may_be or ledger.is_rejected(position)
+        return may_be and ledger.is_settled(self.consumer, position)
 
     def _start(self, attempt: Attempt, courier: Courier, now_s: float) -> None:
         """Make an attempt, or put it off until damaged bytes of the log are mended."""
@@ -585,84 +621,120 @@ class Lane:
                 message = decode_message(stored)
                 headers, received_us = message.headers[-2:], message.received_us
                 ask = partial(self._ask, courier, message)
+            repeatable = self.plan.rules.idempotent or self._has_idempotent_method(stored)
         except MalformedMessageError as error:
             self._answered(Failed(FailureKind.UNDELIVERABLE, str(error)), attempt.position)
             return
         # Only of its own: of a letter the producer heard long ago.
         awaited = headers[-1:] == self._mark and attempt.position > 0
         naming = Naming(
-            self._around.ledger.ids.of(position), position, attempt.number, replay, awaited
-        )
+            self._around.ledger.ids.of(position), position, attempt.number, replay, awaited,
+            repeatable, partial(self._body_is_slow, position) if awaited else None,
+        )  # fmt: skip
         # Who waits asks within moments: of a later attempt it is known whether anybody does.
         awaited = awaited and (
             attempt.number == 1 or self._around.awaited.asks(self.consumer, position)
         )
+        own = naming.awaited and self._own.is_of(headers)
+        if own and not repeatable:
+            self._own.record_unrepeatable(position)
         memory = self._around.memory
         memory.reserve(self, len(stored))
         answered = ask(naming).addCallback(memory.release, self, len(stored))
-        own = naming.awaited and self._own.is_of(headers)
         if own:
             answered.addCallback(self._once_asked, position)
         began = self._around.clock.seconds(), 0 if replay else received_us
         answered.addCallback(
-            self._answered, attempt.position, awaited=awaited, own=own, began=began
-        )
+            self._answered, attempt.position, awaited=awaited, own=own, began=began,
+            marked=naming.awaited, repeatable=repeatable,
+        )  # fmt: skip
         answered.addErrback(self._broke)
+
+    def _has_idempotent_method(self, stored: bytes) -> bool:
+        """Return whether the consumer gets a message as a PUT or DELETE. Raises MalformedMessageError."""
+        return self._is_original and decode_message(stored).method in _IDEMPOTENT_METHODS
 
     def _ask(self, courier: Courier, message: Message, naming: Naming) -> Deferred[Answer]:
         return courier.attempt(message, naming)
 
     def _answered(
         self, answer: Answer, position: Position, *, awaited: bool = False, own: bool = False,
-        began: tuple[float, int] | None = None,
+        began: tuple[float, int] | None = None, marked: bool = False, repeatable: bool = True,
     ) -> None:  # fmt: skip
         """Take an answer. Called once for each attempt, in the reactor.
 
         It is `awaited`, or its producer's `own`, whatever it says. The attempt `began` then, with a
-        message of that time, in microseconds since 1970, or 0.
+        message of that time, in microseconds since 1970, or 0. The message is `marked` if its
+        client was to wait for this consumer.
         """
         if self._closed:
             self._heard_late({position: answer}, {position} if awaited or own else set())
             return
-        around, plan, counts = self._around, self.plan, self.counts
+        around, plan = self._around, self.plan
         now_s = around.clock.seconds()
-        dead = len(plan.endings.dead)
+        dead, was_open = len(plan.endings.dead), plan.hold.held
         if own:
             awaited = self._own.is_expected(position)
         else:
             awaited = awaited or around.awaited.asks(self.consumer, position)
         key = plan.line_of(position)
-        given = own and self._own.is_heard(position) and bool(told("delivered", answer).status)
+        is_heard = own and self._own.is_heard(position) and _has_response(answer)
+        is_rejected = marked and is_rejection(answer, plan.rules.answers)
+        is_rejected = is_rejected and (is_heard if own else self._own.may_receive(position))
+        is_logged = is_rejected and self._reports.rejections.prepare()
+        given = is_heard and (is_logged or not is_rejected)  # else it becomes a dead letter
         outcome = plan.answered(
-            position, answer, now_s, around.chance.random(), told=awaited and not own, given=given
-        )
+            position, answer, now_s, around.chance.random(), given=given, repeatable=repeatable,
+            told=is_heard or (awaited and not own),
+        )  # fmt: skip
         self._note(position, answer, outcome, now_s, began)
-        waits = outcome is not Outcome.DELIVERED and len(plan.endings.dead) == dead
-        self._own.note_line(key, failed=waits)
-        if outcome is Outcome.DELIVERED:
-            counts.delivered += 1
-            self.last_problem = ""
-            self._reports.heard(now_s)
-        else:
-            if len(plan.endings.dead) > dead:
-                self._buries(1, now_s, answer)
-            elif outcome is Outcome.UNKNOWN:
-                counts.unknown += 1
-            else:
-                counts.retried += 1
-            self.last_problem = in_words(answer)
-        if awaited and len(plan.endings.dead) > dead:
+        has_died = len(plan.endings.dead) > dead
+        self._own.note_line(key, failed=outcome is not Outcome.DELIVERED and not has_died)
+        self._count(position, answer, outcome, now_s, has_died=has_died, was_open=was_open)
+        if is_logged and (has_died or outcome is Outcome.DELIVERED):
+            self._reports.rejections.add(position, as_letter=has_died)
+        if marked:
+            self._own.record_end(position)
+        if not repeatable:
+            self._reports.hurry(
+                now_s
+            )  # until it is logged, the next leader would repeat the request
+        if awaited and has_died:
             self._ended("dead", position, answer, now_s)
         elif awaited and own and outcome is Outcome.DELIVERED:
-            self._ended("delivered", position, answer, now_s)
+            self._ended("rejected" if is_logged else "delivered", position, answer, now_s)
         elif awaited and own:
             around.awaited.put_off(self.consumer, position, now_s)
         elif awaited and outcome is Outcome.DELIVERED:
-            around.awaited.delivered(self.consumer, position, told("delivered", answer), now_s)
+            ending = self._response("delivered", answer)
+            around.awaited.delivered(self.consumer, position, ending, now_s)
         self.stirred = True
         rests = outcome is Outcome.DELIVERED and not self._more and plan.next_due_s() is None
         log_s = self._reports.due_s() if rests else None  # there is nothing to do but tell the log
         around.wake(0.0 if log_s is None else max(0.0, log_s - now_s))
+
+    def _count(
+        self, place: Position, answer: Answer, outcome: Outcome, now_s: float,
+        *, has_died: bool, was_open: bool,
+    ) -> None:  # fmt: skip
+        """Count a single attempt's result, and pass it to the circuit breaker's bypass."""
+        if outcome is Outcome.DELIVERED:
+            self.counts.delivered += 1
+            self.last_problem = ""
+            self._reports.heard(now_s)
+        else:
+            if has_died:
+                self._buries(1, now_s, answer)
+            elif outcome is Outcome.UNKNOWN:
+                self.counts.unknown += 1
+            else:
+                self.counts.retried += 1
+            self.last_problem = in_words(answer)
+        if self.plan.hold.delivered != self._successes:
+            self._successes = self.plan.hold.delivered
+            self._own.record_success(was_open=was_open)
+        elif outcome is not Outcome.DELIVERED and place > 0 and self._is_original:
+            self._own.record_failure(place, answer, outcome)
 
     def _note(
         self, place: Position, answer: Answer, outcome: Outcome, now_s: float,
@@ -693,8 +765,20 @@ class Lane:
 
     def _ended(self, state: State, position: Position, answer: Answer, now_s: float) -> None:
         """Have who waits for a message told how it ended, soon: once the log has it."""
-        self._around.awaited.ended(self.consumer, position, told(state, answer), now_s)
-        self._reports.heard(now_s, BURY_AWAITED_S)
+        self._around.awaited.ended(self.consumer, position, self._response(state, answer), now_s)
+        self._reports.hurry(now_s)
+
+    def _response(self, state: State, answer: Answer) -> Ending:
+        """Return what a waiting client gets for an attempt that left its message in `state`."""
+        if isinstance(answer, Failed) and outcome_of(answer) is Outcome.UNKNOWN:
+            return no_response(state, answer)
+        ending = response_to(state, answer)
+        has_room = self._around.awaited.has_room_for(ending)
+        return ending if has_room else unavailable(state, NO_MEMORY)
+
+    @property
+    def _is_original(self) -> bool:
+        return gets_original_request(self.definition)
 
     def _broke(self, failure: Failure) -> None:
         """End the node: the plan is not what the attempts are, which is never to be."""
@@ -727,6 +811,16 @@ class Lane:
 
     # --- Ends ---------------------------------------------------------------------------------------
 
+    def abandon_unrepeatable(self) -> None:
+        """Abort the requests in flight if the consumer is not idempotent, so they become dead letters.
+
+        Call it before the lane's last outcomes are proposed: its successor would send them again.
+        """
+        if not self.plan.rules.idempotent:
+            for courier in self._couriers:
+                courier.abort()
+            self._make_courier()  # an aborted one would fail every later attempt without sending it
+
     def give_way(self) -> None:
         """End for another lane of this consumer's, which begins late enough to leave out what is delivered yet."""
         self._gives_way = True
@@ -741,7 +835,7 @@ class Lane:
                 done.append(position)
                 self._note(position, answer, Outcome.DELIVERED, now_s, None)
                 if position in awaited or around.awaited.asks(self.consumer, position):
-                    ending = told("delivered", answer)
+                    ending = self._response("delivered", answer)
                     around.awaited.ended(self.consumer, position, ending, now_s)
         if messages := sorted(position for position in done if position > 0):
             around.leadership.propose(Settle(self.consumer, ranges_of(messages)))
@@ -758,11 +852,9 @@ class Lane:
                 courier.close()
 
 
-def told(state: State, answer: Answer) -> Ending:
-    """Return what is told of an attempt that ended a message so."""
-    if isinstance(answer, Answered) and answer.whole is not None:
-        return ending_of(state, answer.status, *answer.whole)
-    return Ending(state)
+def _has_response(answer: Answer) -> bool:
+    """Return whether a waiting client can get a response, or an error that replaces it."""
+    return isinstance(answer, Answered) and (answer.whole is not None or bool(answer.dropped))
 
 
 def _rules_of(definition: ConsumerDefinition) -> Rules:

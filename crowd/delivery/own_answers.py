@@ -1,16 +1,16 @@
-"""Answers that producers get as their own: of routes whose `answer` is the consumer's.
+"""Clients that wait for one consumer's response, on the leader.
 
-Decides when a consumer's refusal counts as given to its producer, which ends its message without a dead
-letter, and who hears at once that the answer takes longer. Leaves who waits to ``awaited``, and what an
-answer means to ``planning/outcome``.
+A client of a route with ``answer = "upstream"`` gets the API's response as its own. This module
+decides when a rejection counts as received by that client, which clients bypass an open circuit
+breaker, and which get crowd's 200 at once because the API's response would take too long.
 
-A consumer is often quicker than the node that is to ask for its answer:
+The API is often faster than the node that has the client's connection:
 
-    1. node b accepts a message; this node applies it first, and attempts it
-    2. the consumer answers 422. Nobody has asked, and b's producer is there: the answer waits
-    3. b applies the message, and asks: the answer is given, the message is settled, and b is told
+1. Node b accepts a message. The leader applies it first and sends it to the API.
+2. The API responds 422. Nobody has asked for the response yet, so it is kept for up to `ASK_S`.
+3. Node b applies the message and asks. The rejection is logged, and then returned to b.
 
-Had the producer gone, nobody would ask, and a second later the 422 would be a failure like any other.
+If the client has gone, nobody asks, and the 422 is retried like any other failure.
 """
 
 from __future__ import annotations
@@ -21,96 +21,114 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
 
+from crowd.delivery.client_response import INCOMPLETE, no_response, unavailable
+from crowd.delivery.planning.breaker_bypass import BreakerBypass
+from crowd.model.client_identity import client_identity
 from crowd.model.message import ANSWER_MARK, Position, wait_mark
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.delivery.awaited import Awaited
-    from crowd.delivery.planning.outcome import Answer
+    from crowd.delivery.awaited import Awaited, Ending
+    from crowd.delivery.planning.outcome import Answer, Outcome
+    from crowd.delivery.planning.plan import Plan
     from crowd.delivery.ports import LedgerView
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Message
 
 ASK_S: Final = 1.0
-"""How long a refusal waits to be asked for. A node asks once it has applied the message: within a
-commit's time, and after a stall of its own."""
+"""How long a rejection is kept for a node to ask for it: one commit, plus a stall of that node."""
 
-ASK_EVERY_S: Final = 0.01
-"""How often it is looked whether somebody did."""
+ASK_EVERY_S: Final = 0.002
+"""Polling interval for that. The node usually asks within a few milliseconds."""
 
 LAST_S: Final = 0.25
-"""What is left of a wait is to be more than this for a refusal to be given: its way into the log and to
-the producer takes some milliseconds, and who has heard crowd's answer by then has not heard this one."""
+"""A rejection counts as received only if the client still waits this long: it has to be committed
+and returned first."""
+
+DEADLINES_EVERY_S: Final = 0.1
+"""Polling interval for waits that are about to end while their request is in flight."""
 
 BEHIND: Final = 5
-"""Times `ASK_S` that a message waited for its first attempt: who posts now would wait as long, so crowd answers.
-A burst is over by then, and a backlog of an outage is not."""
+"""Delay of first attempts, in multiples of `ASK_S`, from which on new clients do not wait. A burst is
+over by then; the backlog of an outage is not."""
 
 LOOK_MAX: Final = 64
-"""Messages read in one turn to see who is put off: a millisecond, and some ten for the largest."""
+"""Waiting clients re-examined per turn: about a millisecond."""
 
 
 class OwnAnswers:
-    """Those of one consumer. In the reactor's thread."""
+    """The waiting clients of one consumer. Used in the reactor thread only."""
 
     def __init__(
-        self, consumer: ConsumerId, awaited: Awaited, ledger: LedgerView, clock: Clock,
-        message: Callable[[Position], Message | None], key: Callable[[Message], bytes | None],
+        self, consumer: ConsumerId, plan: Plan, awaited: Awaited, ledger: LedgerView, clock: Clock,
+        message: Callable[[Position], Message | None],
     ) -> None:  # fmt: skip
-        """Take what reads a message, if that can be done now, and what returns its key by the order."""
+        """`message` reads a message, or returns None if it is unreadable at the moment."""
         self._consumer = consumer
+        self._plan = plan
         self._awaited = awaited
         self._ledger = ledger
         self._clock = clock
+        self._message = message
         self._marks = (ANSWER_MARK, wait_mark(consumer))
-        self._old = self._tip = ledger.tip  # the tip at least `ASK_S` ago, and at `_tip_s`
+        self.old_through = self._tip = ledger.tip
+        """Messages up to here were accepted at least `ASK_S` ago, or under another leader."""
         self._tip_s = clock.seconds()
         self._tips = deque([Position(0)] * BEHIND, BEHIND)
         self._is_behind = False
-        self._message, self._key = message, key
-        self._stands = False
+        self._is_stopped = False  # paused, or the breaker is open
+        self._bypass = BreakerBypass()
         self._stuck: set[bytes] = set()
-        """Keys whose first message failed when it was last attempted."""
+        """Ordering keys whose first message failed at its last attempt."""
         self._look_again = False
-        """Whether more may be put off of what somebody waits for."""
-        self._left: list[Position] = []  # of that, what is to be looked at
+        self._left: list[Position] = []  # waits that are still to be re-examined
+        self._at_deadline: dict[Position, Ending] = {}
+        """In-flight requests whose client gets this error, not crowd's 200, when its wait ends."""
 
     def is_of(self, headers: tuple[tuple[bytes, bytes], ...]) -> bool:
-        """Return whether a message's producer gets this consumer's answer as it is."""
+        """Return whether a message's client gets this consumer's response as its own."""
         return headers[-2:] == self._marks
 
-    def look(self, now_s: float, *, stands: bool) -> None:
-        """Take note of which messages are new, and tell who waits in vain. To be called in each turn.
-
-        The consumer `stands` while nothing is sent to it but to try whether it is back.
-        """
+    def look(self, now_s: float) -> None:
+        """Re-examine waiting clients after a change of the consumer's state. Call it every turn."""
         if now_s >= self._tip_s + ASK_S:
-            self._tips.append(self._old)
-            self._old, self._tip, self._tip_s = self._tip, self._ledger.tip, now_s
-        begins, self._stands = stands and not self._stands, stands
-        if begins or self._look_again:
+            self._tips.append(self.old_through)
+            self.old_through, self._tip, self._tip_s = self._tip, self._ledger.tip, now_s
+        is_stopped = self._plan.paused or self._plan.hold.held
+        has_stopped, self._is_stopped = is_stopped and not self._is_stopped, is_stopped
+        if has_stopped or self._look_again:
             self._look_again = False
+            self._plan.urgent.clear()
             self._left = list(self._awaited.asked_of(self._consumer))
         left, self._left = self._left[:LOOK_MAX], self._left[LOOK_MAX:]
         for position in left:
             if self._awaited.asks(self._consumer, position) and self.puts_off(position):
                 self._awaited.put_off(self._consumer, position, now_s)
+        for position, ending in self._at_deadline.items():
+            if self._awaited.asks(self._consumer, position) and not self.is_heard(position):
+                self._awaited.interrupt(self._consumer, position, ending)
 
     def due_s(self) -> float | None:
-        """Return when `look` has more to do, a past time for now, or None if only an event brings it."""
-        return -math.inf if self._left else None
+        """Return when `look` is due; None if only an event makes it so."""
+        if self._left:
+            return -math.inf
+        return self._clock.seconds() + DEADLINES_EVERY_S if self._at_deadline else None
+
+    # --- Progress of delivery ---------------------------------------------------------------------
 
     def note_turn(self, position: Position) -> None:
-        """Take note that a message has its first attempt, and so how long others wait for theirs."""
+        """Record a first attempt, which shows how long others wait for theirs."""
         self._is_behind = position <= self._tips[0]
 
     def caught_up(self) -> None:
-        """Take note that no message waits for its first attempt."""
+        """Record that no message waits for its first attempt."""
         self._is_behind = False
+        if not (self._plan.hold.held or self._plan.backlog.is_recalled):
+            self._bypass.record_drained()
 
     def note_line(self, key: bytes | None, *, failed: bool) -> None:
-        """Take note of what came of the first message of a key, behind which others wait."""
+        """Record the result of the first message of an ordering key."""
         if key is None:
             return
         if not failed:
@@ -119,33 +137,69 @@ class OwnAnswers:
             self._stuck.add(key)
             self._look_again = True
 
-    def puts_off(self, position: Position) -> bool:
-        """Return whether who waits for a message hears at once that its answer takes longer.
+    def record_success(self, *, was_open: bool) -> None:
+        """Record a delivery; `was_open` is the breaker's state before it."""
+        self._bypass.record_success(was_open=was_open)
 
-        That is for those whose answer is the consumer's own, and not for who asked to wait.
+    def record_failure(self, position: Position, answer: Answer, outcome: Outcome) -> None:
+        """Record a failed attempt, which may withdraw the bypass from clients that are queued."""
+        message = self._message(position)
+        if message is not None:
+            self._bypass.record_failure(_client(message), answer, outcome, self._clock.seconds())
+            self._look_again |= self._plan.hold.held and bool(self._plan.urgent)
+
+    def record_unrepeatable(self, position: Position) -> None:
+        """Record that a request is in flight that will not be retried after a timeout."""
+        self._at_deadline[position] = no_response("unknown")
+
+    def record_slow_body(self, position: Position) -> None:
+        """Record that the API has responded with 2xx, and the body is still arriving."""
+        self._at_deadline[position] = unavailable("unknown", INCOMPLETE)
+
+    def record_end(self, position: Position) -> None:
+        """Record that a request is no longer in flight."""
+        self._at_deadline.pop(position, None)
+
+    # --- One client -------------------------------------------------------------------------------
+
+    def puts_off(self, position: Position) -> bool:
+        """Return whether a waiting client gets crowd's 200 now; expedite its request if it may bypass.
+
+        A client that asked to wait (``Prefer: wait``) always keeps waiting.
         """
-        stands = self._stands or self._is_behind
-        if not (stands or self._stuck):
+        plan = self._plan
+        is_delayed = self._is_stopped or self._is_behind
+        if not (is_delayed or self._stuck or self._bypass.is_draining):
             return False
         if position > self._ledger.tip:
             self._look_again = True
             return False
-        message = self._message(position)
-        if message is None or not self.is_of(message.headers):
+        message = None if plan.is_under_way(position) else self._message(position)
+        if message is None or message.headers[-1:] != self._marks[-1:]:
             return False
-        return stands or self._key(message) in self._stuck
+        is_stuck = bool(self._stuck) and plan.rules.order.key(message) in self._stuck
+        if not (is_stuck or plan.paused) and self._bypass.admits(
+            _client(message), self._clock.seconds(), is_open=plan.hold.held
+        ):
+            plan.urgent.append(position)
+            return False
+        return (is_delayed or is_stuck) and self.is_of(message.headers)
 
     def is_expected(self, position: Position) -> bool:
-        """Return whether anybody waits for a message's answer, or may ask for it yet."""
-        return position > self._old or self._awaited.asks(self._consumer, position)
+        """Return whether a client waits for a message's response, or may still ask for it."""
+        return position > self.old_through or self._awaited.asks(self._consumer, position)
 
     def is_heard(self, position: Position) -> bool:
-        """Return whether somebody waits for a message's answer, and long enough to have it."""
+        """Return whether a client waits for a message's response, and long enough to receive it."""
         until_s = self._clock.seconds() + LAST_S
         return self._awaited.asks(self._consumer, position, until_s)
 
+    def may_receive(self, position: Position) -> bool:
+        """Return whether a client waits long enough for a response, or has had no time to ask."""
+        return position > self.old_through or self.is_heard(position)
+
     def once_asked(self, answer: Answer, position: Position) -> Deferred[Answer]:
-        """Fire with the answer once somebody waits for it, or nobody is going to."""
+        """Fire with the response once a client waits for it, or none is going to."""
         fired: Deferred[Answer] = Deferred()
         self._await(fired, answer, position, self._clock.seconds() + ASK_S)
         return fired
@@ -153,8 +207,14 @@ class OwnAnswers:
     def _await(
         self, fired: Deferred[Answer], answer: Answer, position: Position, until_s: float
     ) -> None:
-        is_over = position <= self._old or self._clock.seconds() >= until_s
+        is_over = position <= self.old_through or self._clock.seconds() >= until_s
+        is_over = is_over or self._awaited.is_decided(self._consumer, position)
         if is_over or self._awaited.asks(self._consumer, position):
             fired.callback(answer)
         else:
             self._clock.callLater(ASK_EVERY_S, self._await, fired, answer, position, until_s)
+
+
+def _client(message: Message) -> bytes:
+    """Identify a message's client by its credentials, or else by its address."""
+    return client_identity(message.headers, with_cookies=True) or message.client

@@ -90,6 +90,7 @@ class LedgerView(Protocol):
     ids: MessageIds
     applied_index: Index
     released_index: Index
+    format: int
 
     @property
     def tip(self) -> Position:
@@ -104,6 +105,9 @@ class LedgerView(Protocol):
 
     def is_settled(self, consumer: ConsumerId, position: Position) -> bool:
         """Return whether a position needs no attempt."""
+
+    def is_rejected(self, position: Position) -> bool:
+        """Return whether the API rejected a write while its client was waiting."""
 
     def ended_as(
         self, consumer: ConsumerId, position: Position
@@ -150,8 +154,19 @@ class LedgerView(Protocol):
         """Return what a leader last said of its delivery to a consumer, if any did."""
 
 
+class MemberFormats(Protocol):
+    """Which log formats the members support."""
+
+    def obstacle(self, version: int) -> str:
+        """Return which members prevent raising the log to this format; empty if none does."""
+
+
 class Leadership(Protocol):
     """What only a leader can do. The engine is one."""
+
+    @property
+    def formats(self) -> MemberFormats:
+        """The members' log formats."""
 
     def may_attempt(self) -> bool:
         """Return whether this node surely leads right now; asked before every attempt."""

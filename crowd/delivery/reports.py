@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from crowd.delivery.planning.outcome import Answered, last_words
 from crowd.delivery.planning.trial import Remembered, Trial, letter_number, letter_place
+from crowd.delivery.rejections import RejectionReports
 from crowd.model.command import (
     LETTERS_MAX,
     Burial,
@@ -41,9 +42,8 @@ SETTLE_EVERY_S: Final = 0.1
 """Outcomes wait this long for others: at most ten entries a second for each consumer, and a
 leader's death repeats no more than a tenth of a second's deliveries."""
 
-BURY_AWAITED_S: Final = 0.01
-"""The dead of which a producer waits to hear wait no longer: as long as two slices. Such producers
-are few (`crowd.node.waits.WAITS_MAX`), and an entry has the deaths of all."""
+UNBURIED_EVERY_S: Final = 1.0
+"""How often a message that must not be repeated is offered to a full dead-letter queue again."""
 
 SETTLE_AT: Final = 500
 """Outcomes that do not wait longer: about 5 000 deliveries a second make an entry each 0.1 s."""
@@ -99,6 +99,9 @@ class Reports:
         self._stored = stored
         self._last_failure = last_failure
         self._due_s: float | None = None
+        self._is_urgent = False
+        self._unburied_s = float("-inf")
+        self.rejections = RejectionReports(consumer, ledger, leadership)
         self._told_revision = plan.revision
         self._tell_s = float("-inf")
         self._burials: list[_UnderWay] = []
@@ -111,9 +114,26 @@ class Reports:
         if self._due_s is None or self._due_s > now_s + within_s:
             self._due_s = now_s + within_s
 
+    def hurry(self, now_s: float) -> None:
+        """Propose the outcomes as soon as no earlier ones are uncommitted: a client waits for them.
+
+        Under load this is group commit: one entry carries what ended during the previous commit.
+        """
+        self._is_urgent = True
+        self.heard(now_s)
+
+    @property
+    def _may_hurry(self) -> bool:
+        is_idle = not self._plan.endings.proposed
+        return self._is_urgent and is_idle and not self.rejections.awaits_format
+
     def due_s(self) -> float | None:
         """Return when `send` has something to do, or None if only an event brings it."""
+        if self._may_hurry:
+            return float("-inf")
         due_s = self._due_s
+        if self._plan.has_unburied:
+            due_s = self._unburied_s if due_s is None else min(due_s, self._unburied_s)
         if self._plan.endings.proposed >= SETTLE_PROPOSED_MAX:
             due_s = None
         if self._burials:
@@ -129,15 +149,28 @@ class Reports:
         plan.park(now_s, PARKED_MAX)
         if self._burials:
             self._look_at_burials(now_s)
+        if plan.has_unburied and now_s >= self._unburied_s:
+            self._unburied_s = now_s + UNBURIED_EVERY_S
+            plan.bury_unburied()
         if plan.endings.dead:
             self.heard(now_s)
         if self._due_s is not None:
-            due = at_once or self._due_s <= now_s
+            due = at_once or self._due_s <= now_s or self._may_hurry
             if due or len(plan.endings.delivered) + len(plan.endings.dead) >= SETTLE_AT:
-                all_gone = (self._settle(), self._bury(now_s), self._conclude(now_s))
-                self._due_s = None if all(all_gone) else now_s + SETTLE_EVERY_S
+                self._due_s = None if self._propose_outcomes(now_s) else now_s + SETTLE_EVERY_S
         if plan.revision != self._told_revision and (at_once or self._tell_s <= now_s):
             self._remember(now_s)
+
+    def _propose_outcomes(self, now_s: float) -> bool:
+        """Propose rejections, deliveries and dead letters; return whether none is left."""
+        if self.rejections.awaits_format:
+            return False
+        self._is_urgent = False
+        if not self.rejections.propose_writes():
+            return False
+        all_gone = (self._settle(), self._bury(now_s), self._conclude(now_s))
+        self.rejections.propose_letters({dead.position for dead in self._plan.endings.dead})
+        return all(all_gone)
 
     def _propose(self, command: Command) -> bool:
         """Propose a command; False if this node leads no more: the lane is closed soon."""

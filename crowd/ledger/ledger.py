@@ -207,9 +207,12 @@ class Ledger(Questions):
         for position in command.positions:
             if position > self.tip:
                 break
-            if self.letter_at(rejecting.id, position) is None:
-                if rejecting.is_settled(position, self._rows):
+            if command.as_letters:
+                if not self.is_letter(rejecting.id, position):
                     continue
+            elif rejecting.is_settled(position, self._rows):
+                continue
+            else:
                 for consumer in self.consumers.values():
                     if not consumer.is_settled(position, self._rows):
                         consumer.settle([(position, position)], self._rows)

@@ -369,12 +369,13 @@ class Refound(Value, frozen=True, tag=23):
 class Reject(Value, frozen=True, tag=24):
     """`consumer` rejected these writes, and their clients get that response. Positions ascend.
 
-    The writes are excluded from replays, and their idempotency keys are released. A write is
-    settled for every consumer, unless `consumer` has a dead letter of it.
+    The writes are excluded from replays, and their idempotency keys are released. They are
+    settled for every consumer; with `as_letters` they are dead letters of `consumer` instead.
     """
 
     consumer: _ConsumerId
     positions: Annotated[tuple[_Position, ...], Meta(min_length=1, max_length=REJECTED_AT_ONCE)]
+    as_letters: bool
 
 
 class RefoundAt(Refound, frozen=True, tag=25):

@@ -4,8 +4,10 @@ Decides how many wait, who is asked, and when a wait is over. Leaves to ``crowd/
 what the leader keeps and whom it tells, and to ``crowd/producers/waiting`` what a producer hears.
 
 Messages are delivered by the leader. So a node asks it: itself, or over the peers' link
-(`crowd.raft.wire.Await`). A wait changes nothing about its message, which is accepted by then: where
-the leader changes, a link breaks or time is over, the wait alone ends.
+(`crowd.raft.wire.Await`). A wait changes nothing about its message, which is accepted by then.
+
+A wait continues across a leader change. The old leader may have logged a rejection, and the client must
+not get 200 for that write. If the outcome is known but the response is lost, the client gets 502.
 """
 
 from __future__ import annotations
@@ -17,8 +19,17 @@ import msgspec
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.delivery.awaited import UNKNOWN, Ending
+from crowd.delivery.client_response import LOST, NO_MEMORY, gets_original_request, unavailable
 from crowd.model.message import ConsumerId, Position
-from crowd.raft.wire import ANSWER_BYTES_BEFORE, Await, AwaitEnded
+from crowd.node.response_transfer import PARTS_SINCE, ResponseReceiver, ResponseSender
+from crowd.raft.wire import (
+    ANSWER_BYTES_BEFORE,
+    ANSWER_BYTES_MAX,
+    Await,
+    AwaitEnded,
+    AwaitPart,
+    ResponsePart,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -29,6 +40,9 @@ if TYPE_CHECKING:
 
 WAITS_MAX: Final = 1_024
 """Producers of one node that wait at once. Each holds a connection, and no body: 1 KiB or so."""
+
+DRAIN_S: Final = 2.0
+"""How long a stopping node still waits for responses: less than it gives its requests in flight."""
 
 _Asked = tuple[Position, ConsumerId]
 """What is waited for: who repeats a key may wait for another consumer than the first one did."""
@@ -57,6 +71,7 @@ class WaitTally(msgspec.Struct):
     """
 
     delivered: int = 0
+    rejected: int = 0
     dead: int = 0
     settled: int = 0
     late: int = 0
@@ -76,7 +91,9 @@ class EngineWaits:
         self._clock = clock
         self._engine = engine
         self._awaited = awaited
-        self._waiting: dict[_Asked, dict[Deferred[Ending | None], Timer]] = {}
+        self._waiting: dict[_Asked, dict[Deferred[Ending | None], tuple[Timer, float]]] = {}
+        self._asked_again: set[_Asked] = set()  # of another leader than at first
+        self._sender, self._receiver = ResponseSender(clock, engine.send), ResponseReceiver()
         self._count = 0
         self._turning = False
         self._closed = False
@@ -109,28 +126,41 @@ class EngineWaits:
         ended: Deferred[Ending | None] = Deferred()
         asked = (position, consumer)
         timer = self._clock.callLater(within_s, self._late, asked, ended)
-        self._waiting.setdefault(asked, {})[ended] = timer
+        self._waiting.setdefault(asked, {})[ended] = timer, self._clock.seconds() + within_s
         self._count += 1
-        if self._engine.raft.is_leader:
-            self._ask(position, consumer, within_s, _HERE, partial(self._ended, asked))
-        elif not self._engine.send(leader, Await(position, consumer, int(within_s * 1000))):
+        if not self._ask_leader(asked, within_s):
             self._ended(asked, UNKNOWN)
         return ended
+
+    def _ask_leader(self, asked: _Asked, within_s: float) -> bool:
+        """Ask the leader for a response; return False if it cannot be reached."""
+        raft = self._engine.raft
+        if raft.is_leader:
+            self._ask(*asked, within_s, _HERE, partial(self._ended, asked))
+            return True
+        question = Await(*asked, max(1, int(within_s * 1000)))
+        return raft.leader is not None and self._engine.send(raft.leader, question)
 
     def leave(
         self, position: Position, consumer: ConsumerId, ended: Deferred[Ending | None]
     ) -> None:
         """End a wait whose producer is gone: `ended`, of `wait`, does not fire (any more)."""
         asked = (position, consumer)
-        timer = self._waiting.get(asked, {}).pop(ended, None)
-        if timer is None:
+        wait = self._waiting.get(asked, {}).pop(ended, None)
+        if wait is None:
             return
-        timer.cancel()
+        wait[0].cancel()
         self._count -= 1
         self.tally.gone += 1
+        self._withdraw(asked)
+
+    def _withdraw(self, asked: _Asked) -> None:
+        """Notify the leader if no client of this node waits for a message any more."""
         if self._waiting[asked]:
             return
+        position, consumer = asked
         del self._waiting[asked]
+        self._asked_again.discard(asked)
         leader = self._engine.raft.leader
         if self._engine.raft.is_leader:
             self._awaited.leave(consumer, position, _HERE)
@@ -138,8 +168,10 @@ class EngineWaits:
             self._engine.send(leader, Await(position, consumer, 0))
 
     def drain(self) -> None:
-        """End the waits of a node that is stopping."""
-        self.close()
+        """Take no more waits, and end the present ones within `DRAIN_S`: this node is stopping."""
+        self._closed = True
+        if self._waiting:
+            self._clock.callLater(DRAIN_S, self._end_all)
 
     def close(self) -> None:
         """End all waits, and take no more: this node stops."""
@@ -163,17 +195,13 @@ class EngineWaits:
 
     def _said(self, name: str, message: Await | AwaitEnded) -> None:
         position, consumer = Position(message.position), ConsumerId(message.consumer)
-        if isinstance(message, AwaitEnded):
-            ending = Ending(message.state, message.status, message.headers, message.body)
-            self._ended((position, consumer), ending)
+        if isinstance(message, AwaitPart):
+            self._sender.acknowledged(name, message)
             return
-
-        def tell(ending: Ending) -> None:
-            if len(ending.body) > ANSWER_BYTES_BEFORE and not self._takes_large(name):
-                ending = Ending(ending.state)
-            told = (ending.state, ending.status, ending.headers, ending.body)
-            self._engine.send(name, AwaitEnded(position, consumer, *told))
-
+        if isinstance(message, AwaitEnded):
+            self._receive(name, message)
+            return
+        tell = partial(self._respond, name, position, consumer)
         if not self._engine.raft.is_leader:
             tell(UNKNOWN)
             return
@@ -182,35 +210,77 @@ class EngineWaits:
         else:
             self._awaited.leave(consumer, position, name)
 
-    def _takes_large(self, name: str) -> bool:
-        return (self._engine.formats.understood().get(name) or 1) > 1
+    def _receive(self, name: str, message: AwaitEnded) -> None:
+        ending: Ending | None = Ending(message.state, message.status, message.headers, message.body)
+        if isinstance(message, ResponsePart):
+            self._engine.send(name, AwaitPart(message.position, message.consumer, 0))
+            ending = self._receiver.receive(name, message)
+        if ending is not None:
+            self._ended((Position(message.position), ConsumerId(message.consumer)), ending)
+
+    def _respond(self, name: str, position: Position, consumer: ConsumerId, ending: Ending) -> None:
+        """Send a response to a peer, or an error if it is too large for the peer's version."""
+        version = self._engine.formats.understood().get(name) or 1
+        if len(ending.body) > (ANSWER_BYTES_MAX if version > 1 else ANSWER_BYTES_BEFORE):
+            if version < PARTS_SINCE:
+                reason = f"its response is too large for the older version that {name} runs"
+                ending = unavailable(ending.state, reason)
+            elif self._sender.start(name, position, consumer, ending):
+                return
+            else:
+                ending = unavailable(ending.state, NO_MEMORY)
+        told = (ending.state, ending.status, ending.headers, ending.body)
+        self._engine.send(name, AwaitEnded(position, consumer, *told))
 
     # --- Ends ---------------------------------------------------------------------------------------
 
     def _ended(self, asked: _Asked, ending: Ending) -> None:
         """Tell all that wait for a message. What comes late, or unasked, is for nobody."""
+        if asked in self._asked_again and ending.state == "delivered" and not ending.status:
+            ending = self._lost_response(asked, ending.state) or ending
+        self._asked_again.discard(asked)
         waiting = self._waiting.pop(asked, {})
         self._count -= len(waiting)
-        for ended, timer in waiting.items():
+        for ended, (timer, _) in waiting.items():
             timer.cancel()
             setattr(self.tally, ending.state, getattr(self.tally, ending.state) + 1)
-            ended.callback(None if ending.state == "unknown" else ending)
+            ended.callback(None if ending == UNKNOWN else ending)
 
     def _late(self, asked: _Asked, late: Deferred[Ending | None]) -> None:
         del self._waiting[asked][late]
-        if not self._waiting[asked]:
-            del self._waiting[asked]
+        self._withdraw(asked)
         self._count -= 1
         self.tally.late += 1
-        late.callback(None)
+        late.callback(self._known_here(asked))
+
+    def _known_here(self, asked: _Asked) -> Ending | None:
+        """Return the outcome in this node's ledger, for a wait that ends without the leader's response."""
+        (position, consumer), ledger = asked, self._engine.ledger
+        end = ledger.ended_as(consumer, position) if consumer in ledger.consumers else None
+        if end == "delivered":
+            return self._lost_response(asked, end)
+        return Ending(end) if end in {"rejected", "dead"} else None
+
+    def _lost_response(self, asked: _Asked, state: State) -> Ending | None:
+        """Return the error for a lost response; None if the consumer's response is never returned."""
+        known = self._engine.ledger.consumers.get(asked[1])
+        is_returned = known is not None and gets_original_request(known.definition)
+        return unavailable(state, LOST) if is_returned else None
 
     def _leader_changed(self) -> None:
-        """End all waits in a turn of its own: producers that are answered may post again."""
+        """Ask the new leader, in a turn of its own: clients that are answered may post again."""
         if self._waiting and not self._turning:
             self._turning = True
-            self._clock.callLater(0, self._end_all)
+            self._clock.callLater(0, self._ask_again)
+
+    def _ask_again(self) -> None:
+        self._turning = False
+        for asked, waits in list(self._waiting.items()):
+            self._asked_again.add(asked)
+            until_s = max((until_s for _, until_s in waits.values()), default=0.0)
+            if until_s > self._clock.seconds():
+                self._ask_leader(asked, until_s - self._clock.seconds())
 
     def _end_all(self) -> None:
-        self._turning = False
         for asked in list(self._waiting):
-            self._ended(asked, UNKNOWN)
+            self._ended(asked, self._known_here(asked) or UNKNOWN)

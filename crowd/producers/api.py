@@ -24,6 +24,7 @@ from crowd.http.server.problems import (
 )
 from crowd.http.server.reply import make_reply
 from crowd.http.server.target import UNDELIVERABLE, is_deliverable
+from crowd.model.client_identity import client_identity
 from crowd.model.errors import NoQuorumError
 from crowd.model.idempotency import NO_KEY, Replayed, keyed
 from crowd.model.message import Message, MessageIds, Position, RouteId, stored_form
@@ -39,7 +40,6 @@ from crowd.producers.group import (
 )
 from crowd.producers.idempotency import digests_of, digests_of_event, owner_of, read_key
 from crowd.producers.rules import READS, route_of, rules_of
-from crowd.producers.waiting import passed_back
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -263,7 +263,8 @@ class ProducerAPI:
         digests = NO_KEY
         if key or passed.events:
             owner = self._owner(path, passed, client)
-            digests = _digests(passed, path, key, method, target, body, owner)
+            scope = _key_scope(passed, gets_response=wait is not None or self._may_wait(path))
+            digests = _digests(passed, path, scope, key, method, target, body, owner)
         stored = stored_form(
             method, target, fields.packed(kept), body, self._wall_us(), client, scheme
         )
@@ -278,6 +279,9 @@ class ProducerAPI:
         else:
             heard = (request, extra, pages)
             accepted.addCallbacks(self._accepted, self._refused, heard, {}, heard)
+
+    def _may_wait(self, path: str) -> bool:
+        return self._waiting is not None and self._waiting.may_wait(path)
 
     def _pages(self, path: str, request: Request) -> FormPages:
         """Return the pages for who sent this request, if that is a person with a form."""
@@ -332,10 +336,11 @@ class ProducerAPI:
             request.reply(problem_reply(BODY_TOO_LARGE, str(error)), extra)
             return
         owner = self._owner(path, passed, message.client)
-        keys = keys_of_events(path, passed.credential, passed.events, owner)
+        scope = _key_scope(passed, gets_response=False)
+        keys = keys_of_events(path, scope, passed.events, owner)
         if key:
             digests = digests_of(
-                path, passed.credential, key, message.method, message.target, message.body,
+                path, scope, key, message.method, message.target, message.body,
                 len(stored), owner,
             )  # fmt: skip
             keys = keyed(0, digests, len(stored))
@@ -382,8 +387,7 @@ class ProducerAPI:
             own: tuple[Field, ...] = ((_ID, name), *extra)
             if isinstance(position, Replayed):
                 own = (_REPLAYED, *own)
-            if ending is not None and ending.status:
-                request.reply(passed_back(ending, wait, for_browsers=browsers), own)
+            if ending and waiting.pass_back(request, ending, wait, own, for_browsers=browsers):
                 return
             if pages.thanks is not None:
                 request.reply(pages.thanks, own)
@@ -409,10 +413,23 @@ class ProducerAPI:
         request.reply(pages.sorry or reply_to_error(error), extra)
 
 
+def _key_scope(passed: Admitted, *, gets_response: bool) -> str:
+    """Return whose idempotency keys a request's key is compared with.
+
+    That is the producer that crowd authenticated, or else the client that the API will authenticate.
+    Where the API's response is returned it is both, with cookies: the response may be private.
+    """
+    if passed.credential and not gets_response:
+        return passed.credential
+    identity = client_identity(passed.headers, with_cookies=gets_response)
+    return f"{passed.credential}\n{identity.hex()}" if identity else passed.credential
+
+
 def _digests(
-    passed: Admitted, path: str, key: bytes, method: bytes, target: bytes, body: bytes, owner: bytes
-) -> bytes:
+    passed: Admitted, path: str, scope: str, key: bytes, method: bytes, target: bytes, body: bytes,
+    owner: bytes,
+) -> bytes:  # fmt: skip
     """Return the digests of a message that has a key, or else is an event."""
     if not key:
-        return digests_of_event(path, passed.credential, *passed.events[0], owner)
-    return digests_of(path, passed.credential, key, method, target, body, owner=owner)
+        return digests_of_event(path, scope, *passed.events[0], owner)
+    return digests_of(path, scope, key, method, target, body, owner=owner)

@@ -59,8 +59,8 @@ def digests_of(
 ) -> bytes:
     """Return the digests of a key and of its request, one after the other.
 
-    `path` is the route's, `credential` the name of what the producer proved itself with, empty
-    on an open route: other producers' keys, and another route's, are other keys. `count` is that
+    `path` is the route's, `credential` identifies the producer or the API's client, empty
+    for an anonymous one: other producers' keys, and another route's, are other keys. `count` is that
     of its messages, 0 if it is one itself: what a node splits otherwise is another request.
     `owner` is `owner_of` the key where the log tells producers' keys apart.
     """
@@ -87,7 +87,7 @@ def _request_stem(method: bytes, target: bytes, count: int) -> bytes:
     return pack((method, target, count) if count else (method, target))
 
 
-@lru_cache(maxsize=256)  # Routes and credentials are the configuration's, and few.
+@lru_cache(maxsize=256)  # The producers that post most often.
 def _key_stem(path: str, credential: str) -> bytes:
     """Return the array of path, credential and a key up to the key."""
     return b"".join((b"\x83", pack(path), pack(credential)))

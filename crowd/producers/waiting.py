@@ -14,8 +14,11 @@ from functools import partial
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
+from crowd.delivery.client_response import LOST, NO_MEMORY, unavailable
+from crowd.http.server.problems import DEAD_LETTER, problem_reply
 from crowd.http.server.reply import make_reply
 from crowd.model.message import ANSWER_MARK, ConsumerId, wait_mark
+from crowd.producers.large_response import CHUNK_BYTES, LargeResponses
 from crowd.producers.messages import MESSAGES
 from crowd.producers.prefer import read_wait
 
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
+    from crowd.delivery.awaited import State
     from crowd.http.server.fields import Field
     from crowd.http.server.reply import Reply
     from crowd.http.server.request import Request
@@ -49,8 +53,8 @@ class AwaitedEnding(Protocol):
     """How a message ended for the consumer that is waited for."""
 
     @property
-    def state(self) -> str:
-        """``delivered``, ``dead`` or ``settled``."""
+    def state(self) -> State:
+        """The message's state; ``unknown`` while its request is still in flight."""
 
     @property
     def status(self) -> int:
@@ -89,6 +93,8 @@ class Wait(NamedTuple):
     within_s: int
     preferred: bool
     conditional: bool
+    own: bool = False
+    """Whether the route has ``answer = "upstream"``."""
 
     def applied(self) -> tuple[Field, ...]:
         """Return the field that says for how long the producer waits, if it asked."""
@@ -148,6 +154,11 @@ class Waiting:
         self._clock = clock
         self._waits = waits
         self._within_s = within_s
+        self._large = LargeResponses(clock)
+
+    def may_wait(self, path: str) -> bool:
+        """Return whether clients of a route can get the consumer's response."""
+        return path in self._within_s
 
     def begin(
         self, path: str, route: RouteId, kept: list[Field], *, conditional: bool
@@ -167,7 +178,7 @@ class Waiting:
         consumer = self._waits.consumer_of(route) if within_s else None
         if consumer is not None:
             rest = [*rest, *((ANSWER_MARK,) if is_own else ()), wait_mark(consumer)]
-        return Wait(consumer, within_s, asked_s is not None, conditional), rest
+        return Wait(consumer, within_s, asked_s is not None, conditional, is_own), rest
 
     def usual(self, ending: AwaitedEnding | None, wait: Wait, name: bytes) -> tuple[Field, ...]:
         """Return the fields of the usual answer to a producer that waited; `name` is the id.
@@ -183,6 +194,27 @@ class Waiting:
             *wait.applied(),
             (b"Location", MESSAGES.encode("ascii") + name),
         )
+
+    def pass_back(
+        self, request: Request, ending: AwaitedEnding, wait: Wait, extra: tuple[Field, ...],
+        *, for_browsers: bool,
+    ) -> bool:  # fmt: skip
+        """Send the API's response, or the error that replaces it; return False if crowd's own applies."""
+        if not ending.status and ending.state == "dead" and wait.own:
+            request.reply(problem_reply(DEAD_LETTER), ((_STATE, b"dead"), *extra))
+            return True
+        if not ending.status and ending.state == "rejected":
+            ending = unavailable("rejected", LOST)
+        if not ending.status:
+            return False
+        reply = passed_back(ending, wait, for_browsers=for_browsers)
+        if len(reply.body) > CHUNK_BYTES:
+            if self._large.send(request, reply, extra):
+                return True
+            error = unavailable(ending.state, NO_MEMORY)
+            reply = passed_back(error, wait, for_browsers=for_browsers)
+        request.reply(reply, extra)
+        return True
 
     def producer(self, request: Request) -> Producer:
         """Return whose request it is, as `wait` wants to know."""
@@ -215,6 +247,6 @@ def passed_back(ending: AwaitedEnding, wait: Wait, *, for_browsers: bool) -> Rep
         if not (for_browsers and field[0].lower().startswith(_CORS))
     ]
     headers += wait.applied()
-    headers.append((_STATE, ending.state.encode("ascii")))
+    headers.append((_STATE, b"accepted" if ending.state == "unknown" else ending.state.encode()))
     body = b"" if ending.status == _RESET else ending.body
     return make_reply(ending.status, tuple(headers), body)

@@ -155,7 +155,10 @@ class WorkerCourier:
 
     def attempt_stored(self, stored: bytes, naming: Naming) -> Deferred[Answer]:
         """Make one attempt with a message as it is stored; fires with its Answer and never fails."""
-        if self._under_way >= self._carried_max or len(stored) > CARRIED_BYTES_MAX:
+        # A response of 16 MiB does not fit a frame beside others, and a worker's death would turn
+        # every unrepeatable request in flight into a dead letter.
+        stays_here = naming.awaited or not naming.repeatable or len(stored) > CARRIED_BYTES_MAX
+        if stays_here or self._under_way >= self._carried_max:
             return self._attempt_itself(stored, naming)
         carriage = self._carriage
         if carriage is None or not carriage.open:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from twisted.internet.defer import Deferred, fail, succeed
 
-from crowd.delivery.awaited import Ending
+from crowd.delivery.awaited import UNKNOWN, Ending
 from crowd.ledger.standings import Standing, WithConsumer
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import ConsumerId, MessageIds
@@ -132,7 +132,7 @@ class LinkQuestions:
         if ended is not None:
             del self._numbers[ended]
             known = Ending(answer.state, answer.status, answer.headers, answer.body)
-            ended.callback(None if answer.state == "unknown" else known)
+            ended.callback(None if known == UNKNOWN else known)
 
     def end(self, words: str) -> None:
         """End all questions, and take no more: the engine is gone."""

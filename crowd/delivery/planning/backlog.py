@@ -49,6 +49,9 @@ FRESH_MAX: Final = 256
 LEAPT_MAX: Final = 100_000
 """Messages that probes leap over, about 4 MB. Behind so many that are refused in a row the next are tried one by one."""
 
+RECENT_MAX: Final = 8_192
+"""How far back a waiting client's message is looked for: twice as many as can wait."""
+
 LINES_MAX: Final = 500_000
 """Positions in lines: how far is looked behind keys that fail for others. Some 20 MB at the worst."""
 
@@ -130,12 +133,17 @@ class Backlog:
 
     # --- Taking -----------------------------------------------------------------------------------
 
-    def wants(self, leap: int = 0) -> int:
+    def wants(self, leap: int = 0, through: int = 0) -> int:
         """Return how many pending positions to ask for behind the cursor; 0 for none now.
 
-        While the consumer is held, new messages are wanted for a probe's `leap` alone.
+        While the consumer is held, new messages are wanted for a probe's `leap` alone. Those up to
+        position `through` are wanted in any case.
         """
-        if self.fresh or self.full_of:
+        if through > self.cursor:
+            leap = 0
+        elif self.fresh:
+            return 0
+        if self.full_of:
             return 0
         return min(leap or self._portion, self._portion, self.watermark + WINDOW - self.cursor)
 
@@ -279,7 +287,7 @@ class Backlog:
         New messages and those that failed take turns, so that neither starves the other; a
         letter has its turn now and then.
         """
-        if self._is_recalled:
+        if self.is_recalled:
             return self._next_old(now_s, aged_s)
         self._put_off_refused(now_s)
         due = _is_due(self.waiting, now_s) or bool(self.leapt)
@@ -316,32 +324,53 @@ class Backlog:
             later = replace(self.waiting[0], due_s=now_s + REFUSED_LATER_S)
             heapreplace(self.waiting, later)
 
-    def choose_probe(
-        self, now_s: float, aged_s: float, *, new_only: bool, leap: int
-    ) -> Trial | None:
-        """Return a message that tries whether a held consumer is back, or None if none is there.
+    def choose_oldest(self, now_s: float, aged_s: float) -> Trial | None:
+        """Return the oldest message as a probe, or a letter if there is no message; None if none may go.
 
-        One that was not tried yet, the `leap`-th of those, or, unless it is to be `new_only`, in turns with it the
-        one that failed longest ago; a letter where there is no message.
+        A message that failed repeatedly while others were delivered is the last choice.
         """
-        old = not new_only and bool(self.waiting) and self.waiting[0].not_before_s <= now_s
-        if self.has_new and not (old and self._fresh_went):
-            self._fresh_went = True
-            if len(self.leapt) < LEAPT_MAX:
-                self.leapt += [self.fresh.popleft() for _ in range(min(leap, len(self.fresh)) - 1)]
-            new = self.fresh or self.leapt
+        ready = [trial for trial in self.waiting if trial.not_before_s <= now_s]
+        oldest = min(ready, key=lambda t: (t.own >= REFUSED_AGAIN, t.position), default=None)
+        new = self.leapt or self.fresh
+        if new and (oldest is None or oldest.own >= REFUSED_AGAIN or new[0] < oldest.position):
             return Trial(now_s, new.popleft(), 0, 0, now_s, aged_s)
-        if old:
-            self._fresh_went = False
-            return heappop(self.waiting)
-        if new_only or not self.letters or self.letters[0].not_before_s > now_s:
+        if oldest is not None:
+            return self._take_waiting(oldest)
+        if not self.letters or self.letters[0].not_before_s > now_s:
             return None
         return self._next_letter(now_s, aged_s)
 
-    def probe_due_s(self, new_s: float, until_s: float) -> float | None:
-        """Return when `choose_probe` has something, None for never.
+    def choose_ahead(self, now_s: float, aged_s: float, leap: int, tried: Position) -> Trial | None:
+        """Return the second probe of a round whose first one was `tried`; None if there is none.
 
-        Messages not tried yet may go from `new_s` on, others from `until_s` on.
+        It is the `leap`-th new message, or else the failed message that has been due longest.
+        """
+        if self.has_new:
+            if len(self.leapt) < LEAPT_MAX:
+                self.leapt += [self.fresh.popleft() for _ in range(min(leap, len(self.fresh)) - 1)]
+            return Trial(now_s, (self.fresh or self.leapt).popleft(), 0, 0, now_s, aged_s)
+        others = (t for t in self.waiting if t.position != tried and t.not_before_s <= now_s)
+        other = min(others, default=None)
+        return None if other is None else self._take_waiting(other)
+
+    def _take_waiting(self, trial: Trial) -> Trial:
+        self.waiting = [each for each in self.waiting if each is not trial]
+        heapify(self.waiting)
+        return trial
+
+    def take_new(self, position: Position) -> bool:
+        """Remove a recently taken message from those not tried yet; return whether it was there."""
+        for queue in (self.fresh, self.leapt):
+            for back, found in enumerate(islice(reversed(queue), RECENT_MAX), 1):
+                if found == position:
+                    del queue[-back]
+                    return True
+        return False
+
+    def probe_due_s(self, new_s: float, until_s: float) -> float | None:
+        """Return when `choose_oldest` has something, None for never.
+
+        That is `new_s` if a message was not tried yet, and otherwise `until_s` at the earliest.
         """
         if self.has_new:
             return new_s
@@ -361,7 +390,7 @@ class Backlog:
             self._put_off_refused(now_s)
         while True:
             due = _is_due(self.waiting, now_s) or bool(self.leapt)
-            if self.fresh and not self._is_recalled and not (due and self._fresh_went):
+            if self.fresh and not self.is_recalled and not (due and self._fresh_went):
                 yield Trial(now_s, self.fresh.popleft(), 0, 0, now_s, aged_s)
             elif due:
                 yield self._next_old(now_s, aged_s)
@@ -390,10 +419,6 @@ class Backlog:
     def prefer_letter(self) -> None:
         """Have a letter go next, as soon as one is due."""
         self._since_letter = LETTER_EVERY
-
-    def prefer_fresh(self) -> None:
-        """Have a new message go next: not the one that was just refused."""
-        self._fresh_went = False
 
     def due_s(self) -> float | None:
         """Return when `choose` has something; a time that is past means now, None never."""
@@ -464,7 +489,7 @@ class Backlog:
         heapify(self.waiting)
 
     @property
-    def _is_recalled(self) -> bool:
+    def is_recalled(self) -> bool:
         """Whether what waited for a consumer that is back goes before all others."""
         if self.leapt and not self._in_turns:
             return True

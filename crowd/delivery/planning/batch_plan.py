@@ -234,10 +234,12 @@ class BatchPlan(Plan):
 
     def answered(
         self, position: Position, answer: Answer, now_s: float, chance: float,
-        *, told: bool = False, given: bool = False,
+        *, told: bool = False, given: bool = False, repeatable: bool = True,
     ) -> Outcome:  # fmt: skip
         """End an attempt with one message, as `Plan.answered` does."""
-        outcome = super().answered(position, answer, now_s, chance, told=told, given=given)
+        outcome = super().answered(
+            position, answer, now_s, chance, told=told, given=given, repeatable=repeatable
+        )
         if self.hold.held:
             self._give_back()
         return outcome
@@ -251,7 +253,8 @@ class BatchPlan(Plan):
         come back together.
         """
         if len(answers) == 1:
-            return [self.answered(first, answers[0], now_s, chance)]
+            repeatable = self.rules.idempotent
+            return [self.answered(first, answers[0], now_s, chance, repeatable=repeatable)]
         flight = self._end(first)
         trials = (flight.trial, *flight.mates)
         shared, count = is_shared(answers), len(trials)
@@ -275,6 +278,7 @@ class BatchPlan(Plan):
                     chance,
                     was_held=was_held,
                     company=company,
+                    repeatable=self.rules.idempotent,
                 )
         if self.hold.held:
             self._give_back()

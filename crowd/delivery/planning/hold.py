@@ -10,15 +10,20 @@ once enough different messages failed in a row, and none was delivered meanwhile
      1. orders 1 to 9 are answered 404, and each waits a time of its own
      2. order 10 is answered 200: those nine were about themselves, and are counted from now on
      3. a certificate runs out: 11 to 20 are answered 400. The consumer is held, and nothing dies
-     4. one tries again after a second, a new one before one that failed already, and the next ones are
-        2, 4, 8 messages further on: what is refused may end there
-     5. it is answered 200: the consumer is back, and all that waits goes on, in order
+     4. after a second the oldest message probes the consumer. It fails, and may be at fault itself, so a
+        second probe follows at once: a newer message, 1, 2, 4, 8 positions further on in each round
+     5. a probe gets 200: the breaker closes, and the backlog is delivered oldest first
 
-Invariant: while a consumer is held at most one attempt is begun at a time.
+The second probe follows a failure within milliseconds, so it is hardly ever the one that finds a consumer
+recovered: after an outage the oldest message arrives first.
+
+Invariant: while the breaker is open at most one probe is in flight. Only waiting clients bypass it
+(``breaker_bypass``).
 """
 
 from __future__ import annotations
 
+import enum
 import math
 from typing import TYPE_CHECKING, Final
 
@@ -35,6 +40,12 @@ SEEN_MAX: Final = 50
 
 LEAP_MAX: Final = 256
 """How far one probe is behind the one before, at most."""
+
+PAUSE_SHARE: Final = 1 / 4
+"""The probe interval as a share of the outage so far: recovery is noticed a quarter late at most."""
+
+PATIENCE_S: Final = 60.0
+"""For so long timeouts and Retry-After count as an outage, and 500 as the fault of particular messages."""
 
 USUAL_MAX: Final = 256
 """Failures in a row that are usual, at most, at a consumer that refuses much and takes the rest. A consumer that is
@@ -55,11 +66,28 @@ _DEFAULT_FAILURES: Final = 10
 _DEFAULT_RATIO: Final = 0.9
 
 
+class Blame(enum.Enum):
+    """The probable cause of a failed probe."""
+
+    CONSUMER = enum.auto()
+    """No connection: every message would fail."""
+    SILENCE = enum.auto()
+    """A timeout. A second probe would be in flight long enough to overtake the oldest message."""
+    OVERLOAD = enum.auto()
+    """A proxy's error, a broken connection, or "try later"."""
+    CLIENT = enum.auto()
+    """429, which often concerns one client."""
+    HANDLER = enum.auto()
+    """A server error from the application."""
+    MESSAGE = enum.auto()
+    """A rejection from the application."""
+
+
 class Hold:
     """What was heard of one consumer, and whether that holds it.
 
-    ``why`` says what held it, "" while it is not; ``since_s`` since when. A message that was not
-    tried yet may try from ``new_s`` on, any other one from ``until_s`` on.
+    ``why`` says what held it, "" while it is not; ``since_s`` since when. The next probe is due at
+    ``until_s``, or at ``new_s`` if a message waits that was not tried yet.
     """
 
     def __init__(self, definition: Breaker, *, all_in_line: bool = False) -> None:
@@ -74,6 +102,8 @@ class Hold:
         """Whether the leader before held it, and nothing was delivered since: then one failure is enough."""
         self.leap = 1
         """Which of the messages that were not tried yet tries next whether the consumer is back."""
+        self.skips_ahead = False
+        """Whether the next probe is the second of its round, with another message than the oldest."""
         self.was_in_vain = False
         """Whether it was back a while ago, and took nothing more: neither what had waited for it nor what came."""
         self._back_s = -math.inf  # when the last hold ended, and
@@ -84,7 +114,6 @@ class Hold:
         self._failed: set[Position] = set()
         self._run = 0
         self._all_ask = True  # whether each failure since the last delivery asked for a pause
-        self._pauses = 0
         self._seen: list[bool] = []  # whether each of the last attempts failed
         self._refusals = 0
         self._refused_since_s = math.inf
@@ -106,6 +135,11 @@ class Hold:
         self._most_s = definition.most_us / 1e6
 
     @property
+    def has_default_threshold(self) -> bool:
+        """Whether the operator left `breaker.failures` at its default."""
+        return not self._counts_all
+
+    @property
     def state(self) -> str:
         """Say ``closed`` while it is not held, else ``open``, or ``probing`` with an attempt under way."""
         if not self.held:
@@ -120,7 +154,7 @@ class Hold:
         self.delivered += 1
         self.held, self.why = False, ""
         self.was_held = False
-        self._run = self._refusals = self._pauses = 0
+        self._run = self._refusals = 0
         self._all_ask = True
         self._has_sacrificed = False
         if self._failed:
@@ -162,7 +196,7 @@ class Hold:
             self._usual, self._usual_s = min(2.0 * enough, USUAL_MAX), now_s
         self.held, self.why, self.since_s, self.leap = True, why, now_s, 1
         self.was_in_vain = was_back and self.delivered == self._back_delivered
-        self._pause(now_s, asked_s)
+        self._pause(now_s, asked_s, is_quick=True)
         return True
 
     def _enough_at(self, now_s: float) -> float:
@@ -183,32 +217,44 @@ class Hold:
     # --- Probes -----------------------------------------------------------------------------------
 
     def probe_failed(
-        self, now_s: float, why: str, asked_s: float | None = None, *, for_any: bool = False
-    ) -> None:
-        """Take note that the message which tried whether the consumer is back failed.
+        self, now_s: float, why: str, asked_s: float | None = None,
+        *, blames: Blame = Blame.CONSUMER, has_other: bool = False,
+    ) -> None:  # fmt: skip
+        """Record a failed probe, and schedule the next one.
 
-        `for_any`: any other one would have, too.
+        `has_other`: there is another message for a second probe.
         """
         self.probing = False
-        if self.held:
-            self.leap = 1 if for_any else min(2 * self.leap, LEAP_MAX)
-            self.why = why
-            self._all_ask = self._all_ask and asked_s is not None
-            self._pause(now_s, asked_s)
+        if not self.held:
+            return
+        self.why = why
+        self._all_ask = self._all_ask and asked_s is not None
+        is_second, is_young = self.skips_ahead, now_s < self.since_s + PATIENCE_S
+        if blames is Blame.CONSUMER:
+            self.leap = 1
+        elif is_second:
+            self.leap = min(2 * self.leap, LEAP_MAX)
+        is_quick = blames is Blame.MESSAGE or (blames is Blame.HANDLER and is_young)
+        self._pause(now_s, asked_s, is_quick=is_quick)
+        if is_second or not has_other or blames is Blame.CONSUMER:
+            return
+        if self._all_ask and blames is Blame.CLIENT:
+            self.skips_ahead = True  # after the pause that the consumer asked for
+        elif not (is_young and (self._all_ask or blames is Blame.SILENCE)):
+            self.skips_ahead = True
+            self.new_s = self.until_s = now_s
 
-    def _pause(self, now_s: float, asked_s: float | None) -> None:
-        """Begin a pause, twice as long as the one before for all that failed already.
+    def _pause(self, now_s: float, asked_s: float | None, *, is_quick: bool) -> None:
+        """Schedule the next round of probes, after a share of the time that the breaker has been open.
 
-        A message that was not tried yet need not wait for more than the shortest: what was
-        refused before it may have been about those others. Where each of them was asked to come later,
-        it is for all.
+        `is_quick`: particular messages are probably at fault, so with new messages waiting the
+        round starts after the shortest interval. A Retry-After in every failure is honoured.
         """
-        # The doubling stops long before the power could become too large to be a float.
-        pause_s = min(self._most_s, self._first_s * 2.0 ** min(self._pauses, 64))
-        self._pauses += 1
+        pause_s = max(self._first_s, min(self._most_s, (now_s - self.since_s) * PAUSE_SHARE))
         least_s = asked_s if self._all_ask and asked_s is not None else 0.0
-        self.new_s = now_s + max(self._first_s, least_s)
+        self.skips_ahead = False
         self.until_s = now_s + max(pause_s, least_s)
+        self.new_s = now_s + max(self._first_s, least_s) if is_quick else self.until_s
 
     # --- A message that holds up a line -----------------------------------------------------------
 
@@ -227,5 +273,6 @@ class Hold:
         is_over = self._refusals >= SACRIFICED_AT and now_s >= self._refused_since_s + SACRIFICED_S
         if is_over and not self._has_sacrificed:
             self._has_sacrificed = True
+            self.new_s = min(self.new_s, now_s + self._first_s)  # the next message probes soon
             return True
         return False

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import msgspec
 
 from crowd.config import options
+from crowd.delivery.planning.redirect import is_login_page
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import WORDS_MAX
 from crowd.model.definition import Answers
@@ -55,6 +56,7 @@ class Answered(msgspec.Struct, frozen=True, gc=False):
     consumer did its work and shows a page of its own (Post/Redirect/Get). ``takes_none`` says that it
     refuses a bulk request as a whole: then no message was taken, whatever the status means of one.
     ``took_s`` is how long it took, where another process can tell better than who hears of it.
+    ``dropped`` says why a waiting client cannot get the response.
     """
 
     status: int
@@ -65,6 +67,7 @@ class Answered(msgspec.Struct, frozen=True, gc=False):
     is_done: bool = False
     takes_none: bool = False
     took_s: float | None = None
+    dropped: str = ""
 
 
 class Failed(msgspec.Struct, frozen=True, gc=False):
@@ -89,6 +92,7 @@ _FOR_ANY: Final = frozenset(
 _ENDS: Final = frozenset({FailureKind.UNDELIVERABLE, FailureKind.REFUSED})
 _HOLDS: Final = frozenset({FailureKind.UNSIGNED, FailureKind.MISPLACED})
 _NOT_NOW: Final = frozenset({408, 425, 429})  # Request Timeout, Too Early, Too Many Requests
+_AFTER_A_WRITE: Final = frozenset({302, 303})
 _TOO_MUCH: Final = frozenset({429, 503})
 _NOT_THERE: Final = _NOT_NOW | {502, 503, 504}  # and what a proxy says of who is gone
 
@@ -185,6 +189,32 @@ def is_final(answer: Answer, answers: Meanings) -> bool:
         and answer.status not in _NOT_NOW
         and _named(answer.status, answers) is None
     )
+
+
+def is_rejection(answer: Answer, answers: Meanings) -> bool:
+    """Return whether a response tells its client that the write was not done.
+
+    A 302 or 303 usually follows a successful write, unless it leads to a login page.
+    """
+    if not isinstance(answer, Answered) or outcome_of(answer, answers) is Outcome.DELIVERED:
+        return False
+    if answer.status in _AFTER_A_WRITE:
+        return is_login_page(answer.leads_to)
+    return 300 <= answer.status <= 499
+
+
+def may_have_been_processed(answer: Answer, answers: Meanings) -> bool:
+    """Return whether the consumer may have done the work of a failed attempt (RFC 9110, 9.2.2).
+
+    A status that `answers` names has the meaning that the operator gave it.
+    """
+    if not isinstance(answer, Answered):
+        return answer.kind in _MAY_HAVE_ARRIVED
+    if _named(answer.status, answers) is not None:
+        return False
+    if answer.status in _AFTER_A_WRITE:
+        return not is_login_page(answer.leads_to)
+    return answer.status >= 500 and answer.status not in {502, 503}
 
 
 def is_for_any(answer: Answer) -> bool:

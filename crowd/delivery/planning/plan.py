@@ -32,6 +32,7 @@ it starts. What waits for the rate is not in flight: it stays fresh or waiting.
 from __future__ import annotations
 
 import math
+from collections import deque
 from itertools import chain
 from typing import TYPE_CHECKING
 
@@ -41,8 +42,8 @@ from crowd.delivery.planning.backlog import Backlog
 from crowd.delivery.planning.backoff import AnsweringClock
 from crowd.delivery.planning.concurrency import Concurrency
 from crowd.delivery.planning.death import end_of, judged
-from crowd.delivery.planning.endings import Endings
-from crowd.delivery.planning.hold import Hold
+from crowd.delivery.planning.endings import DEAD_MAX, Endings
+from crowd.delivery.planning.hold import Blame, Hold
 from crowd.delivery.planning.outcome import (
     Answered,
     Outcome,
@@ -56,6 +57,7 @@ from crowd.delivery.planning.outcome import (
     is_overload,
     is_there,
     last_words,
+    may_have_been_processed,
     outcome_of,
 )
 from crowd.delivery.planning.trial import (
@@ -107,11 +109,17 @@ class Plan:
         self.aside: set[Position] = set()
         """Messages that would have died, and wait until there is room for their letters."""
         self.paused = False
+        self.urgent: deque[Position] = deque()
+        """Messages of waiting clients that go ahead of the breaker and the backlog."""
         self.revision = 0
         """Grows with all that the next leader should know of."""
         self._in_flight: dict[Position, Flight] = {}
         self._beside: list[Trial] = []  # had their turn while one of their key was under way
         self._too_much: set[Position] = set()  # two messages that were, since the last delivery
+        self._unburied: list[Dead] = []  # must not be repeated, and found no room as letters
+        self._probed = Position(0)  # the last probe's message
+        self._probe_asked_s: float | None = None  # and its Retry-After
+        self._is_unreachable = False  # the last attempt got no connection
         self._begins_s = -math.inf
         self._begins_why = ""
         self._aged = AnsweringClock(remembered.aged_s if remembered else 0.0)
@@ -153,7 +161,7 @@ class Plan:
     @property
     def has_room(self) -> bool:
         """Whether another attempt may be in flight."""
-        return len(self._in_flight) < self.pace.limit
+        return len(self._in_flight) < self.pace.limit or bool(self.urgent)
 
     def aged_s(self, now_s: float) -> float:
         """Return how long the consumer as a whole answered, in seconds."""
@@ -166,6 +174,8 @@ class Plan:
             return self.hold.why, max(until_s or self.hold.until_s, self._begins_s)
         if now_s < self._begins_s:
             return self._begins_why, self._begins_s
+        if len(self._unburied) >= DEAD_MAX:
+            return "gets nothing: there is no room for its dead letters", None
         if self.is_stuck:
             return f"takes nothing new: it has {self.backlog.full_of}", None
         return "", None
@@ -220,14 +230,20 @@ class Plan:
 
     def wants(self) -> int:
         """Return how many pending positions to ask for behind the cursor; 0 for none now."""
-        return self.backlog.wants(self.hold.leap if self.hold.held else 0)
+        leap = self.hold.leap if self.hold.held else 0
+        return self.backlog.wants(leap, max(self.urgent) if self.urgent else 0)
 
     def take(
         self, positions: Iterable[Position], keys: Sequence[bytes | None] = (),
-        others: Sequence[Position] = (),
+        others: Sequence[Position] = (), now_s: float = 0.0,
     ) -> None:  # fmt: skip
         """Take pending positions as `Backlog.take` does; `others` of them are done without an attempt."""
+        before = self.cursor
         self.backlog.take(positions, keys, others)
+        if self._is_unreachable and self.cursor > before and not self.hold.held:
+            self.backlog.recall(
+                now_s, in_turns=False
+            )  # new messages must not overtake the failed ones
         self.endings.delivered += [position for position in others if position <= self.cursor]
 
     def applied(self, watermark: Position, is_settled: Callable[[Position], bool]) -> None:
@@ -253,6 +269,7 @@ class Plan:
         self.revision += 1
         self.backlog.pass_over(passed)
         self.aside = {position for position in self.aside if position not in passed}
+        self.bury_unburied()
         self.backlog.leave(self.endings.pass_over(passed))
 
     def hold_key(self, position: Position, key: bytes | None) -> None:
@@ -321,6 +338,8 @@ class Plan:
 
     def next_attempt(self, now_s: float) -> Attempt | None:
         """Return an attempt to start now, which counts as in flight from here on, or None."""
+        if self.urgent and (trial := self._choose_urgent(now_s)) is not None:
+            return self._start(trial, now_s, urgent=True)
         if not self._may_start(now_s):
             return None
         while (trial := self._choose(now_s)) is not None:
@@ -332,10 +351,38 @@ class Plan:
         aged_s, hold = self._aged.aged_s(now_s), self.hold
         if not hold.held:
             return self.backlog.choose(now_s, aged_s)
-        if now_s >= hold.new_s:
-            is_early = now_s < hold.until_s
-            return self.backlog.choose_probe(now_s, aged_s, new_only=is_early, leap=hold.leap)
+        if now_s < (hold.new_s if self.backlog.has_new else hold.until_s):
+            return None
+        if not hold.skips_ahead:
+            return self.backlog.choose_oldest(now_s, aged_s)
+        trial = self.backlog.choose_ahead(now_s, aged_s, hold.leap, self._probed)
+        if trial is None:
+            hold.probe_failed(now_s, hold.why, self._probe_asked_s)  # the round is over
+        return trial
+
+    def _choose_urgent(self, now_s: float) -> Trial | None:
+        """Return the next waiting client's message, if concurrency and rate allow an attempt."""
+        while now_s >= self._urgent_due_s():
+            position = self.urgent.popleft()
+            if self.backlog.take_new(position):
+                trial = Trial(now_s, position, 0, 0, now_s, self._aged.aged_s(now_s))
+                if not self._stands_beside(trial):
+                    return trial
         return None
+
+    def _urgent_due_s(self) -> float:
+        """Return when the first urgent message may start; infinity if only an event allows it.
+
+        Urgent attempts have the adaptive limit to themselves: retries of other clients' messages must
+        not use it up. `concurrency` limits all attempts together.
+        """
+        if not self.urgent or self._stands or len(self._in_flight) >= self.rules.concurrency:
+            return math.inf
+        if self.urgent[0] > self.cursor and not self.backlog.full_of:
+            return math.inf
+        if sum(flight.urgent for flight in self._in_flight.values()) >= self.pace.limit:
+            return math.inf
+        return self._begins_s if self.rate is None else max(self._begins_s, self.rate.due_s())
 
     def _stands_beside(self, trial: Trial) -> bool:
         """Put a letter aside while a message of its key is under way, or the other way round.
@@ -363,15 +410,18 @@ class Plan:
             self.backlog.wait(trial)
         return flight
 
-    def _start(self, trial: Trial, now_s: float) -> Attempt:
+    def _start(self, trial: Trial, now_s: float, *, urgent: bool = False) -> Attempt:
         """Count an attempt as in flight, alone."""
         if not trial.attempts and trial.first_s != now_s:
             # Nothing was sent the last time, and a message ages from its first attempt on.
             trial = replace(trial, first_s=now_s, aged_s=self._aged.aged_s(now_s))
         if self.rate is not None:
             self.rate.take(now_s)
-        probe = self.hold.probing = self.hold.held
-        self._in_flight[trial.position] = Flight(trial, now_s, probe, (), self.hold.delivered)
+        probe = self.hold.held and not urgent
+        if not urgent:
+            self.hold.probing = probe
+        flight = Flight(trial, now_s, probe, (), self.hold.delivered, urgent)
+        self._in_flight[trial.position] = flight
         return Attempt(trial.position, trial.attempts + 1)
 
     def _may_start(self, now_s: float) -> bool:
@@ -389,7 +439,7 @@ class Plan:
     @property
     def _stands(self) -> bool:
         """Whether nothing is attempted, and no time changes that."""
-        return self.paused or self.endings.is_full
+        return self.paused or self.endings.is_full or len(self._unburied) >= DEAD_MAX
 
     def postpone(self, position: Position, due_s: float) -> None:
         """Put back what `next_attempt` returned last, as nothing was sent, until `due_s`."""
@@ -424,6 +474,12 @@ class Plan:
 
         A time that is past means that it has something now.
         """
+        due_s = self._regular_due_s()
+        if self.urgent and (urgent_s := self._urgent_due_s()) < math.inf:
+            return urgent_s if due_s is None else min(due_s, urgent_s)
+        return due_s
+
+    def _regular_due_s(self) -> float | None:
         if self._stands or len(self._in_flight) >= self._limit:
             return None
         hold, backlog = self.hold, self.backlog
@@ -437,12 +493,13 @@ class Plan:
 
     def answered(
         self, position: Position, answer: Answer, now_s: float, chance: float,
-        *, told: bool = False, given: bool = False,
+        *, told: bool = False, given: bool = False, repeatable: bool = True,
     ) -> Outcome:  # fmt: skip
         """End an attempt; `chance` is a random number in [0, 1). Return what it came to.
 
         `told`: a producer that waits is given this answer, which ends the message if it is final.
         `given`: it is his own, so a final one is as good as a delivery, and says nothing of others.
+        A request that is not `repeatable` becomes a dead letter if it may have been processed.
         """
         flight = self._end(position)
         if not isinstance(answer, Answered) and answer.kind is FailureKind.FENCED:
@@ -450,7 +507,8 @@ class Plan:
             self._put_back(flight, now_s)
             return Outcome.RETRY
         outcome, was_held = outcome_of(answer, self.rules.answers), self.hold.held
-        if given and not was_held and is_final(answer, self.rules.answers):
+        if given and outcome is not Outcome.DELIVERED and is_final(answer, self.rules.answers):
+            self._is_unreachable = False
             if flight.probe:
                 self.hold.probing = False
             self.pace.succeeded(now_s, flight.started_s, len(self._in_flight))
@@ -464,9 +522,12 @@ class Plan:
             self._done(position, flight.trial)
             return outcome
         self._hear(answer, outcome, flight, now_s)
-        if told and is_final(answer, self.rules.answers) and not was_held:
+        if told and is_final(answer, self.rules.answers):
             outcome = Outcome.DEAD
-        self._failed(flight, flight.trial, answer, outcome, now_s, chance, was_held=was_held)
+        self._failed(
+            flight, flight.trial, answer, outcome, now_s, chance, was_held=was_held,
+            repeatable=repeatable,
+        )  # fmt: skip
         return outcome
 
     def _lived(self, flight: Flight, now_s: float) -> None:
@@ -474,6 +535,7 @@ class Plan:
         if flight.probe:
             self.hold.probing = False
         self._too_much.clear()
+        self._is_unreachable = False
         if self.hold.lived(now_s):
             self.revision += 1
             self.pace.restart(now_s)
@@ -497,8 +559,13 @@ class Plan:
         why, asked_s = in_words(answer), self._asked_s(answer)
         if asked_s is not None:
             why += f", and asked for {asked_s:g} s"
+        is_default = self.hold.has_default_threshold and not self.rules.order.any
+        self._is_unreachable = is_default and is_for_any(answer)
         if flight.probe:
-            self.hold.probe_failed(now_s, why, asked_s, for_any=is_for_any(answer))
+            self._probed, self._probe_asked_s = position, asked_s
+            has_other = self.backlog.has_new or bool(self.backlog.waiting)
+            blames = self._blame(answer)
+            self.hold.probe_failed(now_s, why, asked_s, blames=blames, has_other=has_other)
             self.backlog.refused_to = max(self.backlog.refused_to, position)
         elif position > 0:
             for_any = is_for_any(answer) or self._is_alone
@@ -508,10 +575,22 @@ class Plan:
                 position, now_s, why, asked_s,
                 for_any=for_any, at_once=at_once, is_stray=is_stray, is_there=is_there(answer),
             ):  # fmt: skip
-                self.backlog.prefer_fresh()
                 self._count_time(now_s)
         if position > 0 and is_overload(answer):
             self._slow_down(answer, flight, now_s)
+
+    def _blame(self, answer: Answer) -> Blame:
+        """Return the probable cause of a failed probe."""
+        if is_for_any(answer):
+            return Blame.CONSUMER
+        if not isinstance(answer, Answered):
+            return Blame.SILENCE if answer.kind is FailureKind.TIMEOUT else Blame.OVERLOAD
+        if not is_there(answer):
+            return Blame.CLIENT if answer.status == 429 else Blame.OVERLOAD
+        if answer.status < 500:
+            return Blame.MESSAGE
+        # Each probe of a consumer that is not idempotent costs a dead letter.
+        return Blame.HANDLER if self.rules.idempotent else Blame.OVERLOAD
 
     @property
     def _is_alone(self) -> bool:
@@ -545,9 +624,9 @@ class Plan:
             self.endings.delivered.append(position)
         self._leave(position)
 
-    def _failed(
+    def _failed(  # noqa: PLR0913  the last three are keywords
         self, flight: Flight, trial: Trial, answer: Answer, outcome: Outcome, now_s: float,
-        chance: float, *, was_held: bool, company: int = 0,
+        chance: float, *, was_held: bool, company: int = 0, repeatable: bool = True,
     ) -> None:  # fmt: skip
         """Have a message wait once more, or die.
 
@@ -574,7 +653,10 @@ class Plan:
             self._leave(trial.position)
             return
         reason: DeathReason | None
-        if not company and self._gives_up(answer, outcome, now_s):
+        may_repeat = repeatable or not may_have_been_processed(answer, self.rules.answers)
+        if not may_repeat:
+            reason, company = "answer" if isinstance(answer, Answered) else "attempts", 0
+        elif not company and self._gives_up(answer, outcome, now_s):
             reason = "answer"
         else:
             counted, age_s = attempts - spared, self._aged.aged_s(now_s) - trial.aged_s
@@ -586,7 +668,7 @@ class Plan:
                 status = answer.status if isinstance(answer, Answered) else 0
                 dead = Dead(
                     trial.position, reason, status, last_words(answer), attempts, trial.first_s,
-                    now_s, spared, trial.aged_s, now_s + (self._asked_s(answer) or 0.0),
+                    now_s, spared, trial.aged_s, now_s + (self._asked_s(answer) or 0.0), may_repeat,
                 )  # fmt: skip
                 self.endings.die(dead)
             else:
@@ -623,6 +705,9 @@ class Plan:
         """
         if dead.position > 0:
             self.aside.add(dead.position)
+        if not dead.repeatable:
+            self._unburied.append(dead)
+            return
         due_s = now_s + min(self.rules.backoff.longest_s, 1.0 + len(self.aside))
         due_s = max(due_s, dead.not_before_s)
         self.backlog.wait(
@@ -631,6 +716,17 @@ class Plan:
                 delivered=self.hold.delivered, not_before_s=due_s,
             )
         )  # fmt: skip
+
+    @property
+    def has_unburied(self) -> bool:
+        """Whether a message that must not be repeated waits for room among the dead letters."""
+        return bool(self._unburied)
+
+    def bury_unburied(self) -> None:
+        """Try again to make dead letters of those messages."""
+        unburied, self._unburied = self._unburied, []
+        for dead in unburied:
+            self.endings.die(dead)
 
     # --- For the next leader ----------------------------------------------------------------------
 

@@ -97,6 +97,12 @@ def read_redirect(
     return Redirect(leads_to, _why_not_done(place, asked))
 
 
+def is_login_page(leads_to: str) -> bool:
+    """Return whether a `Redirect.leads_to` has the path of a login page."""
+    path = leads_to.partition("://")[2].partition("/")[2]
+    return _LOGIN.search(unquote(path).lower()) is not None
+
+
 def _why_not_done(place: SplitResult, asked: Sequence[_AskedAddress]) -> str:
     """Return why a request that led to `place` is not done, or nothing if it is.
 

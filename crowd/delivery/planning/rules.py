@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
+from crowd.config import options
 from crowd.delivery.planning.backoff import Backoff
 from crowd.delivery.planning.order import Order
 from crowd.delivery.planning.outcome import Meanings
@@ -37,6 +38,7 @@ class Rules(msgspec.Struct, frozen=True):
     order: Order = Order()
     holds_dead: bool = False
     batch: BatchBounds | None = None
+    idempotent: bool = True
 
     @classmethod
     def from_definition(cls, definition: ConsumerDefinition) -> Rules:
@@ -53,4 +55,5 @@ class Rules(msgspec.Struct, frozen=True):
             order,
             definition.on_dead == "hold",
             batch,
+            options.IDEMPOTENT.of(definition),
         )

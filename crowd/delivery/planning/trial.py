@@ -70,6 +70,7 @@ class Flight(msgspec.Struct, frozen=True, gc=False):
     """An attempt under way: what it was before, when it began, and whether it is a probe.
 
     ``mates`` are the other messages of its request. ``delivered`` is how many messages were before it.
+    It is ``urgent`` if it went ahead of the breaker or the backlog for a waiting client.
     """
 
     trial: Trial
@@ -77,6 +78,7 @@ class Flight(msgspec.Struct, frozen=True, gc=False):
     probe: bool
     mates: tuple[Trial, ...] = ()
     delivered: int = 0
+    urgent: bool = False
 
 
 class Dead(msgspec.Struct, frozen=True, gc=False):
@@ -85,6 +87,7 @@ class Dead(msgspec.Struct, frozen=True, gc=False):
     It is not attempted again, but for one that only made room in the window: ``reason`` is
     ``window`` then, and its last answer is not known here. ``spared`` and ``aged_s`` are its trial's.
     ``not_before_s``: until then its consumer asked to be left alone, should it find no room as a letter.
+    One that is not ``repeatable`` is not attempted again even then.
     """
 
     position: Position
@@ -97,6 +100,7 @@ class Dead(msgspec.Struct, frozen=True, gc=False):
     spared: int
     aged_s: float
     not_before_s: float
+    repeatable: bool = True
 
 
 class Remembered(msgspec.Struct, frozen=True):

@@ -23,9 +23,13 @@ from crowd.http.client.exchange import NO_HEADERS, BareAnswer, Exchange
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.odd_head import mended
 from crowd.http.client.request import ENDING
+from crowd.http.client.response_slots import SMALL_BYTES
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from crowd.http.client.connection import ClientConnection
+    from crowd.http.client.response_slots import ResponseSlots
     from crowd.model.errors import AttemptFailedError
 
 ANSWER_BYTES_MAX: Final = 64 << 10
@@ -80,7 +84,12 @@ class Delivery(Exchange):
     """
 
     late = "no whole answer"
-    _body = b""
+    slots: ResponseSlots | None = None
+    """Limits how many large bodies are buffered at a time."""
+    on_slow_body: Callable[[], None] | None = None
+    """Called periodically while the body of an awaited 2xx response is still arriving."""
+    _body: list[bytes] | None = None
+    _body_bytes = 0
     _is_cut = False  # more of the body came than is kept
     _is_odd = False  # the head was written anew
     _seen = b""  # of a head that is not whole
@@ -120,11 +129,19 @@ class Delivery(Exchange):
             self.tell(answer)
         elif connection.flaw:
             connection.cut(FailureKind.MALFORMED, connection.flaw)
-        elif connection.received > ANSWER_BYTES_MAX + self.body_max:
+        elif self._is_too_long(connection):
             self._is_cut = True
             connection.whole = connection.head_whole  # to those who asked it is
             words = f"no end of the answer's head within {ANSWER_BYTES_MAX} bytes"
             connection.cut(FailureKind.MALFORMED, words)
+        elif self.slots is not None and self._body_bytes > SMALL_BYTES:
+            self.slots.acquire(connection)
+
+    def _is_too_long(self, connection: ClientConnection) -> bool:
+        """Return whether to stop reading. An awaited body's limit does not count its chunk framing."""
+        if self.awaited and connection.head_whole:
+            return self._is_cut or connection.received > ANSWER_BYTES_MAX + 2 * self.body_max
+        return connection.received > ANSWER_BYTES_MAX + (0 if self.awaited else self.body_max)
 
     def _mend(self, connection: ClientConnection) -> None:
         """Read a head that llhttp refused, and others understand, once it is whole."""
@@ -144,9 +161,12 @@ class Delivery(Exchange):
         pieces, connection.pieces = connection.pieces, []
         body_max = self.body_max or (PIECE_BYTES_MAX if connection.status >= 300 else 0)
         if body_max:
-            body = b"".join([self._body, *pieces])
-            self._body = body[:body_max]
-            self._is_cut |= len(body) > body_max
+            data = b"".join(pieces)
+            kept = data[: body_max - self._body_bytes]
+            self._body = self._body or []
+            self._body.append(kept)
+            self._body_bytes += len(kept)
+            self._is_cut |= len(kept) < len(data)
         else:
             self._is_cut = True
 
@@ -161,6 +181,8 @@ class Delivery(Exchange):
         """Tell of a tail. Of a failure's body the beginning is wanted, as it may say what was wrong."""
         if connection.status < 400 and not self.awaited and self._is_told(connection):
             self.tell(self._answer(connection))
+        elif self.on_slow_body is not None and connection.status // 100 == 2:
+            self.on_slow_body()
 
     def _is_told(self, connection: ClientConnection) -> bool:
         """Whether the answer's head is there, and says what became of the request."""
@@ -169,4 +191,7 @@ class Delivery(Exchange):
 
     def _answer(self, connection: ClientConnection) -> KeptAnswer:
         """Return the answer as far as it came."""
-        return KeptAnswer(connection, self._body, whole=connection.whole and not self._is_cut)
+        if self.slots is not None:
+            self.slots.release(connection)
+        body, self._body = b"".join(self._body or ()), None
+        return KeptAnswer(connection, body, whole=connection.whole and not self._is_cut)

@@ -20,6 +20,8 @@ import msgspec
 from crowd.model.message import MARKS, VERSION_FIELD
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from crowd.model.message import Message, Position
 
 _TOKEN = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+\Z")
@@ -68,7 +70,8 @@ class Naming(msgspec.Struct, frozen=True, gc=False):
     """What tells a consumer which message this is: the same id at every attempt (I4).
 
     ``replay`` says that an operator had it delivered again, ``awaited`` that a producer waits for
-    the answer, which is to be kept.
+    the answer, which is to be kept. ``on_slow_body`` is called while a successful response's body is
+    still arriving. A request that is not ``repeatable`` is never sent twice within one attempt.
     """
 
     id: str
@@ -76,6 +79,8 @@ class Naming(msgspec.Struct, frozen=True, gc=False):
     attempt: int
     replay: bool = False
     awaited: bool = False
+    repeatable: bool = True
+    on_slow_body: Callable[[], None] | None = None
 
 
 def parse_destination(url: str, path: str | None, *, keeps_host: bool = False) -> HTTPAddress:

@@ -66,6 +66,8 @@ class Cluster:
         self.held = False
         self._gathers = False
         self.reads = 0
+        self.formats = self
+        self.old_members = ""
         self.append(Birth("leads", "0123abcd", (Member("a", "", bytes(16)),), 1))
         self.append(OpenSession("a", bytes(16)))
         self.session = SessionId(self.ledger.applied_index)
@@ -121,6 +123,9 @@ class Cluster:
         ]
 
     # The leadership that the dispatcher uses.
+
+    def obstacle(self, version):
+        return self.old_members
 
     def may_attempt(self):
         return self.leads and self.quorum

@@ -6,16 +6,17 @@ import pytest
 
 from crowd.delivery.awaited import (
     ASKED_MAX,
-    BODY_BYTES_MAX,
     KEPT_BYTES_MAX,
     KEPT_MAX,
     KEPT_S,
     LOOK_EVERY_S,
+    PINNED_BYTES_MAX,
+    PINNED_S,
     UNKNOWN,
     Awaited,
     Ending,
-    ending_of,
 )
+from crowd.delivery.client_response import ending_of
 from crowd.delivery.planning.outcome import Answered
 from crowd.ledger.records import Records
 from crowd.model.command import Dismiss, Settle, Skip
@@ -99,16 +100,32 @@ def test_a_leader_that_is_none_any_more_tells_all_that_it_does_not_know():
     assert (awaited.asked, awaited.kept) == (0, 0)
 
 
-def test_i7_what_is_kept_is_bounded_in_number_and_bytes():
+def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
     awaited = Awaited()
     for position in range(1, KEPT_MAX + 3):
+        ask(awaited, position)
         deliver(awaited, position)
     assert awaited.kept == KEPT_MAX
     assert ask(awaited, 2, end="delivered") == [Ending("delivered")]
-    large = Ending("delivered", 200, (), bytes(BODY_BYTES_MAX))
+    large = Ending("delivered", 200, (), bytes(1 << 20))
     for position in range(1000, 1000 + KEPT_MAX):
+        ask(awaited, position)
         deliver(awaited, position, ending=large)
-    assert awaited.kept == KEPT_BYTES_MAX // BODY_BYTES_MAX
+    assert awaited.kept == KEPT_BYTES_MAX >> 20
+
+
+def test_response_is_not_evicted_before_its_client_asks():
+    awaited, large = Awaited(), Ending("delivered", 200, (), bytes(16 << 20))
+    count = 0
+    while awaited.has_room_for(large):
+        count += 1
+        deliver(awaited, count, ending=large)
+    assert count == PINNED_BYTES_MAX >> 24
+    assert awaited.has_room_for(DONE), "an error still fits"
+    assert ask(awaited, 1, now_s=PINNED_S - 0.1, end="delivered")[0] is large
+    assert awaited.has_room_for(large)
+    ask(awaited, 99, now_s=PINNED_S + 0.1)
+    assert awaited.kept == KEPT_BYTES_MAX >> 24, "nobody asked for the others in time"
 
 
 def test_i7_who_waits_is_bounded_and_those_whose_time_is_over_make_room():
@@ -137,12 +154,12 @@ def test_what_is_passed_back_of_an_answer():
 
 
 @pytest.mark.parametrize("coding", [b"gzip, chunked", b"gzip", b"chunked, chunked"])
-def test_an_answer_in_another_coding_than_chunked_is_left_out(coding):
+def test_response_in_another_coding_than_chunked_becomes_502(coding):
     """Without its field nobody could read the body."""
     headers = [(b"transfer-encoding", coding), (b"A", b"b")]
-    assert ending_of("delivered", 200, headers, b"\x1f\x8b") == Ending("delivered")
+    assert ending_of("delivered", 200, headers, b"\x1f\x8b").status == 502
     twice = [(b"Transfer-Encoding", b"gzip"), (b"Transfer-Encoding", b"chunked")]
-    assert ending_of("delivered", 200, twice, b"\x1f\x8b") == Ending("delivered")
+    assert ending_of("delivered", 200, twice, b"\x1f\x8b").status == 502
 
 
 @pytest.mark.parametrize(
@@ -150,11 +167,11 @@ def test_an_answer_in_another_coding_than_chunked_is_left_out(coding):
     [
         ([(b"A", b"b")] * 256, b""),
         ([(b"A", bytes(33 << 10))], b""),
-        ([], bytes(BODY_BYTES_MAX + 1)),
     ],
 )
-def test_an_answer_over_the_bounds_is_left_out(headers, body):
-    assert ending_of("dead", 422, headers, body) == Ending("dead")
+def test_response_with_too_many_headers_becomes_502(headers, body):
+    ending = ending_of("dead", 422, headers, body)
+    assert (ending.state, ending.status) == ("dead", 502)
 
 
 # --- On the leader ----------------------------------------------------------------------------------
@@ -275,7 +292,7 @@ def test_a_death_without_a_letter_is_told_to_nobody():
     node.pass_s(1)
     assert told == []
     node.dispatcher.unlead()
-    assert told == [UNKNOWN]
+    assert told == [], "the client's node asks the next leader"
 
 
 def test_of_a_message_without_a_mark_it_is_told_that_it_was_delivered():

@@ -153,7 +153,7 @@ def test_a_down_consumer_is_probed_with_one_message_alone():
     node.pass_s(10)
     first, *probes = positions(node)
     assert first == [1, 2, 3]
-    assert probes[:4] == [[4], [5], [6], [7]]
+    assert probes[:4] == [[1]] * 4
     assert all(len(probe) == 1 for probe in probes)
     node.answer = lambda *_: OK
     node.pass_s(20)
@@ -202,7 +202,7 @@ def test_a_batch_refused_as_a_whole_by_a_consumer_that_refuses_everything():
     cluster, node = led(held, answer=lambda *_: answers[0])
     cluster.accept(*[b"%d" % n for n in range(1, 501)])
     node.pass_s(10)
-    assert len(node.batches) < 40
+    assert len(node.batches) < 30 + 2 * 10, "two probes a second"
     answers[0] = OK
     node.pass_s(120)
     assert cluster.ledger.lowest_watermark == 500

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import formatEvent, globalLogPublisher
 
-from crowd.delivery.awaited import BODY_BYTES_MAX
+from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
 from crowd.delivery.courier import make_courier
 from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
@@ -282,6 +282,7 @@ def test_a_large_answer_that_is_waited_for_is_not_kept(reactor, consumer, size):
     answer = awaited(reactor, consumer, head + bytes(size))
     assert answer.status == 200
     assert (answer.whole is not None) == (size == BODY_BYTES_MAX)
+    assert answer.dropped == ("" if size == BODY_BYTES_MAX else TOO_LARGE)
 
 
 def test_an_event_has_no_answer_for_the_producer(reactor, consumer):
@@ -359,4 +360,4 @@ def test_a_batch_that_is_answered_with_a_redirect(reactor, consumer, form):
 def test_a_cut_answer_that_is_waited_for(reactor, consumer):
     """The producer hears that it was delivered, and no half of a page."""
     head = b"HTTP/1.1 201 Made\r\nContent-Length: 10\r\n\r\nhalf"
-    assert awaited(reactor, consumer, head, timeout_us=300_000) == Answered(201)
+    assert awaited(reactor, consumer, head, timeout_us=300_000) == Answered(201, dropped=INCOMPLETE)

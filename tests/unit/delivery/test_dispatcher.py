@@ -548,7 +548,7 @@ def test_what_ended_after_it_was_told_is_told_no_more():
 def test_stopping_tells_the_next_leader_what_waits():
     """A restart resets no backoff."""
     cluster = Cluster(consumer("c", retry=Retry(60_000_000, 1.0, 60_000_000, 10**12, jitter=0.0)))
-    node = Node(cluster, answer=lambda *_: DOWN)
+    node = Node(cluster, answer=lambda *_: Answered(503))
     node.dispatcher.lead()
     cluster.accept(b"one")
     node.pass_s(0.5)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.awaited import UNKNOWN, ending_of
+from crowd.delivery.awaited import UNKNOWN
+from crowd.delivery.client_response import ending_of
 from crowd.delivery.own_answers import ASK_S, LOOK_MAX
 from crowd.delivery.planning.outcome import Answered
 from crowd.model.command import Control, Skip
@@ -17,7 +18,10 @@ pytestmark = pytest.mark.usefixtures("both_ways")
 FIRST = ConsumerId(1)
 MADE = Answered(201, whole=(((b"Location", b"/orders/1"),), b"made"))
 REFUSED = Answered(422, whole=(((b"A", b"b"),), b"no"))
-TOLD = {each.status: [ending_of("delivered", each.status, *each.whole)] for each in (MADE, REFUSED)}
+TOLD = {
+    201: [ending_of("delivered", 201, *MADE.whole)],
+    422: [ending_of("rejected", 422, *REFUSED.whole)],
+}
 
 
 def posted(body=b"x"):

@@ -94,7 +94,7 @@ def test_a_consumer_that_refused_much_is_held_when_it_refuses_all():
     (progress,) = api.node.dispatcher.progress()
     assert progress.held == "answered 422"
     new = [body for body in api.node.bodies("c")[tried:] if body.startswith(b"good")]
-    assert len(new) < 500, "it is asked once a second"
+    assert len(new) < 320 + 2 * 180, "two probes a second"
     assert {letter.words for letter in api.cluster.ledger.letters.values()} <= {""}
     letters = len(api.cluster.ledger.letters)
     api.is_down = False

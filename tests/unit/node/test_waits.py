@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import random
+
 import msgspec
 import pytest
 
 from crowd.delivery.awaited import Awaited, Ending
-from crowd.model.command import Define, Settle
+from crowd.model.command import Define, RaiseFormat, Reject, Settle
 from crowd.model.message import ConsumerId, Position
+from crowd.node.response_transfer import ResponseReceiver
 from crowd.node.waits import WAITS_MAX, EngineWaits
-from crowd.raft.wire import ANSWER_BYTES_BEFORE, Await, AwaitEnded
+from crowd.raft.wire import ANSWER_BYTES_BEFORE, ANSWER_BYTES_MAX, Await, AwaitEnded, ResponsePart
 from tests.unit.raft.cluster import LEADS, REST_API, Cluster
 
 DONE = Ending("delivered", 201, ((b"X-A", b"b"),), b"made")
@@ -67,7 +70,39 @@ def test_a_long_answer_goes_to_those_that_take_it(cluster):
     cluster.engines[cluster.leader].formats.heard(old, 1)
     told = [wait(cluster, name, 1) for name in (new, old)]
     cluster.run(0.1)
-    assert told == [[long], [Ending("delivered")]]
+    assert told[0] == [long]
+    assert [(each.state, each.status) for each in told[1]] == [("delivered", 502)]
+
+
+def test_large_responses_reach_a_follower_in_parts(cluster):
+    cluster.fill(2)
+    bodies = [random.Random(seed).randbytes(ANSWER_BYTES_MAX + seed) for seed in (1, 700_001)]
+    endings = [Ending("delivered", 200, DONE.headers, body) for body in bodies]
+    told = [wait(cluster, cluster.followers[0], position) for position in (1, 2)]
+    cluster.run(0.1)
+    for position, ending in enumerate(endings, 1):
+        end(cluster, position, ending)
+    cluster.run(0.5)
+    assert told == [[ending] for ending in endings]
+    assert cluster.waits[cluster.leader]._sender.queued_bytes == 0
+
+
+def test_member_of_the_previous_release_gets_502_for_a_large_response(cluster):
+    cluster.fill(1)
+    end(cluster, 1, Ending("delivered", 200, (), bytes(ANSWER_BYTES_MAX + 1)))
+    cluster.engines[cluster.leader].formats.heard(cluster.followers[0], 2)
+    told = wait(cluster, cluster.followers[0], 1)
+    cluster.run(0.1)
+    assert [(each.state, each.status) for each in told] == [("delivered", 502)]
+
+
+def test_part_that_is_out_of_sequence_completes_no_response():
+    receiver = ResponseReceiver()
+    first, last = (ResponsePart(1, 1, "delivered", 200, (), b"ab", 4, at) for at in (0, 2))
+    assert receiver.receive("a", last) is None
+    assert receiver.receive("a", first) is None
+    assert receiver.receive("b", last) is None
+    assert receiver.receive("a", last).body == b"abab"
 
 
 def test_time_that_is_over(cluster):
@@ -146,14 +181,44 @@ def test_a_producer_that_is_gone_gives_its_place_back(cluster, leads):
     waits.leave(Position(7), FIRST, waiting[0])
 
 
-def test_a_leader_that_dies_ends_the_waits(cluster):
+def test_wait_continues_with_the_next_leader(cluster):
     cluster.fill(1)
-    follower = cluster.followers[0]
-    told = wait(cluster, follower, 1, within_s=60.0)
+    told = [wait(cluster, name, 1, within_s=60.0) for name in cluster.followers]
     cluster.crash(cluster.leader)
     cluster.run(5)
-    assert told == [None]
-    assert cluster.waits[follower].tally.unknown == 1
+    assert told == [[], []]
+    end(cluster, 1)
+    cluster.run(0.1)
+    assert told == [[DONE], [DONE]]
+
+
+@pytest.mark.parametrize("fails_over", [True, False])
+@pytest.mark.parametrize(
+    ("outcome", "expected"),
+    [(Settle(FIRST, ((1, 1),)), ("delivered", 502)), (Reject(FIRST, (1,), False), ("rejected", 0))],
+)
+def test_client_whose_response_is_lost_learns_the_outcome(cluster, outcome, expected, fails_over):
+    """From the next leader, or from its own node's ledger when the wait ends. It never gets crowd's 200."""
+    cluster.fill(1)
+    leader = cluster.engines[cluster.leader]
+    leader.propose(RaiseFormat(3))
+    told = wait(cluster, cluster.followers[0], 1, within_s=8.0)
+    cluster.run(0.3)
+    leader.propose(outcome)
+    cluster.run(0.3)
+    if fails_over:
+        cluster.crash(cluster.leader)
+    cluster.run(5 if fails_over else 8)
+    assert [(each.state, each.status) for each in told] == [expected]
+
+
+def test_stopping_node_still_returns_responses_that_arrive_soon(cluster):
+    cluster.fill(2)
+    told = [wait(cluster, cluster.leader, position, within_s=60.0) for position in (1, 2)]
+    cluster.waits[cluster.leader].drain()
+    end(cluster, 1)
+    cluster.run(2.1)
+    assert told == [[DONE], [None]]
 
 
 def test_a_node_that_does_not_lead_says_so(cluster):

@@ -20,7 +20,7 @@ from tests.unit.workers.in_memory import Node
 from tests.unit.workers.pair import settle
 
 OK = Answered(200)
-NAMING = Naming("0123abcd-0000000000000007", 7, 2, True, True)
+NAMING = Naming("0123abcd-0000000000000007", 7, 2, True)
 
 
 def said(answer):
@@ -105,6 +105,13 @@ def test_an_answer_is_the_same_at_its_end(stage, answer):
     settle(stage.clock)
     assert list(map(said, stage.answers)) == [answer]
     assert not stage.own.attempts
+
+
+@pytest.mark.parametrize("marks", [{"awaited": True}, {"repeatable": False}])
+def test_awaited_and_unrepeatable_requests_are_sent_by_the_node_itself(stage, marks):
+    stage.courier.attempt_stored(stored(b"one"), Naming(NAMING.id, 7, 1, **marks))
+    settle(stage.clock)
+    assert (len(stage.own.attempts), stage.theirs) == (1, [])
 
 
 def test_each_attempt_has_its_own_answer(stage):

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.delivery.planning.hold import SACRIFICED_AT, SACRIFICED_S, Hold
+from crowd.delivery.planning.hold import SACRIFICED_AT, SACRIFICED_S, Blame, Hold
 from crowd.model.definition import Breaker
 
 USUAL = Breaker()
@@ -61,19 +61,39 @@ def test_a_share_that_somebody_set_holds_it_though_some_are_delivered():
     assert not unset.held
 
 
-def test_pauses_grow_for_what_failed_and_stay_short_for_what_is_new():
+def test_probe_interval_grows_with_the_outage_and_not_with_the_number_of_probes():
     hold = Hold(USUAL)
     fail(hold, 1, 100.0, at_once=True)
-    now_s, pauses = 100.0, []
-    for _ in range(8):
-        assert hold.new_s == now_s + 1.0
-        pauses.append(hold.until_s - now_s)
-        now_s = hold.until_s
-        hold.probe_failed(now_s, "still")
-    assert pauses == [1, 2, 4, 8, 16, 32, 60, 60]
-    assert hold.lived(now_s) is True
-    fail(hold, 1, 900.0, at_once=True)
-    assert hold.until_s == 901.0, "the next hold begins anew"
+    for outage_s, pause_s in [(1, 1), (1, 1), (2, 1), (10, 2.5), (10, 2.5), (100, 25), (900, 60)]:
+        hold.probe_failed(100.0 + outage_s, "still")
+        assert hold.new_s == hold.until_s == 100.0 + outage_s + pause_s
+    assert hold.lived(1_100.0) is True
+    fail(hold, 1, 2_000.0, at_once=True)
+    assert hold.until_s == 2_001.0, "the next outage starts with the shortest interval"
+
+
+@pytest.mark.parametrize(
+    ("blames", "asked_s", "outage_s", "second_in_s"),
+    [
+        (Blame.CONSUMER, None, 600, None),
+        (Blame.SILENCE, None, 10, None),
+        (Blame.SILENCE, None, 600, 0),
+        (Blame.OVERLOAD, None, 10, 0),
+        (Blame.OVERLOAD, 30, 10, None),
+        (Blame.OVERLOAD, 30, 600, 0),
+        (Blame.CLIENT, 30, 10, 30),
+        (Blame.MESSAGE, None, 10, 0),
+    ],
+)
+def test_second_probe_follows_if_the_oldest_message_may_be_at_fault(
+    blames, asked_s, outage_s, second_in_s
+):
+    hold = Hold(USUAL)
+    hold.failed(1, 0.0, "down", asked_s, at_once=True)
+    hold.probe_failed(outage_s, "down", asked_s, blames=blames, has_other=True)
+    assert (hold.new_s - outage_s if hold.skips_ahead else None) == second_in_s
+    hold.probe_failed(outage_s, "down", asked_s, blames=blames, has_other=True)
+    assert not hold.skips_ahead
 
 
 def test_a_head_of_a_line_is_given_up_after_ten_refusals_and_five_minutes_and_no_second_one():

@@ -191,7 +191,7 @@ def downed(concurrency=4, **rules):
 
 
 def test_a_consumer_that_is_down_is_probed_and_not_flooded():
-    """A minute's outage costs one attempt a second, each with a message that was not tried yet."""
+    """A minute's outage costs some fifteen attempts, all with the oldest message."""
     plan, now_s = downed()
     assert plan.waiting <= 13
     assert plan.next_attempt(now_s) is None
@@ -202,11 +202,11 @@ def test_a_consumer_that_is_down_is_probed_and_not_flooded():
             tried.append(position)
             assert plan.in_flight == 1
             plan.answered(position, DOWN, now_s, 0.99)
-    assert 55 <= len(tried) == len(set(tried)) <= 60
+    assert tried == [1] * 15
 
 
 def test_what_failed_already_probes_with_growing_pauses():
-    """Where nothing new comes, an outage of ten minutes costs some fifteen attempts."""
+    """Where nothing new comes, the pause is a quarter of the outage so far, from a second to a minute."""
     plan = plan_of(4)
     plan.take(positions(1, 12))
     now_s, at_s = 0.0, []
@@ -216,10 +216,9 @@ def test_what_failed_already_probes_with_growing_pauses():
             plan.answered(position, Answered(500), now_s, 0.99)
         now_s = max(now_s, plan.next_due_s())
     probes = at_s[12:]
-    assert [later - earlier for earlier, later in pairwise(probes)][:6] == [
-        2.0, 4.0, 8.0, 16.0, 32.0, 60.0
-    ]  # fmt: skip
-    assert len(probes) < 16
+    assert probes[::2] == probes[1::2], "each round has the oldest message and another one"
+    for earlier, later in pairwise(probes[::2]):
+        assert later - earlier == pytest.approx(min(60.0, max(1.0, earlier / 4)))
 
 
 def test_a_success_has_all_that_waited_go_on_in_order():
@@ -237,7 +236,7 @@ def test_a_success_has_all_that_waited_go_on_in_order():
             plan.answered(position, OK, now_s, 0.5)
     came = [position for wave in waves for position in wave][:waited]
     assert came == sorted(came)
-    assert max(came) < probe
+    assert probe < min(came)
     assert [len(wave) for wave in waves[:3]] == [2, 4, 5], "the probe was the one"
 
 

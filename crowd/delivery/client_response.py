@@ -1,0 +1,99 @@
+"""The response for a client that waits for the API: the API's own, or an explicit error.
+
+crowd's 200 never replaces a response that the API gave in time. If that response cannot be
+returned, the client gets a 502 that says what happened to the write.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.delivery.awaited import Ending
+from crowd.delivery.planning.outcome import Answered, in_words
+from crowd.http.server.problems import NO_RESPONSE, RESPONSE_UNAVAILABLE, problem_reply
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from crowd.delivery.awaited import Field, State
+    from crowd.delivery.planning.outcome import Answer
+    from crowd.model.definition import ConsumerDefinition
+
+BODY_BYTES_MAX: Final = 16 << 20
+"""Largest response body that is returned. It is buffered until the outcome is in the log."""
+
+FIELDS_MAX: Final = 256
+HEAD_BYTES_MAX: Final = 32 << 10
+"""Limits of a response's headers: the peer protocol's count, and the size of a request's head."""
+
+TOO_LARGE: Final = f"its response is over {BODY_BYTES_MAX >> 20} MiB"
+INCOMPLETE: Final = "its response is a stream, or did not arrive completely"
+NO_MEMORY: Final = "this node is already buffering too many large responses"
+LOST: Final = "its response was lost between crowd's nodes"
+
+_OUTCOMES: Final = {
+    "rejected": "The API rejected the write",
+    "dead": "The write failed and is kept as a dead letter",
+}
+_HOP_BY_HOP: Final = frozenset({
+    b"connection", b"keep-alive", b"proxy-connection", b"proxy-authenticate", b"te",
+    b"trailer", b"transfer-encoding", b"upgrade",
+})  # fmt: skip
+_SET_BY_CROWD: Final = frozenset({b"content-length", b"date", b"idempotent-replayed"})
+
+
+def gets_original_request(definition: ConsumerDefinition) -> bool:
+    """Return whether a consumer gets the client's own request, so that its response fits the client."""
+    is_http = definition.url.startswith(("http://", "https://"))
+    return is_http and definition.form == "request" and definition.batch is None
+
+
+def response_to(state: State, answer: Answer) -> Ending:
+    """Return the result for the client of an attempt that left its message in `state`."""
+    if isinstance(answer, Answered) and answer.whole is not None:
+        return ending_of(state, answer.status, *answer.whole)
+    if isinstance(answer, Answered) and answer.dropped:
+        return unavailable(state, answer.dropped)
+    return Ending(state)
+
+
+def ending_of(state: State, status: int, headers: Iterable[Field], body: bytes) -> Ending:
+    """Return the result that carries a complete response.
+
+    End-to-end headers keep their order and case, and ``Via`` is added. Hop-by-hop headers and
+    those that only crowd may set are removed.
+    """
+    lowered = [(name.lower(), name, value) for name, value in headers]
+    codings = [value.strip().lower() for low, _, value in lowered if low == b"transfer-encoding"]
+    if codings not in ([], [b"chunked"]):
+        return unavailable(state, "its response has a transfer coding other than chunked")
+    dropped = _HOP_BY_HOP | _SET_BY_CROWD
+    for low, _, value in lowered:
+        if low == b"connection":
+            dropped |= {token.strip().lower() for token in value.split(b",")}
+    kept = [
+        (name, value)
+        for low, name, value in lowered
+        if low not in dropped and not low.startswith(b"crowd-")
+    ]
+    kept.append((b"Via", b"1.1 crowd"))
+    size = sum(len(name) + len(value) for name, value in kept)
+    if len(kept) > FIELDS_MAX or size > HEAD_BYTES_MAX:
+        return unavailable(state, "its response has too many headers")
+    return Ending(state, status, tuple(kept), body)
+
+
+def unavailable(state: State, reason: str) -> Ending:
+    """Return the 502 that replaces a response which cannot be returned."""
+    outcome = _OUTCOMES.get(state, "The write was done")
+    detail = f"{outcome}, but {reason}. A route with `store = false` passes any response through"
+    reply = problem_reply(RESPONSE_UNAVAILABLE, detail)
+    return Ending(state, reply.status, reply.headers, reply.body)
+
+
+def no_response(state: State, answer: Answer | None = None) -> Ending:
+    """Return the 504 for a write that was sent, may have been processed, and is not repeated."""
+    cause = "still in flight" if answer is None else in_words(answer).partition(":")[0]
+    detail = f"the request was sent ({cause}). Check whether it was processed before you repeat it"
+    reply = problem_reply(NO_RESPONSE, detail)
+    return Ending(state, reply.status, reply.headers, reply.body)

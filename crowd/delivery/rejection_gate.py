@@ -1,0 +1,73 @@
+"""Delays a write for the other consumers while the API may still reject it.
+
+On a route with ``answer = "upstream"``, a write that the client saw rejected did not happen, so an
+audit trail or a queue must not get it. The delay ends when the API's outcome is in the log, or when
+the client gets crowd's 200. It is at most the route's `wait`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.model.errors import MalformedMessageError
+from crowd.model.message import ANSWER_MARK, ConsumerId, glance, pack_headers
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from crowd.delivery.awaited import Awaited
+    from crowd.delivery.ports import LedgerView
+    from crowd.model.message import Position
+
+POLL_S: Final = 0.01
+"""How soon a delayed write is examined again."""
+
+_MARK: Final = pack_headers([ANSWER_MARK])[1:]
+_HEAD_BYTES_MAX: Final = 64 << 10
+"""A stored message's headers end within this many bytes."""
+
+
+class RejectionGate:
+    """The gate of one consumer. `stored` reads a message, or returns None if it is unreadable."""
+
+    def __init__(
+        self, consumer: ConsumerId, ledger: LedgerView, awaited: Awaited,
+        stored: Callable[[Position], bytes | None],
+    ) -> None:  # fmt: skip
+        self._consumer = consumer
+        self._ledger = ledger
+        self._awaited = awaited
+        self._stored = stored
+
+    def passing(self, pending: Sequence[Position], old_through: Position, now_s: float) -> int:
+        """Return how many of the `pending` messages may be delivered now, counted from the first.
+
+        Clients of messages up to `old_through` have had time to ask for the API's response.
+        """
+        if len(self._ledger.consumers) > 1:
+            for count, position in enumerate(pending):
+                is_new = position > old_through
+                may_wait = is_new or (self._awaited.asked and self._awaited.is_asked_for(position))
+                if may_wait and self._is_undecided(position, now_s, is_new=is_new):
+                    return count
+        return len(pending)
+
+    def _is_undecided(self, position: Position, now_s: float, *, is_new: bool) -> bool:
+        api = self._responder(position)
+        if api is None or api == self._consumer or api not in self._ledger.consumers:
+            return False
+        if self._ledger.is_settled(api, position):
+            return False
+        may_ask = is_new and not self._awaited.is_decided(api, position)
+        return may_ask or self._awaited.asks(api, position, now_s)
+
+    def _responder(self, position: Position) -> ConsumerId | None:
+        """Return the consumer whose response the message's client gets as its own, if any."""
+        stored = self._stored(position)
+        if stored is None or stored.find(_MARK, 0, _HEAD_BYTES_MAX) < 0:
+            return None  # nearly always, and without decoding
+        try:
+            marks, _ = glance(stored)
+        except MalformedMessageError:
+            return None
+        return ConsumerId(int(marks[1][1])) if marks[:1] == (ANSWER_MARK,) and marks[1:] else None

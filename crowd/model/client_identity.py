@@ -1,0 +1,28 @@
+"""Identifies the API's client by the credentials in a request's headers. crowd does not verify them."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from crowd.model.codec import pack
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+_CREDENTIALS: Final = (b"authorization", b"api-key", b"apikey", b"auth-token", b"access-token")
+"""Endings of header names: ``X-Api-Key`` and ``X-Shopify-Access-Token`` match."""
+
+
+def client_identity(headers: Iterable[tuple[bytes, bytes]], *, with_cookies: bool) -> bytes:
+    """Return a digest of the credential headers, or nothing if there are none.
+
+    The order and case of header names do not matter.
+    """
+    found = [
+        (lowered, value)
+        for name, value in headers
+        if (lowered := name.lower()).endswith(_CREDENTIALS)
+        or (with_cookies and lowered == b"cookie")
+    ]
+    return sha256(pack(sorted(found))).digest() if found else b""

@@ -1,0 +1,111 @@
+"""Transfers large responses from the leader to the node that has the client's connection.
+
+The peer link also carries heartbeats and entries, so a response is sent in parts, and the next part
+only when the previous one is acknowledged. One response at a time goes to each peer, so the receiver
+buffers at most one.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from crowd.delivery.awaited import Ending
+from crowd.raft.wire import ResponsePart
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.model.clock import Clock, Timer
+    from crowd.raft.wire import AwaitPart
+
+PARTS_SINCE: Final = 3
+"""Peers that support this log format understand `ResponsePart`."""
+
+PART_BYTES: Final = 256 << 10
+"""The size in which the link writes large frames anyway."""
+
+QUEUED_BYTES_MAX: Final = 128 << 20
+"""Responses queued for all peers: eight of the largest."""
+
+ACK_WITHIN_S: Final = 3.0
+"""After this long without an acknowledgement the link is dead, and the peer's queue is dropped."""
+
+
+class _Transfer(msgspec.Struct):
+    position: int
+    consumer: int
+    ending: Ending
+    offset: int = 0
+
+
+class ResponseSender:
+    """The leader's side. `send` writes a message to a peer."""
+
+    def __init__(self, clock: Clock, send: Callable[[str, ResponsePart], object]) -> None:
+        self._clock = clock
+        self._send = send
+        self._queues: dict[str, deque[_Transfer]] = {}
+        self._timeouts: dict[str, Timer] = {}
+        self.queued_bytes = 0
+
+    def start(self, peer: str, position: int, consumer: int, ending: Ending) -> bool:
+        """Queue a response for a peer; return False if the memory limit does not allow it."""
+        if self.queued_bytes + len(ending.body) > QUEUED_BYTES_MAX:
+            return False
+        self.queued_bytes += len(ending.body)
+        queue = self._queues.setdefault(peer, deque())
+        queue.append(_Transfer(position, consumer, ending))
+        if len(queue) == 1:
+            self._send_part(peer, queue[0])
+        return True
+
+    def acknowledged(self, peer: str, ack: AwaitPart) -> None:
+        """Send the part after the one that the peer acknowledged."""
+        queue = self._queues.get(peer)
+        if not queue or (queue[0].position, queue[0].consumer) != (ack.position, ack.consumer):
+            return
+        self._timeouts.pop(peer).cancel()
+        queue[0].offset += PART_BYTES
+        if queue[0].offset >= len(queue[0].ending.body):
+            self.queued_bytes -= len(queue.popleft().ending.body)
+        if queue:
+            self._send_part(peer, queue[0])
+
+    def _send_part(self, peer: str, transfer: _Transfer) -> None:
+        ending, offset = transfer.ending, transfer.offset
+        self._timeouts[peer] = self._clock.callLater(ACK_WITHIN_S, self._give_up, peer)
+        part = ResponsePart(
+            transfer.position, transfer.consumer, ending.state, ending.status,
+            ending.headers if offset + PART_BYTES >= len(ending.body) else (),
+            ending.body[offset : offset + PART_BYTES], len(ending.body), offset,
+        )  # fmt: skip
+        self._send(peer, part)
+
+    def _give_up(self, peer: str) -> None:
+        """Drop a peer's queue. Its clients get an error when their waits end."""
+        del self._timeouts[peer]
+        self.queued_bytes -= sum(len(each.ending.body) for each in self._queues.pop(peer))
+
+
+class ResponseReceiver:
+    """The follower's side: reassembles one response at a time."""
+
+    def __init__(self) -> None:
+        self._source: tuple[str, int, int, int] | None = None
+        self._body = bytearray()
+
+    def receive(self, peer: str, part: ResponsePart) -> Ending | None:
+        """Return the response if this part completes it. A part that is out of sequence is ignored."""
+        source = peer, part.position, part.consumer, part.total
+        if part.offset == 0:
+            self._source, self._body = source, bytearray()
+        if source != self._source or part.offset != len(self._body):
+            return None
+        self._body += part.body
+        if len(self._body) < part.total:
+            return None
+        body, self._source, self._body = self._body, None, bytearray()
+        return Ending(part.state, part.status, part.headers, bytes(body))

@@ -1,0 +1,85 @@
+"""Writes a large buffered response to a client with backpressure, within a memory limit.
+
+A response that is written in one piece is copied into the transport and has no deadline for progress.
+A stream sends the same bytes in chunks, and ends when a client stops reading.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.http.client.head import AnswerHead
+from crowd.http.server.reply import phrase
+from crowd.http.server.stream import Stream
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.http.server.fields import Field
+    from crowd.http.server.reply import Reply
+    from crowd.http.server.request import Request
+    from crowd.model.clock import Clock
+
+CHUNK_BYTES: Final = 256 << 10
+"""Responses up to this size are written in one piece, and larger ones in chunks of this size."""
+
+UNSENT_BYTES_MAX: Final = 128 << 20
+"""Large responses that clients are still reading, per process: eight of the largest."""
+
+
+class LargeResponses:
+    """The large responses that are being written."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.unsent_bytes = 0
+
+    def send(self, request: Request, reply: Reply, extra: tuple[Field, ...]) -> bool:
+        """Start to write a response; return False if the memory limit does not allow it."""
+        size = len(reply.body)
+        if self.unsent_bytes + size > UNSENT_BYTES_MAX:
+            return False
+        self.unsent_bytes += size
+
+        def release() -> None:
+            self.unsent_bytes -= size
+
+        fields = [*reply.headers, (b"Content-Length", b"%d" % size), *extra]
+        head = AnswerHead(reply.status, phrase(reply.status), fields, size, False, False)
+        _BodyWriter(self._clock, request, reply.body, release).stream.begin(head)
+        return True
+
+
+class _BodyWriter:
+    """A `crowd.http.server.stream.Source` for a body that is in memory."""
+
+    def __init__(
+        self, clock: Clock, request: Request, body: bytes, release: Callable[[], None]
+    ) -> None:
+        self._clock = clock
+        self._body = body
+        self._release = release
+        self._offset = 0
+        self._is_paused = False
+        self.stream = Stream(request, self)
+
+    def go(self) -> None:
+        self._clock.callLater(0, self._write)  # within this call the stream buffers every write
+
+    def pauseProducing(self) -> None:  # noqa: N802  Twisted's name
+        self._is_paused = True
+
+    def resumeProducing(self) -> None:  # noqa: N802  Twisted's name
+        self._is_paused = False
+        self._write()
+
+    def over(self, *, whole: bool) -> None:  # noqa: ARG002  the interface
+        self._body = b""
+        self._release()
+
+    def _write(self) -> None:
+        while not self._is_paused and self._offset < len(self._body):
+            start, self._offset = self._offset, self._offset + CHUNK_BYTES
+            self.stream.write(self._body[start : self._offset])
+        if self._offset >= len(self._body):
+            self.stream.end()

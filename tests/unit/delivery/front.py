@@ -1,0 +1,80 @@
+"""A leader in front of an API, with clients that wait for the API's response."""
+
+from __future__ import annotations
+
+from crowd.delivery.planning.outcome import Answered
+from crowd.model.definition import Answers
+from crowd.model.message import (
+    ANSWER_MARK,
+    ConsumerId,
+    Message,
+    Position,
+    encode_message,
+    wait_mark,
+)
+from tests.unit.delivery.rig import OK, Cluster, Node, consumer
+
+API = ConsumerId(1)
+NOT_IDEMPOTENT = (("idempotent", "false"),)
+
+
+def response(status, **more):
+    return Answered(status, whole=((), b"from the API"), **more)
+
+
+class Front:
+    """`respond` maps a request's body to the API's response. Other consumers accept everything."""
+
+    def __init__(self, respond, *others, **definition):
+        self.respond = respond
+        self.definition = consumer("api", **{"answers": Answers(), **definition})
+        self.cluster = Cluster(self.definition, *others)
+        self.ledger = self.cluster.ledger
+        self.lead()
+
+    def lead(self):
+        self.node = Node(self.cluster, answer=self._answer)
+        self.node.dispatcher.lead()
+        self.pass_s = self.node.pass_s
+
+    def fail_over(self):
+        self.node.dispatcher.unlead()
+        self.lead()
+
+    def _answer(self, name, message, _naming):
+        if not name.startswith("api"):
+            return OK
+        return self.respond(message[0].body if isinstance(message, list) else message.body)
+
+    def store(self, body, *marks, user=b"", method=b"POST", target=b"/orders"):
+        headers = (*(((b"Authorization", user),) if user else ()), *marks)
+        message = Message(method, target, headers, body, 1, b"192.0.2.1", b"http")
+        self.cluster.accept(encode_message(message))
+
+    def post(self, body, *, own=True, within_s=10.0, **request):
+        """Store a write and wait for it. Returns a list that receives the state and the status."""
+        self.store(body, *((ANSWER_MARK,) if own else ()), wait_mark(API), **request)
+        got, now_s, position = [], self.cluster.clock.seconds(), Position(self.ledger.tip)
+        self.node.dispatcher.awaited.ask(
+            API, position, "a", lambda ending: got.append((ending.state, ending.status)),
+            now_s, now_s + within_s, self.ledger.ended_as(API, position),
+        )  # fmt: skip
+        return got
+
+    def call(self, body, **request):
+        """Post a write, and return its result after a fifth of a second."""
+        got = self.post(body, **request)
+        self.pass_s(0.2)
+        return got[0] if got else None
+
+    @property
+    def breaker(self):
+        return self.node.dispatcher.progress()[0].breaker
+
+    @property
+    def received(self):
+        return self.node.bodies("api")
+
+
+BUFFERED = ("unknown", 0)
+"""The result for which the client gets crowd's own 200."""

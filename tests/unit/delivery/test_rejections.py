@@ -1,0 +1,126 @@
+"""A write whose rejection the client received is never reported as delivered or performed later."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.config.replays import new_replay
+from crowd.delivery.client_response import TOO_LARGE
+from crowd.delivery.planning.outcome import Answered
+from crowd.ledger.standings import standing_of
+from crowd.model.command import Replay
+from crowd.model.definition import BatchBounds
+from tests.unit.delivery.front import API, BUFFERED, Front, response
+from tests.unit.delivery.rig import DOWN, consumer
+
+
+def shop(body):
+    return response(402 if body == b"bad" else 201), 0.05
+
+
+def replay_all(front):
+    replay = new_replay(front.definition, "api-replay", (), "100/s", 1, front.ledger.tip)
+    front.cluster.define(replay)
+    front.pass_s(5)
+    return front.node.bodies("api-replay")
+
+
+@pytest.mark.parametrize("own", [True, False])
+def test_rejected_write_is_not_replayed_after_a_failover(own):
+    front = Front(shop)
+    assert front.call(b"bad", own=own) == ("rejected" if own else "dead", 402)
+    assert front.call(b"good", own=own) == ("delivered", 201)
+    front.fail_over()
+    assert replay_all(front) == [b"good"]
+    assert front.received == []
+    assert standing_of(front.ledger, 1).state == ("rejected" if own else "dead")
+    assert front.ledger.ended_as(API, 2) == "delivered"
+
+
+def test_log_format_is_raised_only_by_the_first_rejection():
+    front = Front(shop)
+    front.call(b"good")
+    assert front.ledger.format == 1
+    front.call(b"bad")
+    assert front.ledger.format == 3
+
+
+def test_rejection_is_a_dead_letter_while_a_member_is_too_old():
+    front = Front(shop)
+    front.cluster.old_members = "b runs an older crowd"
+    assert front.call(b"bad") == ("dead", 402)
+    assert (front.ledger.format, len(front.ledger.letters), front.received) == (1, 1, [b"bad"])
+
+
+def test_operator_can_replay_the_dead_letter_of_a_rejected_write():
+    front = Front(shop)
+    front.call(b"bad", own=False)
+    front.respond = lambda _: response(201)
+    front.cluster.append(Replay(API, (1,)))
+    front.pass_s(1)
+    assert front.ledger.ended_as(API, 1) == "delivered"
+
+
+@pytest.mark.parametrize(
+    "audit", [{}, {"order": "path"}, {"batch": BatchBounds("ndjson", 5, linger_us=0)}]
+)
+def test_other_consumers_get_only_the_writes_that_were_not_rejected(audit):
+    front = Front(shop, consumer("audit", **audit))
+    front.pass_s(2)
+    for body in (b"one", b"bad", b"two"):
+        front.post(body)
+    front.pass_s(0.5)
+    assert front.node.bodies("audit") == [b"one", b"two"]
+    front.cluster.define(consumer("later"))
+    front.pass_s(0.5)
+    assert front.node.bodies("later") == [b"one", b"two"]
+
+
+def test_other_consumers_are_not_delayed_while_the_api_is_down():
+    front = Front(lambda _: DOWN, consumer("audit"))
+    for number in range(20):
+        assert front.call(b"%d" % number) == BUFFERED
+        assert len(front.node.bodies("audit")) == number + 1
+
+
+def test_other_consumers_wait_no_longer_than_the_client():
+    front = Front(lambda _: (response(201), 60.0), consumer("audit"))
+    front.post(b"slow", within_s=3.0)
+    front.pass_s(2.9)
+    assert front.node.bodies("audit") == []
+    front.pass_s(0.3)
+    assert front.node.bodies("audit") == [b"slow"]
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (response(303, leads_to="http://api/orders/1"), ("delivered", 303)),
+        (response(302, leads_to="http://api/accounts/login/"), ("rejected", 302)),
+        (response(308, leads_to="http://api/orders/"), ("rejected", 308)),
+        (Answered(200, dropped=TOO_LARGE), ("delivered", 502)),
+        (Answered(422, dropped=TOO_LARGE), ("rejected", 502)),
+    ],
+)
+def test_state_says_whether_the_write_was_done(answer, expected):
+    front = Front(lambda _: answer)
+    assert front.call(b"x") == expected
+    assert front.ledger.ended_as(API, 1) == expected[0]
+
+
+def test_outcome_for_a_waiting_client_is_proposed_without_a_timer():
+    front = Front(lambda _: (response(201), 0.001))
+    got = front.post(b"x")
+    front.pass_s(0.004, step=0.0005)
+    assert got == [("delivered", 201)]
+
+
+def test_outcomes_that_end_during_a_commit_share_one_entry():
+    front = Front(lambda body: (response(201), 0.01 * int(body)))
+    front.cluster.held = True
+    results = [front.post(b"%d" % number) for number in range(1, 5)]
+    front.pass_s(0.06)
+    front.cluster.commit()
+    front.pass_s(0.02)
+    assert results == [[("delivered", 201)]] * 4
+    assert front.cluster.settled("api") == [(1, 1), (2, 4)]

@@ -1,0 +1,81 @@
+"""Rejected writes in the ledger: their keys, their limit, and checkpoints."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.ledger import Ledger
+from crowd.ledger.rejections import Rejections
+from crowd.model.command import Accept, Define, RaiseFormat, Reject, Release, Settle
+from crowd.model.definition import KeyBounds
+from crowd.model.idempotency import keyed
+from tests.unit.delivery.rig import Cluster, consumer, stored
+
+
+@pytest.fixture
+def cluster():
+    made = Cluster(consumer("api"), consumer("audit"))
+    made.append(RaiseFormat(3))
+    made.append(Define("a", b"k" * 32, (), (), KeyBounds(count_max=320)))
+    return made
+
+
+def accept(cluster, key, request=0):
+    """Accept a message under a key, and return whether it was stored."""
+    cluster.number += 1
+    tip, number = cluster.ledger.tip, cluster.number
+    digests = b"%014d" % key + b"me" + b"%016d" % request
+    cluster.append(
+        Accept(cluster.session, number, number, (1,), (stored(b"x"),), keyed(0, digests))
+    )
+    return cluster.ledger.tip > tip
+
+
+def restart(cluster):
+    restored = Ledger()
+    restored.restore(cluster.ledger.capture())
+    assert restored.digest() == cluster.ledger.digest()
+    cluster.ledger = restored
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("request_number", [0, 1], ids=["same request", "corrected request"])
+@pytest.mark.parametrize("rejected", [1, 10, 11, 37, 55])
+def test_rejection_releases_its_key_and_no_other(cluster, rejected, request_number, restarts):
+    """The key may be in a sealed segment or in the open one, of either share."""
+    assert all(accept(cluster, key) for key in range(1, 56))
+    cluster.append(Reject(1, (rejected,), False))
+    if restarts:
+        restart(cluster)
+    assert [key for key in range(1, 56) if accept(cluster, key, request_number)] == [rejected]
+    assert not accept(cluster, rejected, request_number)
+    assert all(accept(cluster, key) for key in range(100, 600)), "the tombstone is evicted"
+    restart(cluster)
+
+
+def test_rejection_of_a_delivered_write_has_no_effect(cluster):
+    accept(cluster, 1)
+    cluster.append(Settle(1, ((1, 1),)))
+    cluster.append(Reject(1, (1, 2), False))
+    assert [cluster.ledger.ended_as(each, 1) for each in (1, 2)] == ["delivered", None]
+    assert not accept(cluster, 1)
+
+
+def test_released_rejection_is_not_reported_as_delivered(cluster):
+    accept(cluster, 1)
+    cluster.append(Reject(1, (1,), False))
+    restart(cluster)
+    assert [cluster.ledger.ended_as(each, 1) for each in (1, 2)] == ["rejected"] * 2
+    cluster.append(Release(cluster.ledger.applied_index))
+    restart(cluster)
+    assert cluster.ledger.ended_as(1, 1) == "settled"
+    assert accept(cluster, 1)
+
+
+def test_replays_cannot_start_before_rejections_that_were_dropped(cluster):
+    cluster.ledger._rejections = Rejections(ranges_max=100)
+    cluster.accept(*[b"x"] * 202)
+    cluster.append(Reject(1, tuple(range(1, 202, 2)), False))
+    assert cluster.ledger.replayable_after == 127
+    cluster.define(consumer("new"))
+    assert cluster.ledger.pending(3, 0, 1000) == list(range(128, 203, 2))

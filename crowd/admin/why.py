@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, succeed
 
+from crowd.config import options
 from crowd.delivery.planning.attempts import DELIVERED_MAX, EACH_MAX, FAILED_MAX
 from crowd.delivery.planning.outcome import Answered, in_words, last_words, printable
 from crowd.delivery.planning.trial import letter_place
@@ -161,8 +162,11 @@ class EngineWhy:
         log_us = self._engine.log_time_us()
         number = ledger.letter_at(consumer, position)
         letter = None if number is None else ledger.letters[number]
-        state = "delivered" if tried and tried[-1].is_done else standing.state
+        is_done = bool(tried) and tried[-1].is_done and standing.state != "rejected"
+        state = "delivered" if is_done else standing.state
         reason = _ended(standing.name, state, letter, tried)
+        if reason is not None and letter is not None and self._was_not_repeated(letter):
+            reason = _of_unrepeated(standing.name, letter)
         if reason is None:
             sought = SoughtMessage(position, position, tried)
             if letter is not None:
@@ -190,6 +194,13 @@ class EngineWhy:
             "letter": number,
             "last": last or ([] if letter is None else [_last_of(letter)]),
         }
+
+    def _was_not_repeated(self, letter: Letter) -> bool:
+        """Return whether a letter is dead because its consumer has `idempotent = false`."""
+        known = self._engine.ledger.consumers.get(letter.consumer)
+        if known is None or letter.state != "dead" or options.IDEMPOTENT.of(known.definition):
+            return False
+        return letter.status >= 500 or (letter.reason == "attempts" and not letter.status)
 
     def _reason(self, consumer: ConsumerId, sought: SoughtMessage) -> WaitReason:
         """Return why a message waits for a consumer."""
@@ -279,10 +290,25 @@ def _ended(
         answer = f": {in_words(tried[-1].answer)[:WORDS_MAX]}" if tried else ""
         do = f"If it is missing there, look for the id in {name}: it went along with the message"
         return WaitReason("delivered", f"{name} is done with it" + answer, do)
+    if state == "rejected":
+        why = "the API rejected it and the client got that response, so it is not sent again or replayed"
+        return WaitReason(
+            "rejected", why, "Nothing: the client can send it again, with the same key"
+        )
     if state == "settled":
         words = f"{name} gets it no more: it was delivered, skipped or purged, or a replay's filter left it out, and which of them is not kept"
         return WaitReason("settled", words, f"Look for the id in the log of {name}")
     return _of_dead(name, letter) if letter is not None and letter.state == "dead" else None
+
+
+def _of_unrepeated(name: str, letter: Letter) -> WaitReason:
+    failure = f"status {letter.status}" if letter.status else letter.words[:WORDS_MAX]
+    why = (
+        f"{name} may have processed it ({failure}) and has `idempotent = false`, so it is not "
+        f"retried. It is dead letter {letter.number}"
+    )
+    do = f"Check whether {name} did the work. If it did, purge the letter; if not, `crowd dead replay {letter.number}`"
+    return WaitReason("dead", why, do)
 
 
 def _of_dead(name: str, letter: Letter) -> WaitReason:

@@ -42,7 +42,8 @@ from crowd.delivery.planning.plan import Plan
 from crowd.delivery.planning.rules import Rules
 from crowd.delivery.planning.trial import letter_number, letter_place
 from crowd.delivery.ports import StoredCourier
-from crowd.delivery.rejection_gate import POLL_S, RejectionGate
+from crowd.delivery.rejection_gate import GATE_POLL_S, RejectionGate
+from crowd.delivery.replay_barrier import BARRIER_POLL_S, ReplayBarrier
 from crowd.delivery.reports import Reports, remembered_of
 from crowd.delivery.sieve import SIFT_EVERY_S, SIFTED_MAX, sieve_of
 from crowd.delivery.trouble import Herald
@@ -164,6 +165,7 @@ class Lane:
     """What the ledger last said of news for it."""
     last_problem = ""
     _gives_way = False
+    _letters_skipped = False
     _opening_s: float | None = None  # when the next letter's key is looked for again
     _successes = 0  # deliveries that the circuit breaker has counted
     _takes_stored: StoredCourier | None = None  # its courier, if that decodes messages itself
@@ -192,7 +194,6 @@ class Lane:
         self._closed = False
         self._more = False
         self._letters_s = float("-inf")  # when letters are looked at again
-        self._letters_skipped = False
         self._lacking: dict[Position, None] = {}  # letters whose bytes are not here yet
         self._came = 0  # how many of those may be here by now
         self._rate_text = ""
@@ -225,11 +226,22 @@ class Lane:
             consumer, self.plan, around.awaited, ledger, around.clock, self._message
         )
         self._gate = RejectionGate(consumer, ledger, around.awaited, self._stored)
+        self._barrier = self._make_barrier()
         self._sought, self._sought_until_s = 0, now_s
         self._read: set[int] = set()  # letters whose keys are known, of those
         self._keys_unknown = rules.order.any and rules.holds_dead  # of letters from before
         self._told = leadership.proposed_index()  # what a lane before this one told the log, too
         self._make_courier()
+
+    def _make_barrier(self) -> ReplayBarrier | None:
+        """Return the barrier that keeps new messages behind replayed ones, if there is an order."""
+        order = self.plan.rules.order
+        if self.is_replay or not order.any:
+            return None
+        key = self._key if order.reads else None
+        barrier = ReplayBarrier(self.definition.name, self._around.ledger, self._stored, key)
+        self.plan.is_blocked = barrier.blocking
+        return barrier
 
     def _plan_from(
         self, rules: Rules, watermark: Position, now_s: float, remembered: Remembered | None
@@ -316,6 +328,9 @@ class Lane:
             plan.pass_over(known.passed)
         self._around.awaited.look(self.consumer, ledger, now_s)
         self._own.look(now_s)
+        if self._barrier is not None:
+            self._barrier.advance()
+            plan.unblock()
         self._look_at_letters(now_s)
         self._open_letters(now_s)
         if self._came:
@@ -340,7 +355,7 @@ class Lane:
         count = self._gate.passing(pending, self._own.old_through, now_s)
         if count == len(pending):
             return pending
-        self._read_from_s = now_s + POLL_S
+        self._read_from_s = now_s + GATE_POLL_S
         return pending[:count]
 
     def _sift(self, sieve: Sieve, now_s: float) -> None:
@@ -388,6 +403,9 @@ class Lane:
             dues.append(self._read_from_s)
         if self._letters_skipped:
             dues.append(self._letters_s)
+        if self._barrier is not None and (self._barrier.is_reading or plan.blocked):
+            delay_s = 0.0 if self._barrier.is_reading else BARRIER_POLL_S
+            dues.append(self._around.clock.seconds() + delay_s)
         dues += plan.endings.letters_due_s(), self._around.awaited.due_s(self.consumer)
         dues += self.flood.due_s(), self._opening_s, self._own.due_s()
         return min((due_s for due_s in dues if due_s is not None), default=None)

@@ -48,6 +48,10 @@ class ConsumerView(Protocol):
         """How it is delivered to; another object once it was redefined."""
 
     @property
+    def replay_of(self) -> str | None:
+        """The name of the consumer that this one is a replay for, if it is a replay."""
+
+    @property
     def paused(self) -> bool:
         """Whether an operator holds it."""
 

@@ -138,8 +138,11 @@ def _of_message(
     """Return why this message waits while others are attempted."""
     plan, name, position = lane.plan, lane.definition.name, sought.position
     if position in plan.aside:
-        why = f"{name} refused it, and there is no room for its dead letter: {lane.no_room}"
+        why = f"{name} did not accept it, and there is no room for its dead letter: {lane.no_room}"
         return WaitReason("no_room", why, "Replay or purge dead letters, or raise `dead.bytes`")
+    if sought.place in plan.blocked:
+        why = f"a replay for {name} still has to send earlier messages with the same `order` key"
+        return WaitReason("key", why, "Wait for the replay, or cancel it: see `crowd replay list`")
     trial = plan.trial_of(sought.place)
     if trial is not None and trial.attempts:
         return _of_trial(name, sought, max(0.0, trial.due_s - now_s))

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from crowd.delivery.ports import LedgerView
     from crowd.model.message import Position
 
-POLL_S: Final = 0.01
+GATE_POLL_S: Final = 0.01
 """How soon a delayed write is examined again."""
 
 _MARK: Final = pack_headers([ANSWER_MARK])[1:]

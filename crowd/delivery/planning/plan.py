@@ -33,12 +33,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from itertools import chain
-from typing import TYPE_CHECKING
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from crowd.delivery.planning.backlog import Backlog
+from crowd.delivery.planning.backlog import REMEMBERED_MAX, Backlog
 from crowd.delivery.planning.backoff import AnsweringClock
 from crowd.delivery.planning.concurrency import Concurrency
 from crowd.delivery.planning.death import end_of, judged
@@ -82,6 +82,9 @@ if TYPE_CHECKING:
     from crowd.delivery.planning.trial import DeathReason
     from crowd.model.message import Passed
 
+UNBLOCK_MAX: Final = 512
+"""Blocked messages examined per turn: about half a millisecond."""
+
 
 class Plan:
     """The state of one consumer's delivery, on the leader, for as long as it leads."""
@@ -111,6 +114,10 @@ class Plan:
         self.paused = False
         self.urgent: deque[Position] = deque()
         """Messages of waiting clients that go ahead of the breaker and the backlog."""
+        self.is_blocked: Callable[[bytes], object] | None = None
+        """Returns a true value for an ordering key whose messages must wait for a replay."""
+        self.blocked: dict[Position, Trial] = {}
+        """The first messages of those keys, in the order in which they were last examined."""
         self.revision = 0
         """Grows with all that the next leader should know of."""
         self._in_flight: dict[Position, Flight] = {}
@@ -390,6 +397,9 @@ class Plan:
         It is chosen anew once any attempt ends. Then it is a letter's turn, if one stood here.
         """
         backlog = self.backlog
+        if self.is_blocked is not None and self._waits_for_replay(trial):
+            self.blocked[trial.position] = trial
+            return True
         key = backlog.key_of(trial.position) if backlog.letters_known else None
         if key is None or all(
             backlog.key_of(each.position) != key
@@ -401,6 +411,19 @@ class Plan:
         if trial.position < 0:
             backlog.prefer_letter()
         return True
+
+    def _waits_for_replay(self, trial: Trial) -> bool:
+        key = self.backlog.key_of(trial.position)
+        return key is not None and self.is_blocked is not None and bool(self.is_blocked(key))
+
+    def unblock(self) -> None:
+        """Examine some of the messages that wait for a replay, and queue those that need not any more."""
+        for position in list(islice(self.blocked, UNBLOCK_MAX)):
+            trial = self.blocked.pop(position)
+            if position not in self.backlog.passed and self._waits_for_replay(trial):
+                self.blocked[position] = trial
+            else:
+                self.backlog.wait(trial)
 
     def _end(self, position: Position) -> Flight:
         """Count an attempt as under way no more."""
@@ -595,7 +618,7 @@ class Plan:
     @property
     def _is_alone(self) -> bool:
         """Whether messages wait in line, and none could be tried in place of the one that failed."""
-        return self.in_line > 0 and not self.backlog.has_new
+        return self.in_line > 0 and not (self.backlog.has_new or self.blocked)
 
     def _asked_s(self, answer: Answer) -> float | None:
         """Return for how long an answer asks to be left alone, as far as that is honoured."""
@@ -756,4 +779,4 @@ class Plan:
 
     def _kept_apart(self) -> Iterable[Trial]:
         """Return what is neither in the backlog nor in flight."""
-        return self._beside
+        return chain(self._beside, islice(self.blocked.values(), REMEMBERED_MAX))

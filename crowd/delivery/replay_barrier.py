@@ -1,0 +1,119 @@
+"""Keeps each ordering key's new messages behind its replayed ones.
+
+A replay is a consumer of its own. Without this barrier it would send an old write after a newer one
+for the same key, undoing an update or resurrecting a deleted resource.
+
+The barrier reads the keys of the replay's pending messages. A key is blocked until its last replayed
+message is settled. Until all keys are known, every key is blocked.
+
+A message can also be settled out of turn: by the replay's filter, an erasure or a rejection. So the barrier
+keeps every position of a key, not only the last.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from crowd.delivery.planning.backlog import READ_MAX
+from crowd.model.message import Position
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from crowd.delivery.ports import LedgerView
+    from crowd.model.message import ConsumerId
+
+POSITIONS_MAX: Final = 250_000
+"""Positions kept for one replay: 50 MB at worst. With more, all keys are blocked until the rest fits."""
+
+READ_BYTES_MAX: Final = 256 << 10
+"""Bytes of messages decoded per turn: about a millisecond."""
+
+BARRIER_POLL_S: Final = 0.02
+"""How often blocked messages are examined again."""
+
+
+class _ReplayKeys:
+    """The positions of each key in one replay, ascending, up to `cursor`."""
+
+    def __init__(self) -> None:
+        self.cursor = Position(0)
+        self.is_complete = False
+        self.positions: dict[bytes, list[Position]] = {}
+        self.count = 0
+
+
+class ReplayBarrier:
+    """The barrier of one consumer that has an order.
+
+    `stored` reads a message, or returns None if it is unreadable at the moment. `key` returns its
+    ordering key, and is None if all messages have the same one.
+    """
+
+    def __init__(
+        self, name: str, ledger: LedgerView, stored: Callable[[Position], bytes | None],
+        key: Callable[[bytes], bytes | None] | None,
+    ) -> None:  # fmt: skip
+        self._name = name
+        self._ledger = ledger
+        self._stored = stored
+        self._key = key
+        self._replays: dict[ConsumerId, _ReplayKeys] = {}
+        self._seen = (0, 0)  # the number of consumers and the newest id
+        self.is_reading = False
+        """Whether `advance` has more messages to read right away."""
+
+    def advance(self) -> None:
+        """Notice replays that began or ended, and read some more keys. Call it every turn."""
+        consumers = self._ledger.consumers
+        seen = len(consumers), next(reversed(consumers.keys()))  # type: ignore[call-overload]  # a dict
+        if seen != self._seen:
+            self._seen = seen
+            self._replays = {
+                number: self._replays.get(number) or _ReplayKeys()
+                for number, known in consumers.items()
+                if known.replay_of == self._name
+            }
+        self.is_reading = False
+        for replay, keys in self._replays.items():
+            if self._key is not None and not keys.is_complete:
+                self.is_reading |= self._read(replay, keys, self._key)
+
+    def _read(
+        self, replay: ConsumerId, keys: _ReplayKeys, key_of: Callable[[bytes], bytes | None]
+    ) -> bool:
+        """Read the next keys; return whether there are more to read now."""
+        if keys.count >= POSITIONS_MAX:
+            if self._ledger.watermark(replay) < keys.cursor:
+                return False
+            keys.positions, keys.count = {}, 0
+        pending = self._ledger.pending(replay, keys.cursor, READ_MAX)
+        keys.is_complete = not pending
+        read_bytes = 0
+        for position in pending:
+            stored = self._stored(position)
+            if stored is None:
+                return False
+            if (key := key_of(stored)) is not None:
+                keys.positions.setdefault(key, []).append(position)
+                keys.count += 1
+            keys.cursor = position
+            read_bytes += len(stored)
+            if read_bytes > READ_BYTES_MAX:
+                break
+        return bool(pending)
+
+    def blocking(self, key: bytes) -> ConsumerId | None:
+        """Return a replay that may still send a message with this key, or None."""
+        ledger = self._ledger
+        for replay, keys in self._replays.items():
+            if replay not in ledger.consumers or not ledger.consumers[replay].backlog:
+                continue
+            if not keys.is_complete:
+                return replay
+            positions = keys.positions.get(key, [])
+            while positions and ledger.is_settled(replay, positions[-1]):
+                positions.pop()
+            if positions:
+                return replay
+        return None

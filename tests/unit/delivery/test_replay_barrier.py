@@ -1,0 +1,94 @@
+"""While a period is replayed to an ordered consumer, each key's new messages wait for its old ones."""
+
+from __future__ import annotations
+
+import pytest
+
+from crowd.config.replays import new_replay
+from crowd.delivery import replay_barrier
+from crowd.model.command import Control, Dismiss, Erase, RaiseFormat
+from crowd.model.definition import BatchBounds
+from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored
+
+REPLAY = 2
+
+
+class Replaying:
+    """Ten versions each of /a and /b were delivered, and are now replayed at 5 a second."""
+
+    def __init__(self, text=None, **more):
+        definition = consumer("c", **{"order": "path", **more})
+        self.cluster = Cluster(definition)
+        self.lead()
+        for version in range(10):
+            self.write(b"/a", version)
+            self.write(b"/b", version)
+        self.node.pass_s(5)
+        self.node.attempts.clear()
+        self.cluster.define(new_replay(definition, "c-replay", (), "5/s", 1, 20, text))
+
+    def lead(self):
+        self.node = Node(self.cluster, answer=lambda *_: (OK, 0.01))
+        self.node.dispatcher.lead()
+
+    def write(self, path, version):
+        self.cluster.accept(stored(b"v%d" % version, path))
+
+    def versions(self, path):
+        return [int(each.body[1:]) for _, each, _ in self.node.attempts if each.target == path]
+
+
+@pytest.mark.parametrize(
+    "more", [{}, {"order": "all"}, {"batch": BatchBounds("ndjson", 4, linger_us=0)}]
+)
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_new_message_follows_the_replayed_ones_of_its_key(more, fails_over):
+    state = Replaying(**more)
+    state.write(b"/a", 10)
+    state.node.pass_s(2)
+    if fails_over:
+        state.node.dispatcher.unlead()
+        state.lead()
+    state.write(b"/a", 11)
+    state.node.pass_s(10)
+    versions = state.versions(b"/a")
+    assert versions == sorted(versions)
+    assert versions[-3:] == [9, 10, 11]
+
+
+def test_keys_that_are_not_in_the_replay_do_not_wait():
+    state = Replaying()
+    state.write(b"/c", 1)
+    state.node.pass_s(0.1)
+    assert state.versions(b"/c") == [1]
+
+
+def test_paused_replay_blocks_its_keys_until_it_is_cancelled():
+    state = Replaying()
+    state.cluster.append(Control(REPLAY, "pause"))
+    state.write(b"/a", 10)
+    state.node.pass_s(10)
+    assert state.versions(b"/a") == []
+    state.cluster.append(Dismiss(REPLAY, "drop"))
+    state.node.pass_s(0.1)
+    assert state.versions(b"/a") == [10]
+
+
+@pytest.mark.parametrize("how", ["erased", "filtered"])
+def test_key_stays_blocked_when_its_last_message_is_settled_out_of_turn(how):
+    state = Replaying(text="v8" if how == "filtered" else None)
+    state.write(b"/a", 10)
+    state.node.pass_s(0.5)
+    if how == "erased":
+        state.cluster.append(RaiseFormat(2))
+        state.cluster.append(Erase((19,)))
+    state.node.pass_s(10)
+    assert state.versions(b"/a")[-2:] == [8, 10]
+
+
+def test_replay_with_more_messages_than_the_barrier_keeps(monkeypatch):
+    monkeypatch.setattr(replay_barrier, "POSITIONS_MAX", 1)
+    state = Replaying()
+    state.write(b"/b", 10)
+    state.node.pass_s(10)
+    assert state.versions(b"/b") == list(range(11))

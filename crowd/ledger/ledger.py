@@ -347,7 +347,9 @@ class Ledger(Questions):
             self._rejections.forget(through)
 
     def _relocate(self, command: Relocate) -> None:
-        relocate(command, self.applied_index, self.consumers.values(), self._rows)
+        index = self.applied_index
+        adopted = relocate(command, index, self.consumers.values(), self._rows)
+        self._erasures.relocated(index, command.positions, adopted, self.beginning)
 
     def _accept(self, batch: Accept) -> None:
         session = self._sessions.get(batch.session)

@@ -483,7 +483,8 @@ def _as_define(fields: Any) -> Any:
     """Return a command's fields with the kind of a `Define`, if that is what it is or holds."""
     if fields[0] == DEFINE_WITH_OPTIONS:
         return (_DEFINE, *fields[1:])
-    if len(fields) == 3 and type(fields[2]) is tuple and fields[2][:1] == (DEFINE_WITH_OPTIONS,):
+    is_once = fields[0] == _ONCE and len(fields) == 3 and type(fields[2]) is tuple
+    if is_once and fields[2][:1] == (DEFINE_WITH_OPTIONS,):
         return (*fields[:2], _as_define(fields[2]))
     return fields
 

@@ -6,7 +6,16 @@ import pytest
 
 from crowd.ledger import Ledger
 from crowd.ledger.rejections import Rejections
-from crowd.model.command import Accept, Define, RaiseFormat, Reject, Release, Settle
+from crowd.model.command import (
+    Accept,
+    Define,
+    RaiseFormat,
+    Reject,
+    Release,
+    Settle,
+    decode_command,
+    encode_command,
+)
 from crowd.model.definition import KeyBounds
 from crowd.model.idempotency import keyed
 from tests.unit.delivery.rig import Cluster, consumer, stored
@@ -51,6 +60,12 @@ def test_rejection_releases_its_key_and_no_other(cluster, rejected, request_numb
     assert not accept(cluster, rejected, request_number)
     assert all(accept(cluster, key) for key in range(100, 600)), "the tombstone is evicted"
     restart(cluster)
+
+
+@pytest.mark.parametrize("position", range(1, 30))
+def test_position_is_not_mistaken_for_a_command_kind(position):
+    reject = Reject(1, (position,), False)
+    assert decode_command(encode_command(reject)) == reject
 
 
 def test_rejection_of_a_delivered_write_has_no_effect(cluster):

@@ -84,7 +84,7 @@ def test_what_clients_hear(tmp_path, workers):
 
 
 def test_a_leader_that_dies_while_the_upstream_works(tmp_path):
-    """The client hears crowd's answer, and the upstream has the order."""
+    """The client keeps waiting, and gets the response to the next leader's attempt."""
     shop = Shop()
     with serving(shop.app) as address:
         route = {"path": "/orders", "answer": "upstream", "wait": "1 min"}
@@ -100,12 +100,11 @@ def test_a_leader_that_dies_while_the_upstream_works(tmp_path):
             waiting.start()
             eventually("it is attempted", lambda: shop.came)
             nodes.kill(leader)
-            waiting.join(50)
-            ((status, headers, body),) = heard
-            assert (status, body) == (200, b'{"status": "OK"}')
-            assert headers["Crowd-State"] == "accepted"
             eventually("it is attempted again", lambda: len(shop.came) == 2)
             shop.go_on.set()
+            waiting.join(50)
+            ((status, headers, body),) = heard
+            assert (status, body, headers["Crowd-State"]) == (201, b"made", "delivered")
             assert nodes.post(follower, b"next", "/orders")[0] == 201
         finally:
             shop.go_on.set()

@@ -258,9 +258,9 @@ def _breaker(table: Table) -> Breaker:
         ratio=table.read("ratio", kinds.RATIO, 0.9, """
             The share of failures among the last 50 attempts that holds it, too. The default stands for none."""),
         first_us=table.read("first", kinds.DELAY, "1 s", """
-            How long a held consumer is left alone before the next try. The wait doubles with each failure."""),
+            The shortest interval between probes while the circuit breaker is open. It grows to a quarter of the outage so far."""),
         most_us=table.read("most", kinds.DELAY, "1 min", """
-            The longest of these waits; at least `breaker.first`."""),
+            The longest interval; at least `breaker.first`."""),
     )  # fmt: skip
     if 0 < breaker.most_us < breaker.first_us:
         table.problem("most", "at least breaker.first")

@@ -1,4 +1,4 @@
-"""Programs in several languages use a shop behind the README's first configuration, as they would the shop itself."""
+"""Programs in several languages use a shop behind a route that stores every write, as they would the shop itself."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench.answers.__main__ import README, first_configuration
+from tests.bench.answers.__main__ import storing_everything
 from tests.integration.applications import Recorder, serving
 from tests.integration.cluster import Nodes, eventually
 from tests.integration.shop import make_shop
@@ -23,7 +23,7 @@ TIMES = 100_000  # a name so often is less than 1 MiB, the default of `limits.bo
 def port(tmp_path_factory):
     """The port of a node that has the shop behind it."""
     with serving(make_shop()) as address:
-        content = first_configuration(README.read_text("utf-8"), address)
+        content = storing_everything(address)
         nodes = Nodes(tmp_path_factory.mktemp("clients"), size=1, extra=content)
         (node,) = nodes.nodes.values()
         yield int(node.http.rpartition(":")[2])

@@ -1,4 +1,4 @@
-"""An API's own tests, directly and behind the README's first configuration: its clients notice nothing.
+"""An API's own tests, directly and behind a route that stores every write: its clients notice nothing.
 
 The tests up to `test_what_differs` are those that somebody would write for the shop alone.
 """
@@ -13,7 +13,7 @@ from urllib.parse import urljoin
 import pytest
 import requests
 
-from tests.bench.answers.__main__ import README, first_configuration
+from tests.bench.answers.__main__ import storing_everything
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually
 from tests.integration.shop import make_shop
@@ -33,11 +33,11 @@ class Client(requests.Session):
 
 
 class Stage:
-    """The shop, and three nodes before it as the README has one."""
+    """The shop, and three nodes in front of it."""
 
     def __init__(self, directory, shop, address):
         self.shop, self.address = shop, address
-        content = first_configuration(README.read_text("utf-8"), address)
+        content = storing_everything(address)
         self.nodes = Nodes(directory, extra=content)
         leader = self.nodes.leader()
         follower = next(name for name in self.nodes.nodes if name != leader)

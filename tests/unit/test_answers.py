@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from tests.bench.answers import api, figures
-from tests.bench.answers.__main__ import README, first_configuration
 from tests.checker import Outage, lines
 
 KILL = Outage("http://127.0.0.1:1", since=100.0, until=105.0)
 
 
-def test_the_readmes_first_configuration_is_found():
-    """Unchanged, but for the API's address."""
-    text = README.read_text("utf-8")
-    content = first_configuration(text, "http://127.0.0.1:1")
-    assert content["route"][0]["upstream"] == content["consumer"][0]["url"] == "http://127.0.0.1:1"
-    assert content == first_configuration(
-        text.replace("//127.0.0.1:8080", "//127.0.0.1:1"), "http://127.0.0.1:1"
+def test_readme_begins_with_the_configuration_that_the_proxy_tests_run():
+    root = Path(__file__).parents[2]
+    readme, guide = (
+        (root / page).read_text("utf-8").partition("```toml\n")[2].partition("```")[0]
+        for page in ("README.md", "docs/how-to/reverse-proxy.md")
     )
+    assert readme == guide != ""
 
 
 def flask(orders):

@@ -1,9 +1,9 @@
-"""An ordinary API's answers behind the README's first configuration: what they cost the good messages.
+"""An ordinary API's answers behind a route that stores every write: what they cost the good messages.
 
     .venv/bin/python -m tests.bench.answers [--api flask|fastapi] [--answer crowd|upstream] [--kill]
                                             [--seconds 600] [--rate 100] [--bad 0.1] [--beside 60]
 
-Starts three nodes with the routes and consumers that the README puts in front of an existing API, and an API
+Starts three nodes with one route that has `answer = "upstream"`, and an API
 that answers each order as the order says: 201 to most, and to the share `--bad` what `api.ANSWERS` has: redirects,
 refusals, errors, a timeout. With `--kill` the leader is killed (SIGKILL) half way and started again after 3 s.
 For the seconds of `--beside` the same load goes there first, with good orders alone. With `--answer crowd` nobody hears
@@ -27,7 +27,6 @@ import subprocess
 import sys
 import tempfile
 import time
-import tomllib
 from collections import Counter
 from pathlib import Path
 
@@ -41,17 +40,14 @@ from tests.bench.steady import WARM_S, kill_the_leader
 from tests.checker import lines
 from tests.integration.cluster import Nodes, eventually, free_ports
 
-README = Path(__file__).parents[3] / "README.md"
 ARRIVED_WITHIN_S = 60.0
 """For the good orders that are left when the posting ends."""
 
 
-def first_configuration(readme, api):
-    """Return the README's configuration in front of an existing API, with the API at the URL `api`."""
-    behind = readme.partition("In front of an existing API")[2]
-    text = behind.partition("```toml\n")[2].partition("```")[0]
-    (consumer,) = tomllib.loads(text)["consumer"]
-    return tomllib.loads(text.replace(consumer["url"], api))
+def storing_everything(api):
+    """Return a configuration that stores every write for the API at the URL `api`, and returns its responses."""
+    route = {"path": "/<path:rest>", "reads": "proxy", "upstream": api, "answer": "upstream"}
+    return {"route": [route], "consumer": [{"name": "api", "url": api}]}
 
 
 class Stage:
@@ -59,7 +55,7 @@ class Stage:
 
     def __init__(self, directory, framework, answer=None):
         port = free_ports(4) + 30  # behind the three nodes
-        content = first_configuration(README.read_text("utf-8"), f"http://127.0.0.1:{port}")
+        content = storing_everything(f"http://127.0.0.1:{port}")
         if answer is not None:
             content["route"][0]["answer"] = answer
         self.log = str(Path(directory) / "api.jsonl")

@@ -18,6 +18,7 @@ from crowd.model.command import Accept, open_entry, read_command
 from tests.simulation import (
     delivery_checks,
     erasure_checks,
+    front_checks,
     key_checks,
     letter_checks,
     log_checks,
@@ -42,6 +43,7 @@ ROOMS = (
     node_checks,
     key_checks,
     wait_checks,
+    front_checks,
     erasure_checks,
     replay_checks,
     relocation_checks,
@@ -57,7 +59,7 @@ EVENTS = (
     "batch", "appended", "cut", "opened", "recovered", "led", "sent", "committed", "acknowledged", "refused",
     "accepted", "attempted", "passed_on", "arrived", "answering", "heard", "looked", "disk_failed", "ended",
     "taken", "answered", "restored", "ended_well", "not_healed", "told", "took", "settled",
-    "buried", "let_go", "released", "promoted", "reached", "covered", "waited", "stamped",
+    "buried", "let_go", "released", "promoted", "reached", "covered", "waited", "stamped", "rejected",
 )  # fmt: skip
 """What checks may have a method for; the story's are among them."""
 

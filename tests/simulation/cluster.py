@@ -21,6 +21,7 @@ from tests.simulation.checks import LOOK_EVERY_S, Checks
 from tests.simulation.consumers import Consumer
 from tests.simulation.disk import Garbled
 from tests.simulation.faults import Injector
+from tests.simulation.front import in_front
 from tests.simulation.key_checks import KeyStoresOnce
 from tests.simulation.log_checks import ElectionSafety
 from tests.simulation.network import Network
@@ -133,11 +134,12 @@ class Cluster:
         batches = random.Random(f"{plan.seed} {name} takes batches")
         definition = manners.plain(name, routes, self._consumer_chance, batches)
         chance = random.Random(f"{plan.seed} {name} manners")
-        if chance.random() >= plan.mannerly:
-            return definition
-        return manners.draw(
-            definition, chance, bent=plan.bent, messages=plan.messages, body_bytes=plan.body_bytes
-        )
+        if chance.random() < plan.mannerly:
+            definition = manners.draw(
+                definition, chance, bent=plan.bent, messages=plan.messages,
+                body_bytes=plan.body_bytes,
+            )  # fmt: skip
+        return in_front(definition, plan) if plan.front else definition
 
     def serve_replay(self, name, of):
         """Set up what a replay is delivered to: its consumer's service, of which it is told apart."""

@@ -8,6 +8,7 @@ whatever becomes of its process.
 
 from __future__ import annotations
 
+import msgspec
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.delivery.planning.outcome import Answered, Failed
@@ -36,7 +37,7 @@ class Request:
 
     __slots__ = (
         "aged_s", "consumer", "courier", "definition", "held", "items", "lane", "letter", "place",
-        "probe", "process", "said", "service", "started_s", "term",
+        "probe", "process", "said", "service", "started_s", "term", "urgent",
     )  # fmt: skip
 
     def __init__(self, courier, items):
@@ -54,7 +55,7 @@ class Request:
         flight = plan._in_flight[self.place]
         self.letter = letter_number(self.place)
         self.started_s = flight.started_s
-        self.probe = flight.probe
+        self.probe, self.urgent = flight.probe, flight.urgent
         self.held = plan.hold.held
         self.aged_s = plan.aged_s(self.started_s)
 
@@ -174,6 +175,13 @@ class Consumer:
 OK = Answered(200)
 
 
+def _with_body(answer, naming):
+    """Return a response as the HTTP client does: complete, if a client waits for it."""
+    if naming.awaited and isinstance(answer, Answered):
+        return msgspec.structs.replace(answer, whole=((), b""))
+    return answer
+
+
 class SimulatedCourier:
     """Brings one process's messages to one consumer."""
 
@@ -188,7 +196,8 @@ class SimulatedCourier:
     def attempt(self, message, naming):
         if not self.process.engine.may_attempt():
             return succeed(Failed(FailureKind.FENCED, "no majority heard of late"))
-        return self._send(((message, naming),)).addCallback(lambda answers: answers[0])
+        sent = self._send(((message, naming),))
+        return sent.addCallback(lambda answers: _with_body(answers[0], naming))
 
     def attempt_batch(self, items):
         """Make one attempt with many."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 
-from crowd.model.message import decode_message, encode_message, message_id
+from crowd.model.message import ANSWER_MARK, decode_message, encode_message, message_id
 from tests.simulation.check import Check
 
 STARVES_S = 4.0
@@ -17,6 +17,23 @@ FULL_LATE_S = 1.5
 """How late a door hears that a consumer is full: a look at the bounds each half second."""
 PARTIAL_BYTES = 4_096
 """What a ledger's count of bytes may be off by: entries that are settled in part."""
+
+
+def is_success(request, naming, answer):
+    """Return whether a response completes a write: a 2xx, or a redirect that a waiting client follows."""
+    status = getattr(answer, "status", 0)
+    return status // 100 == 2 or (status == 302 and naming.awaited)
+
+
+def _awaits_rejection(truth, lane):
+    """Return whether a client still waits for the API's response to the lane's next message."""
+    around = lane._around
+    if lane.consumer not in around.ledger.consumers:
+        return False
+    pending = around.ledger.pending(lane.consumer, lane.plan.cursor, 1)
+    if not (pending and around.awaited.is_asked_for(pending[0])):
+        return False
+    return ANSWER_MARK in decode_message(truth.positions[pending[0]][1]).headers
 
 
 class KeptUntilSettled(Check):
@@ -58,7 +75,7 @@ class EveryMessageEnds(Check):
 
     def answering(self, request, answers):
         for (_, naming), answer in zip(request.items, answers, strict=True):
-            if getattr(answer, "status", 0) // 100 == 2:
+            if is_success(request, naming, answer):
                 self._answered.add((request.service.name, naming.position))
 
     def settled(self, told, position):
@@ -229,7 +246,8 @@ class OrderKept(Check):
             return
         delivered = self._delivered.setdefault(request.lane, set())
         for (_, naming), answer in zip(request.items, answers, strict=True):
-            if getattr(answer, "status", 0) // 100 == 2:
+            status = getattr(answer, "status", 0)
+            if status // 100 == 2 or (naming.awaited and 300 <= status <= 499):  # a final response
                 delivered.add(naming.position)
 
     def arrived(self, request):
@@ -355,6 +373,8 @@ class NobodyStarves(Check):
             or service.mood_since_s > self.world.now - STARVES_S
             or lane.plan.held(self.world.now)[0]  # full, asked to wait, or with an open breaker
             or known.definition.on_dead == "hold"
+            or _awaits_rejection(self.truth, lane)
+            or lane.plan.blocked  # behind a replay
             or lane.plan.endings.proposed  # what is left is on its way into the log
         )
 
@@ -398,6 +418,7 @@ class StragglersPinNothing(Check):
             and service.mood == "well"
             and not lane.plan.held(self.world.now)[0]
             and engine.ledger.pending(lane.consumer, lane.plan.cursor, 1)
+            and not _awaits_rejection(self.truth, lane)
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.simulation.front_mutations import FRONT
 from tests.simulation.mutation import Mutation
 
 DELIVER = "crowd/delivery/"
@@ -13,6 +14,7 @@ OF_BATCHES = "tests/unit/delivery/test_batches.py::"
 OF_PLAN = "tests/unit/delivery/planning/test_plan.py::"
 
 DELIVERY = (
+    *FRONT,
     # --- What delivers ------------------------------------------------------------------------------
     Mutation(
         "a 503 delivers", "only a 2xx delivers", "crowd/delivery/planning/outcome.py",
@@ -136,7 +138,8 @@ DELIVERY = (
     ),
     Mutation(
         "letters beside their key", "of a key one thing at a time is under way", DELIVER + "planning/plan.py",
-        "            if not self._stands_beside(trial):\n", "            if True:\n", profile="letters",
+        "            if not self._stands_beside(trial):\n                return self._start(",
+        "            if True:\n                return self._start(", profile="letters",
     ),
     Mutation(
         "letters all at once", "letters of a key go one by one", DELIVER + "planning/letter_lines.py",
@@ -261,11 +264,11 @@ DELIVERY = (
     ),
     Mutation(
         "probe at once", "probes wait", DELIVER + "planning/hold.py",
-        "        self.new_s = now_s + max(self._first_s, least_s)\n", "        self.new_s = now_s\n", profile="trials",
+        "now_s + max(self._first_s, least_s) if is_quick else self.until_s", "now_s", profile="trials",
     ),
     Mutation(
-        "probes wait alike", "each pause is twice the one before", DELIVER + "planning/hold.py",
-        "self._first_s * 2.0 ** min(self._pauses, 64)", "self._first_s", profile="trials",
+        "probes wait alike", "the pause grows with the outage", DELIVER + "planning/hold.py",
+        "(now_s - self.since_s) * PAUSE_SHARE", "0", profile="trials",
     ),
     Mutation(
         "many probes", "one probe at a time", DELIVER + "planning/plan.py",
@@ -280,7 +283,7 @@ DELIVERY = (
     ),
     Mutation(
         "probes go step by step", "a burst that is refused holds up no other for long", DELIVER + "planning/hold.py",
-        "self.leap = 1 if for_any else min(2 * self.leap, LEAP_MAX)", "self.leap = 1",
+        "self.leap = min(2 * self.leap, LEAP_MAX)", "self.leap = 1",
         test="tests/unit/delivery/test_refusals.py::test_a_burst_that_is_refused_holds_up_no_other_for_long[many at once-422]",
     ),
     Mutation(

@@ -125,6 +125,12 @@ class KeyStoresOnce(Check):
             if life.position in self._lives:
                 self.fail(f"{words} is stored again; {life.position} is remembered")
 
+    def rejected(self, position, index, as_letter):
+        """A rejection releases its key: the next request with that key is stored."""
+        self._newest = {
+            name: life for name, life in self._newest.items() if life.position != position
+        }
+
     def _key(self, batch, one, place, named, again):
         """Look at one key of a request whose first message is at `place`."""
         at = place + named.place

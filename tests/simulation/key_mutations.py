@@ -103,8 +103,8 @@ KEYED = (
     ),
     Mutation(
         "a dropped segment is still found", "what goes leaves the index",
-        "crowd/ledger/key_index.py", "            del part[at : at + _ENTRY.size]\n",
-        "            pass\n", profile="keys",
+        "crowd/ledger/key_index.py", "        del part[at : at + _ENTRY.size]\n",
+        "        pass\n", profile="keys",
     ),
     # --- Whose keys go ------------------------------------------------------------------------------
     Mutation(

@@ -13,6 +13,7 @@ from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
 from crowd.model.quantity import rate_per_s
 from tests.simulation.check import Check
+from tests.simulation.front import ROUTE
 
 TOLERANCE_S = 0.001
 USUAL_MAX = 256
@@ -33,6 +34,18 @@ def is_ours(answer):
 def ends(definition, answer):
     """Tell whether a definition names a status as the end of its message, which is as good as a delivery."""
     return isinstance(answer, Answered) and str(answer.status) in definition.answers.dead
+
+
+def is_fronted(request):
+    """Return whether waiting clients may get this consumer's responses as their own.
+
+    Their rejections are no failures, and may reach the breaker up to a second late. ``front_checks``
+    has the invariants of such consumers.
+    """
+    cluster = request.process.node.cluster
+    return cluster.plan.front and not request.lane.is_replay and (
+        not request.definition.routes or ROUTE in request.definition.routes
+    )  # fmt: skip
 
 
 class _Pace:
@@ -64,6 +77,12 @@ class _Pace:
         """Pauses of the present hold so far."""
         self.paused_s = 0.0
         """When the last one began."""
+        self.opened_s = 0.0
+        """When the breaker opened."""
+        self.is_unreachable = False
+        """Whether the last probe got no connection."""
+        self.may_follow = False
+        """Whether the last probe was the first of its round, so that a second may follow at once."""
         self.was_held = False
         """Whether the lane before held the consumer, and nothing was delivered since."""
 
@@ -86,6 +105,9 @@ class PaceKept(Check):
             self.fail(
                 f"{len(pace.flying)} attempts at once at {name}; at most {definition.concurrency}"
             )
+        self._rate(pace, request)
+        if is_fronted(request):
+            return
         if pace.successes is not None and len(pace.flying) > pace.successes + 1:
             self.fail(
                 f"{len(pace.flying)} attempts at once at {name} after an outage and "
@@ -99,7 +121,6 @@ class PaceKept(Check):
                 f"{name} is attempted {until_s - request.started_s:.3f} s before the time that it "
                 "asked for"
             )
-        self._rate(pace, request)
 
     def _rate(self, pace, request):
         rate = request.definition.rate
@@ -157,8 +178,8 @@ class HoldsKept(Check):
     With the default number twice as many may be needed each time that it was held before.
     One is enough where the lane before held it, as this one knows from the log, or from that lane itself.
 
-    While it is held one attempt at a time is begun, with one message: a new one after the shortest pause,
-    and others after pauses that double.
+    While the breaker is open, one probe of one message is in flight at a time. A round has two probes at
+    most, and follows a pause. Without a connection it has one, and the pause is a quarter of the outage.
     """
 
     def __init__(self, checks):
@@ -174,7 +195,7 @@ class HoldsKept(Check):
             memory = request.process.engine.ledger.remembered(request.consumer)
             told = memory is not None and memory.opened > 0
             pace.was_held = told or self._held.get(request.consumer, False)
-        if not request.held:
+        if not request.held or is_fronted(request):
             return
         name, breaker = request.definition.name, request.definition.breaker
         if len(request.items) > 1:
@@ -182,11 +203,13 @@ class HoldsKept(Check):
         if pace.flying:
             self.fail(f"{name} is held, and two attempts are under way that began since")
         pace.flying[request] = request.started_s
-        is_new = not request.letter and request.items[0][1].attempt == 1
-        pause_us = breaker.first_us * (1 if is_new else 2 ** max(0, pace.pauses - 1))
-        due_s = pace.paused_s + min(breaker.most_us, pause_us) / 1e6
+        grown_us = (pace.paused_s - pace.opened_s) * 1e6 / 4 if pace.is_unreachable else 0
+        due_s = pace.paused_s + max(breaker.first_us, min(breaker.most_us, grown_us)) / 1e6
+        is_second = pace.may_follow and request.started_s < due_s - TOLERANCE_S
+        pace.may_follow = not is_second
         if (
             pace.pauses
+            and not is_second
             and request.started_s < due_s - TOLERANCE_S
             and not self._has_changed(request)
         ):
@@ -202,13 +225,14 @@ class HoldsKept(Check):
 
     def heard(self, request, answers):
         lane = request.lane
-        if lane._closed:
+        if lane._closed or is_fronted(request):
             return
         pace = self._paces[lane]
         pace.flying.pop(request, None)
         held, name = lane.plan.hold.held, lane.definition.name
         self._held[request.consumer] = held
         if is_ours(answers[0]):
+            pace.may_follow = True  # the same probe is made again
             return
         if any(map(is_delivered, answers)) or any(ends(lane.definition, a) for a in answers):
             pace.strays |= pace.together.union(request.positions)
@@ -225,6 +249,8 @@ class HoldsKept(Check):
                 self.fail(f"{name} took no message, and is held no more")
             if request.probe:
                 self._pause(pace)
+                pace.is_unreachable = getattr(answers[0], "kind", None) is FailureKind.CONNECT
+                pace.may_follow = pace.may_follow and not pace.is_unreachable
             return
         if not request.letter:
             says_more = request.position not in pace.failed
@@ -236,6 +262,7 @@ class HoldsKept(Check):
         self._judge(pace, lane, held=held)
         if held:
             self._pause(pace)
+            pace.opened_s, pace.is_unreachable, pace.may_follow = self.world.now, False, False
 
     def _pause(self, pace):
         pace.pauses += 1

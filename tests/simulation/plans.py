@@ -82,6 +82,8 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether nodes are of two versions (``versions``)."""
     workers: bool = False
     """Whether nodes have workers that make their attempts (``workers``)."""
+    front: bool = False
+    """Whether clients get an API's own responses, and consumers may not be idempotent (``front``)."""
 
 
 NETWORK = (
@@ -173,6 +175,11 @@ FAMILIES = {
         "consumer-skip", "letters-replay", "letters-elsewhere", "letters-purge", "cut-off",
         "kill", "half-open", "slow-network", "slow-disk", "slow-disk",
     ),
+    "front": (
+        "consumer-refusing", "consumer-refusing", "consumer-barring", "consumer-poison",
+        "consumer-failing", "consumer-gone", "consumer-gone", "consumer-mute", "consumer-alike",
+        "consumer-replay", "consumer-add", "letters-replay", "cut-off", "kill", "restart", "slow-disk",
+    ),
     "versions": (
         "restart", "restart", "restart-all", "kill", "power", "kill-all", "cut-off", "partition",
         "half-open", "replace-disk", "add-member", "slow-disk",
@@ -206,6 +213,7 @@ HUNTS = (
     "copies",
     "clocks",
     "workers",
+    "front",
     "torn", "rotten", "deposed", "relapse", "backlog", "birth", "room", "woken", "snapshots",
     "rosters", "stretches", "keys", "erased", "replays", "waiting", "versions", "ill", "thin", "filled", *BENTS,
 )  # fmt: skip
@@ -265,7 +273,7 @@ def make_plan(seed, *, profile=None, size=None):
         within_s=chance.choice((0.5, 2.0, 2.0, 4.0)),
         patience_s=chance.choice((0.7, 2.5, 5.0)),
         retention_us=5_000_000
-        if profile == "replays" and seed % 4
+        if profile in {"replays", "front"} and seed % 4
         else chance.choice((0, 0, 1_000_000)),
         checkpoint_entries=20
         if profile in {"snapshots", "letters"}
@@ -273,7 +281,8 @@ def make_plan(seed, *, profile=None, size=None):
         window=_window(profile, chance),
         mannerly=1.0 if profile in BENTS or profile == "waiting" else MANNERLY,
         bent=profile if profile in BENTS else "letters" if profile == "waiting" else "",
-        waits=_waits(seed, profile),
+        waits=_waits(seed, profile) or _front(seed, profile),
+        front=_front(seed, profile),
         mixed=_mixed(seed, profile),
         workers=_workers(seed, profile),
         **_keys(seed, profile),
@@ -293,7 +302,7 @@ def _added(seed, profile, names):
 def _keys(seed, profile):
     """Return how keys are used: in half of the seeds, and where a hunt is for them."""
     chance = random.Random(f"{seed} keys")
-    is_hunted = profile == "keys"
+    is_hunted = profile in {"keys", "front"}
     is_other = profile in HUNTS and profile != "erased"
     if not is_hunted and (is_other or chance.random() < 0.5):
         return {}
@@ -314,6 +323,13 @@ def _waits(seed, profile):
     if profile in HUNTS:
         return profile == "waiting"
     return random.Random(f"{seed} waits").random() < 0.25
+
+
+def _front(seed, profile):
+    """Return whether crowd stands in front of an API: in a sixth of the seeds, and in that hunt."""
+    if profile in HUNTS:
+        return profile == "front"
+    return random.Random(f"{seed} front").random() < 1 / 6
 
 
 def _mixed(seed, profile):

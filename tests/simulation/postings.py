@@ -17,6 +17,7 @@ import msgspec
 from crowd.config.policy import KeyPolicy, Policy
 from crowd.producers.door.door import Door
 from crowd.producers.route_doors import RouteDoors
+from tests.simulation.front import ROUTE
 from tests.simulation.manners import KEYS
 
 OPEN = ("/orders", "/leads")
@@ -24,6 +25,8 @@ SHOP, EVENTS = "/shop", "/events"
 KEYED_ROUTES = (SHOP, EVENTS)
 """Routes that are there where producers have keys; the first asks for a credential."""
 CREDENTIALS = ("till", "crawler")
+CLIENTS = ("", "ada", "bob", "session=cy", "session=di")
+"""Clients of an API behind an open route. Cookies identify one only where the response is returned."""
 GROUP_MAX = 9
 """Messages of a group: a batch is bounded by not many more (``sizes``)."""
 REUSED = 0.12
@@ -76,10 +79,11 @@ class Posting(msgspec.Struct, frozen=True):
 class Postings:
     """Draws postings, one after the other."""
 
-    def __init__(self, chance, groups):
+    def __init__(self, chance, groups, *, front=False):
         """`groups` is the share of requests that are many messages."""
         self._chance = chance
         self._groups = groups
+        self._front = front
         self._known = []
         """The scopes and keys that were drawn: (path, credential, text)."""
         self._keyed = []
@@ -97,12 +101,16 @@ class Postings:
             return _elsewhere(chance.choice(self._keyed[-12:]), number)
         path = SHOP if many else chance.choice((*OPEN, SHOP))
         credential = chance.choice(CREDENTIALS) if path == SHOP else ""
+        if self._front and path != SHOP:
+            credential = chance.choice(CLIENTS if path == ROUTE else CLIENTS[:-2])
         has_key = not many or chance.random() < 0.7
         text = ""
         if has_key:
             path, credential, text = self._key(number, path, credential, may_move=not many)
         headers = [host, (b"X-Key", b"%d" % (number % KEYS))]
-        if credential:
+        if credential.startswith("session="):
+            headers.append((b"Cookie", credential.encode()))
+        elif credential:
             headers.append((b"Authorization", b"Bearer " + credential.encode()))
         if has_key:
             quoted = b'"%b"' if number % 2 else b"%b"

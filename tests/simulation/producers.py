@@ -84,7 +84,7 @@ class Try:
             world = self.post.producers.world
             self.post.producers.checks.answered(process, self, wire)
             if process.waits is not None and wire[9:12] == b"200":
-                process.waits.wait(read_answer(self, wire).positions)
+                process.waits.wait(read_answer(self, wire).positions, self.post.posting.path)
             world.at(process.clock.look() + LATENCY_S, self.post.heard, self, wire)
 
 
@@ -211,6 +211,7 @@ class Producers:
         self.chance = chance
         self.patience_s = plan.patience_s
         self.keys = plan.keys
+        self._front = plan.front
         self.keyed_chance = random.Random(f"{plan.seed} keyed load")
         self.posts = []
         self.tries = {}
@@ -224,7 +225,7 @@ class Producers:
 
     def plan(self, times, routes, body_bytes):
         """Have a message posted at each of these times (seconds from now)."""
-        postings = self.keys and Postings(self.keyed_chance, self.keys.groups)
+        postings = self.keys and Postings(self.keyed_chance, self.keys.groups, front=self._front)
         for delay_s in times:
             route = routes[self.chance.randrange(len(routes))]
             number = len(self.posts)

@@ -6,7 +6,9 @@ requests say what they are, is checked with those of all consumers.
 
 from __future__ import annotations
 
+from crowd.model.message import decode_message
 from tests.simulation.check import Check
+from tests.simulation.delivery_checks import key_of
 
 
 class PeriodsAreReplayed(Check):
@@ -41,3 +43,29 @@ class PeriodsAreReplayed(Check):
                     f"{process.name}'s log begins at {process.journal.first_index}, behind {needed} "
                     f"of {told.name}"
                 )
+
+
+class ReplaysKeepOrder(Check):
+    """An ordered consumer gets no message while a replay still has to send one with the same key."""
+
+    def __init__(self, checks):
+        super().__init__(checks)
+        self._keys = {}
+
+    def _key(self, order, position):
+        if (order, position) not in self._keys:
+            message = decode_message(self.truth.positions[position][1])
+            self._keys[order, position] = key_of(order, message)
+        return self._keys[order, position]
+
+    def attempted(self, request):
+        order, name = request.definition.order, request.definition.name
+        if order == "none" or request.letter:
+            return
+        ledger = request.process.engine.ledger
+        keys = {key_of(order, message) for message, _ in request.items} - {None}
+        for number, known in ledger.consumers.items():
+            for position in ledger.pending(number, 0, 1_000) if known.replay_of == name else ():
+                if self._key(order, position) in keys:
+                    self.fail(f"{name} gets {request.positions} before the replay of {position}")
+                    return

@@ -26,6 +26,7 @@ from crowd.model.command import (
     Erase,
     Once,
     Purge,
+    Reject,
     Remember,
     Replay,
     Settle,
@@ -59,7 +60,7 @@ class Told:
         """What is in the bodies of the messages that it is to have; nothing for all."""
         self.epochs = [(after, definition.routes)]
         self.fates = {}
-        """By position: ``delivered``, ``letter``, ``skipped`` by an operator, ``full``, or ``not meant``."""
+        """By position: ``delivered``, ``letter``, ``skipped`` by an operator, ``full``, ``rejected``, or ``not meant``."""
         self.own = 0
         self.skipped = 0
         """How many of the fates are ``skipped`` or ``full``."""
@@ -115,6 +116,7 @@ class Story:
         self._orders = set()
         self.erased = {}
         """Erased positions, with the entry that did it."""
+        self.rejected = set()
 
     @property
     def tip(self):
@@ -193,6 +195,8 @@ class Story:
             told.backlog_bytes += self.messages[position - 1][1]
         for position in self.erased:
             self._end(told, position, "skipped")
+        for position in self.rejected:
+            self._end(told, position, "rejected")
 
     def _dismiss(self, index, value, ledger, now_s):
         told = self._living(value.consumer)
@@ -279,6 +283,20 @@ class Story:
             for letter in [one for one in self.letters.values() if one.position == position]:
                 self._let_go(letter, "purged")
 
+    def _reject(self, index, value, ledger, now_s):
+        api = self._living(value.consumer)
+        for position in value.positions if api is not None else ():
+            if value.as_letters:
+                if self.letter_at(api.id, position) is None:
+                    continue
+            elif self._end(api, position, "rejected"):
+                for told in self.living():
+                    self._end(told, position, "rejected")
+            else:
+                continue
+            self.rejected.add(position)
+            self._listener.rejected(position, index, value.as_letters)
+
     def _control(self, index, value, ledger, now_s):
         told = self._living(value.consumer)
         if told is not None:
@@ -326,6 +344,8 @@ class Story:
             return
         for number in value.letters:
             letter = self.letters.get(number)
+            if letter is not None:
+                self.rejected.discard(letter.position)
             if letter is None or letter.state == "parked":
                 continue
             letter.state, letter.target = "replay", value.consumer
@@ -350,6 +370,7 @@ _ACTS = {
     Settle: Story._settle,
     Skip: Story._skip,
     Erase: Story._erase,
+    Reject: Story._reject,
     Control: Story._control,
     Remember: Story._remember,
     Bury: Story._bury,

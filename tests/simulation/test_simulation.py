@@ -16,6 +16,7 @@ import pytest
 from crowd.model.command import FORMAT
 from tests.simulation import sizes, versions
 from tests.simulation.cluster import Cluster
+from tests.simulation.front_checks import RejectionsAreFinal, UnrepeatableSentOnce
 from tests.simulation.mutate import ROOT, is_tested, main, try_one
 from tests.simulation.mutations import MUTATIONS
 from tests.simulation.plans import ADDED, KINDS, PROFILES, make_plan
@@ -109,6 +110,18 @@ def test_producers_that_wait_are_told_of_every_end():
         for state, count in cluster.checks.one(WaitsAreTrue).counts.items():
             told[state] = told.get(state, 0) + count
     assert told.keys() == {"delivered", "dead", "settled"}
+
+
+@pytest.mark.long
+def test_clients_in_front_of_an_api_meet_rejections_and_unrepeatable_requests():
+    rejected = unrepeated = 0
+    for seed in range(6):
+        cluster = Cluster(make_plan(seed, profile="front"))
+        assert cluster.run().violation is None
+        rejected += cluster.checks.one(RejectionsAreFinal).counts["rejected"]
+        unrepeated += cluster.checks.one(UnrepeatableSentOnce).count
+    assert rejected
+    assert unrepeated
 
 
 def test_old_and_new_nodes_are_one_cluster():

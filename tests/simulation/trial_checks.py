@@ -14,7 +14,8 @@ from crowd.delivery.planning.outcome import Answered
 from crowd.delivery.reports import SETTLE_PROPOSED_MAX
 from crowd.http.client.failure import FailureKind
 from tests.simulation.check import Check
-from tests.simulation.pace_checks import ends, is_delivered
+from tests.simulation.front import NOT_IDEMPOTENT
+from tests.simulation.pace_checks import ends, is_delivered, is_fronted
 
 TOLD_S = 1.2
 """A leader tells what waits once a second; with the turns until then."""
@@ -91,6 +92,10 @@ class TrialsBounded(Check):
         """Whether a producer waits for the answer that is heard now."""
         self._sacrifices = {}
         """By lane: how many messages had been delivered when one was given up that stood before others."""
+        self._exempt = set()
+        """Consumers whose messages may die of one failure: ``front_checks`` covers them."""
+        self._unreachable = set()
+        """Lanes whose last attempt got no connection: a new message has the failed ones retried first."""
         self._appends = {}
         self._told_s = {}
         """By term: until when the log knows what its leader saw."""
@@ -123,6 +128,8 @@ class TrialsBounded(Check):
             key = older.target, older.number, letter.position
         trial = self._trials.pop(key, None)
         self._cut_off_s.pop(key, None)
+        if key[0] in self._exempt:
+            return
         whose = self.truth.story.consumers[key[0]]
         due = trial is not None and self._is_due(burial.reason, trial, whose)
         if due and older is None and burial.reason != "window":
@@ -182,6 +189,10 @@ class TrialsBounded(Check):
         return request.consumer, request.letter, naming.position
 
     def attempted(self, request):
+        if is_fronted(request) or NOT_IDEMPOTENT in request.definition.options:
+            self._exempt.add(request.consumer)
+        if request.consumer in self._exempt:
+            return
         self._began[request] = self._delivered.get(request.lane, 0)
         for _, naming in request.items:
             trial = self._trials.get(self._key(request, naming))
@@ -226,6 +237,8 @@ class TrialsBounded(Check):
         """It waits as long as its consumer says, but that one sign of life calls all back."""
         if request.held or trial.lane is not request.lane or trial.recalled or trial.shared:
             return
+        if request.lane in self._unreachable:
+            return
         if naming.position in request.lane.plan.aside:
             return  # it waits for room among the letters
         definition = request.definition
@@ -249,7 +262,7 @@ class TrialsBounded(Check):
         """Count what failed, as it stood when the lane heard of it."""
         lane = request.lane
         began = self._began.pop(request, 0)
-        if lane._closed:
+        if lane._closed or request.consumer in self._exempt:
             return
         now_s, before = self.world.now, self._delivered.get(lane, 0)
         if any(map(is_delivered, answers)) or any(ends(request.definition, a) for a in answers):
@@ -286,7 +299,11 @@ class TrialsBounded(Check):
             trial.failed.append(seen)
             trial.told = self._asked_for
             self._count(request, trial, answer, seen)
-        if request.held and not lane.plan.hold.held:
+        is_unreachable = getattr(answers[0], "kind", None) is FailureKind.CONNECT
+        if is_unreachable:
+            self._unreachable.add(lane)
+        elif lane in self._unreachable or (request.held and not lane.plan.hold.held):
+            self._unreachable.discard(lane)
             for trial in self._trials.values():
                 if trial.lane is lane:
                     trial.recalled = True

@@ -7,6 +7,7 @@ what the log's entries say (``story``).
 from __future__ import annotations
 
 from tests.simulation.check import Check
+from tests.simulation.delivery_checks import is_success
 
 
 class WaitsAreTrue(Check):
@@ -21,17 +22,21 @@ class WaitsAreTrue(Check):
         self._answered = {}
         """By position, the names of the consumers that answered 2xx."""
         self._dead = set()
+        self._rejected = set()
         self.counts = {}
         """How many were told each end."""
 
     def answering(self, request, answers):
         for (_, naming), answer in zip(request.items, answers, strict=True):
-            if getattr(answer, "status", 0) // 100 == 2:
+            if is_success(request, naming, answer):
                 self._answered.setdefault(naming.position, set()).add(request.service.name)
 
     def buried(self, letter, burial, older):
         if burial.state == "dead":
             self._dead.add((letter.consumer, letter.position))
+
+    def rejected(self, position, index, as_letter):
+        self._rejected.add(position)
 
     def waited(self, process, consumer, position, ending):
         self.counts[ending.state] = self.counts.get(ending.state, 0) + 1
@@ -44,6 +49,10 @@ class WaitsAreTrue(Check):
 
     def _is_so(self, told, position, state):
         fate = told.fates.get(position)
+        if state == "unknown":
+            return True  # an error while the request is in flight claims nothing
+        if state == "rejected":
+            return position in self._rejected
         if state == "dead":
             return (told.id, position) in self._dead
         if state == "delivered":

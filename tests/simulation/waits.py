@@ -1,14 +1,15 @@
 """Producers that wait, simulated: once a node has told them 200, they ask it how the message ended.
 
 Decides for which consumer each waits, and who goes before he is told. Leaves what is told to crowd's
-own waits, over the simulated links, and whether it is so to ``wait_checks``. Nobody waits by a mark on
-his message, which would change what consumers get: all ask as who comes again with a key does.
+own waits, over the simulated links, and whether it is so to ``wait_checks``. Only runs with ``front`` mark
+messages; in the others every producer asks like one that retries with a key.
 """
 
 from __future__ import annotations
 
 from crowd.model.message import Position
 from crowd.node.waits import EngineWaits
+from tests.simulation import front
 
 WITHIN_S = 3.0
 GONE_S = 0.2
@@ -27,11 +28,17 @@ class Waits:
         self._ledger = engine.ledger
         self._waits = EngineWaits(process.clock, engine, dispatcher.awaited)
 
-    def wait(self, positions):
+    def marking(self):
+        """Return what marks the messages of the route whose clients get the API's response."""
+        return front.Marking(self._waits, self._process.clock)
+
+    def wait(self, positions, path):
         """Have a producer wait for the messages of its request, each for another consumer."""
         consumers = list(self._ledger.consumers)
         for position in map(Position, positions if consumers else ()):
             consumer = consumers[position % len(consumers)]
+            if self._process.node.cluster.plan.front and path == front.ROUTE:
+                consumer = self._waits.consumer_of(self._ledger.route_id(path)) or consumer
             ended = self._wait(position, consumer)
             if position % GONE_EVERY == 0:
                 self._later(GONE_S, self._waits.leave, position, consumer, ended)

@@ -1,0 +1,37 @@
+"""crowd in front of an API: `ROUTE` has ``answer = "upstream"``, and its clients get the API's response.
+
+The real handler marks the messages. A simulated producer first gets the acknowledgement, as in every
+other run, and then waits for the response through the node's real waits (``waits``).
+"""
+
+from __future__ import annotations
+
+import random
+
+import msgspec
+
+from crowd.producers.waiting import Waiting
+
+ROUTE = "/orders"
+WAIT_S = 3.0
+NOT_IDEMPOTENT = ("idempotent", "false")
+
+
+class Marking(Waiting):
+    """Marks the messages of `ROUTE`, and leaves the wait itself to the simulated producer."""
+
+    def __init__(self, waits, clock):
+        super().__init__(waits, {ROUTE: WAIT_S}, clock, own=(ROUTE,))
+
+    def wait(self, wait, position, request, producer):
+        return None
+
+
+def in_front(definition, plan):
+    """Return a consumer's definition for such a run: half of them are not idempotent."""
+    chance = random.Random(f"{plan.seed} {definition.name} front")
+    if chance.random() < 0.7:
+        definition = msgspec.structs.replace(definition, batch=None)
+    if chance.random() < 0.5 and not plan.mixed:  # the option needs the newest log format
+        definition = msgspec.structs.replace(definition, options=(NOT_IDEMPOTENT,))
+    return definition

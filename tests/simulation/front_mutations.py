@@ -1,0 +1,105 @@
+"""The guards of crowd in front of an API; see ``mutation`` for what a row is."""
+
+from __future__ import annotations
+
+from tests.simulation.mutation import Mutation
+
+LEDGER = "crowd/ledger/ledger.py"
+LANE = "crowd/delivery/lane.py"
+PLAN = "crowd/delivery/planning/plan.py"
+BYPASS = "crowd/delivery/planning/breaker_bypass.py"
+TESTS = "tests/unit/delivery/"
+
+FRONT = (
+    Mutation(
+        "keys of all clients", "a key belongs to one client of the API", "crowd/producers/api.py",
+        "if identity else passed.credential", "if False else passed.credential", profile="front",
+    ),
+    Mutation(
+        "keys of all sessions", "cookies count where the response is returned",
+        "crowd/producers/api.py", "with_cookies=gets_response", "with_cookies=False", profile="front",
+    ),
+    Mutation(
+        "a rejection is a delivery", "a rejection that the client receives is logged", LANE,
+        "is_rejected = marked and is_rejection(answer, plan.rules.answers)", "is_rejected = False",
+        profile="front",
+    ),
+    Mutation(
+        "a rejection is settled first", "Settle does not overtake Reject",
+        "crowd/delivery/reports.py", "        if not self.rejections.propose_writes():\n",
+        "        if not (self._settle() and self.rejections.propose_writes()):\n", profile="front",
+    ),
+    Mutation(
+        "a rejected key stays", "a retry after a rejection is stored", LEDGER,
+        "            self._keys.release(position)\n", "", profile="front",
+    ),
+    Mutation(
+        "a rejected write is replayed", "replays and new consumers skip rejected writes", LEDGER,
+        "consumer.settle(self._rejections.ranges_after(consumer.watermark), self._rows)", "pass",
+        profile="front",
+    ),
+    Mutation(
+        "rejections are not restored", "checkpoints hold the rejections", LEDGER,
+        "[self._erasures.state(), origins, self._rejections.state()]",
+        "[self._erasures.state(), origins]", profile="front",
+    ),
+    Mutation(
+        "a rejection for old members", "Reject needs every member's support",
+        "crowd/delivery/rejections.py", "if not self._leadership.formats.obstacle(REJECT_SINCE):",
+        "if True:",
+        test=TESTS + "test_rejections.py::test_rejection_is_a_dead_letter_while_a_member_is_too_old",
+    ),
+    Mutation(
+        "others get a rejected write", "other consumers wait for the API's outcome",
+        "crowd/delivery/rejection_gate.py", "if len(self._ledger.consumers) > 1:", "if False:",
+        test=TESTS + "test_rejections.py::test_other_consumers_get_only_the_writes_that_were_not_rejected",
+    ),
+    Mutation(
+        "repeat what may be processed", "idempotent = false makes a dead letter", PLAN,
+        "        if not may_repeat:\n", "        if False:\n", profile="front",
+    ),
+    Mutation(
+        "repeat a batch", "idempotent = false holds for batches too",
+        "crowd/delivery/planning/batch_plan.py", "repeatable=self.rules.idempotent,",
+        "repeatable=True,", profile="front",
+    ),
+    Mutation(
+        "repeat without room", "a full dead-letter queue causes no repeat", PLAN,
+        "        if not dead.repeatable:\n", "        if False:\n",
+        test=TESTS + "test_not_idempotent.py::test_request_is_not_repeated_while_the_dead_letter_queue_is_full",
+    ),
+    Mutation(
+        "a new message probes", "the oldest message probes an unreachable consumer", PLAN,
+        "        if not hold.skips_ahead:\n", "        if not self.backlog.has_new:\n", profile="front",
+    ),
+    Mutation(
+        "only the oldest probes", "a message that always fails does not block the rest", PLAN,
+        "        if not hold.skips_ahead:\n", "        if True:\n",
+        test=TESTS + "test_breaker_bypass.py::test_oldest_messages_that_always_fail_do_not_block_the_rest_forever[500]",
+    ),
+    Mutation(
+        "no bypass", "one client's failures do not affect another", BYPASS,
+        "if streak is None or streak.is_outage_for(client):", "if True:",
+        test=TESTS + "test_breaker_bypass.py::test_anonymous_clients_behind_one_address_get_the_apis_response",
+    ),
+    Mutation(
+        "bypass in an outage", "an API that fails for everybody is shielded", BYPASS,
+        "if streak is None or streak.is_outage_for(client):", "if streak is None:",
+        test=TESTS + "test_breaker_bypass.py::test_api_that_fails_for_everybody_is_shielded",
+    ),
+    Mutation(
+        "bypass without a limit", "concurrency applies to waiting clients", PLAN,
+        "        if sum(flight.urgent for flight in self._in_flight.values()) >= self.pace.limit:\n",
+        "        if False:\n", profile="front",
+        also=((PLAN, " or len(self._in_flight) >= self.rules.concurrency:", ":"),),
+    ),
+    Mutation(
+        "new messages overtake a replay", "a key's new messages wait for its replayed ones", LANE,
+        "        self.plan.is_blocked = barrier.blocking\n", "", profile="replays",
+    ),
+    Mutation(
+        "no memory budget", "messages in flight share a limit", "crowd/delivery/memory_budget.py",
+        "if 2 * self.used_bytes < self.limit_bytes:", "if True:",
+        test=TESTS + "test_memory_budget.py::test_slow_consumers_stay_within_the_limit_and_get_every_message",
+    ),
+)  # fmt: skip

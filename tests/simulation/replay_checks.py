@@ -14,6 +14,11 @@ from tests.simulation.delivery_checks import key_of
 class PeriodsAreReplayed(Check):
     """A replay is attempted with messages of its period alone, where its consumer is, and while there is one."""
 
+    _has_relocated = False
+
+    def told(self, ledger):
+        self._has_relocated = self._has_relocated or bool(ledger.relocations.started_index)
+
     def attempted(self, request):
         told = self.truth.story.consumers[request.consumer]
         if not told.replay_of:
@@ -32,7 +37,9 @@ class PeriodsAreReplayed(Check):
             self.fail(f"{process.name} attempts {name} where its consumer is no more")
 
     def looked(self, process):
-        """What a replay has not had yet is in every log."""
+        """What a replay has not had yet is in every log; once relocated, `PendingMessagesStayReadable` checks it."""
+        if self._has_relocated:
+            return
         story = self.truth.story
         for told in story.living():
             if not told.replay_of:

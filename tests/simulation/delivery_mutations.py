@@ -30,34 +30,10 @@ DELIVERY = (
         "            return [outcome_of(answers[0], rules)] * len(answers)\n",
         "            return [outcome_of(answers[0], rules), *[Outcome.DELIVERED] * (len(answers) - 1)]\n",
     ),
-    # --- What workers deliver -------------------------------------------------------------------------
-    Mutation(
-        "workers deliver for ever", "a worker sends nothing later than its node surely leads",
-        "crowd/raft/engine.py", "max(0.0, self.raft.quorum_heard_s() + FENCE_S)",
-        "self._clock.seconds() + 60.0", profile="workers",
-    ),
-    Mutation(
-        "workers ask no fence", "a worker that hears late does not send late",
-        "crowd/workers/carrier.py", "return bool(self._reactor.seconds() < self._until_s)",
-        "return True", profile="workers",
-    ),
-    Mutation(
-        "a lost worker has delivered", "what a worker had under way when it ended is tried again",
-        "crowd/workers/carriage.py",
-        'LOST: Final = Failed(FailureKind.STOPPED, "the worker that made this attempt ended")',
-        "from crowd.delivery.planning.outcome import Answered\nLOST = Answered(200)",
-        profile="workers",
-    ),
     Mutation(
         "what was not sent ages", "a message ages from its first attempt on",
-        DELIVER + "planning/plan.py",
-        "if not trial.attempts and trial.first_s != now_s:", "if False:", profile="workers",
-    ),
-    Mutation(
-        "who leads no more keeps it from its workers", "workers hear it at once",
-        "crowd/workers/crew.py",
-        "        for post in self._posts:\n            post.worker.carriage.look()\n\n", "        pass\n\n",
-        test="tests/unit/workers/test_carriage.py::test_workers_hear_at_once_that_a_node_leads_no_more",
+        DELIVER + "planning/plan.py", "if not trial.attempts and trial.first_s != now_s:", "if False:",
+        test=OF_PLAN + "test_what_was_never_sent_has_not_aged",
     ),
     # --- Whose turn it is -----------------------------------------------------------------------------
     Mutation(

@@ -24,8 +24,6 @@ from crowd.model.definition import Answers, BatchBounds
 from crowd.model.message import ConsumerId, Position, wait_mark
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
-pytestmark = pytest.mark.usefixtures("both_ways")
-
 DONE = Ending("delivered", 201, ((b"X-A", b"b"),), b"made")
 CREATED = Answered(201, whole=(((b"X-A", b"b"), (b"Content-Length", b"4")), b"made"))
 

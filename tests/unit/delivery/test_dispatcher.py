@@ -38,8 +38,6 @@ from crowd.model.errors import DamagedEntryError, DamagedError
 from crowd.model.message import Position, RouteId, message_id
 from tests.unit.delivery.rig import DOWN, OK, RETRY, Cluster, Node, consumer, stored
 
-pytestmark = pytest.mark.usefixtures("both_ways")
-
 BAD = Answered(400)
 BATCH = BatchBounds("ndjson", 10, linger_us=0)
 

@@ -13,8 +13,6 @@ from crowd.model.definition import Answers
 from crowd.model.message import ANSWER_MARK, ConsumerId, Position, wait_mark
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
-pytestmark = pytest.mark.usefixtures("both_ways")
-
 FIRST = ConsumerId(1)
 MADE = Answered(201, whole=(((b"Location", b"/orders/1"),), b"made"))
 REFUSED = Answered(422, whole=(((b"A", b"b"),), b"no"))

@@ -584,8 +584,7 @@ class Node(Service):
 
         def courier(definition: Any) -> Any:
             options.CONSUMER.check(definition)  # a ValueError holds the consumer, and says why
-            own = courier_to(reactor, definition, engine.may_attempt, dispatcher.spent)
-            return self.ingress.courier(definition, own) if isinstance(self.ingress, Crew) else own
+            return courier_to(reactor, definition, engine.may_attempt, dispatcher.spent)
 
         dispatcher = Dispatcher(
             reactor,
@@ -622,20 +621,16 @@ class Node(Service):
         if not configuration.node.workers:
             behind = Behind(EngineMessageLog(engine), seen, self._waits)
             return OwnIngress(self._reactor, configuration, behind, endpoints, name, self._tls)
-        crew = Crew(
+        return Crew(
             self._reactor,
             configuration,
             endpoints,
             spawn=Spawner(self._reactor, configuration.node.name),
-            engine=EngineSide(
-                engine.proposer.accept_many, seen, self._waits, engine.attempts_until_s
-            ),
+            engine=EngineSide(engine.proposer.accept_many, seen, self._waits),
             state=partial(state_of, engine, self._waits),
             name=name,
             tls=self._tls,
         )
-        engine.leading_hooks.append(crew.leading)
-        return crew
 
     def _endpoint(self, text: str) -> Any:
         make: Any = endpoints.serverFromString  # Twisted's, without types

@@ -11,7 +11,7 @@ accepted yet is accepted by another worker when one crashes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 from twisted.application.service import Service
@@ -20,10 +20,8 @@ from twisted.internet.protocol import Factory
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-from crowd.config.destinations import destination_of
 from crowd.http.server.listener import narrow
 from crowd.producers.ingress import DRAIN_S, Behind, Routes
-from crowd.workers.carriage import CONCURRENCY_MIN, WorkerCourier
 from crowd.workers.wire import Drain, Renew, configure
 from crowd.workers.worker import Worker, counted, total
 
@@ -33,12 +31,8 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.config.file import Configuration
-    from crowd.delivery.ports import Courier
     from crowd.http.server.tls import ProducerTLS
     from crowd.model.clock import Clock, Timer
-    from crowd.model.definition import ConsumerDefinition
-    from crowd.workers.attempts import SharingCourier
-    from crowd.workers.carriage import Carriage
     from crowd.workers.wire import Configure, State
     from crowd.workers.worker import EngineSide
 
@@ -194,8 +188,9 @@ class Crew(Service):
                 "ready": post.worker.ready,
                 "connections": int(post.worker.samples.get("crowd_http_connections", 0)),
                 "in_flight": post.worker.in_flight,
-                "consumers": post.worker.carriage.consumers,
-                "attempts": post.worker.carriage.under_way,
+                # Workers do not deliver. Clients of the status API may still read these fields.
+                "consumers": 0,
+                "attempts": 0,
             }
             for post in self._posts
         ]
@@ -272,30 +267,6 @@ class Crew(Service):
             if loop.running:
                 loop.stop()
 
-    # --- Deliveries --------------------------------------------------------------------------------
-
-    def courier(self, definition: ConsumerDefinition, own: Courier) -> Courier:
-        """Return a courier that has a worker make its attempts, in place of this process's `own`.
-
-        What a queue or a table gets, and batches, cost this process little more than handing them over would.
-        """
-        is_many = definition.concurrency >= CONCURRENCY_MIN and definition.order != "all"
-        if not is_many or definition.batch is not None or destination_of(definition.url):
-            return own
-        over_http = cast("SharingCourier", own)
-        return WorkerCourier(definition, over_http, self._carriage)
-
-    def _carriage(self) -> Carriage | None:
-        """Return the worker that is to have another consumer: of those that serve the one with the fewest."""
-        workers = [post.worker for post in self._posts if post.worker.ready and not self.draining]
-        carriages = [worker.carriage for worker in workers if worker.carriage.open]
-        return min(carriages, key=lambda each: each.consumers, default=None)
-
-    def leading(self, leads: bool) -> None:  # noqa: FBT001, ARG002  the shape of the engine's hook
-        """Have workers know at once whether attempts may begin."""
-        for post in self._posts:
-            post.worker.carriage.look()
-
     # --- Processes ---------------------------------------------------------------------------------
 
     def _opened(self, port: Any) -> Any:
@@ -367,7 +338,6 @@ class Crew(Service):
         state = self._state(self._configuration)
         for post in self._posts:
             post.worker.push(state)
-            post.worker.carriage.look()
 
     def _look(self) -> None:
         """End who says nothing any more."""

@@ -18,8 +18,6 @@ from twisted.logger import Logger
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError, MalformedFrameError
 from crowd.producers.ingress import Behind, OwnIngress, utc_now
-from crowd.workers.attempts import Leaving
-from crowd.workers.carrier import Carrier
 from crowd.workers.link import WorkerLink
 from crowd.workers.message_log import LinkMessageLog
 from crowd.workers.questions import LinkQuestions
@@ -74,7 +72,6 @@ class Station:
         self._endpoints = endpoints
         self._ended = ended
         self._questions = LinkQuestions(self.link)
-        self._carrier = Carrier(clock, self.link)
         self._message_log: LinkMessageLog | None = None
         self._ingress: OwnIngress | None = None
         self._files: dict[str, bytes] = {}
@@ -119,8 +116,6 @@ class Station:
             self._open()
         elif isinstance(frame, Drain):
             self.drain()
-        else:
-            self._carrier.take(frame)
 
     def link_writable(self) -> None:
         """Offer what gathered meanwhile."""
@@ -128,8 +123,7 @@ class Station:
             self._message_log.resume()
 
     def link_lost(self, why: str) -> None:
-        """End: producers hear what is known of their messages, and consumers get no more."""
-        self._carrier.stop()
+        """End: producers hear what is known of their messages."""
         if self._message_log is not None:
             self._message_log.end("the node's engine is gone")
         self._questions.end("the node's engine is gone")
@@ -199,14 +193,10 @@ class Station:
             self.link.write([MetricSamples(samples)])
 
     async def _drain(self) -> None:
-        self.link.write([Leaving()])
-        since_s = self._clock.seconds()
         if self._ingress is not None and self._is_open:
             await self._ingress.stopService()
             self._counting.stop()
             self._count()
-        # Only now: attempts that were on their way here have come meanwhile.
-        await self._carrier.rest(since_s)
         if self.link.open:
             self._drained = True
             self.link.finish()  # and `link_lost` follows

@@ -41,7 +41,6 @@ from crowd.model.value import (
     encode_value,
 )
 from crowd.raft.frames import FRAME_BYTES_MAX
-from crowd.workers.attempts import FromCarrier, ToCarrier
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -250,7 +249,7 @@ class Ended(Value, frozen=True, tag=24):
     body: bytes
 
 
-FromWorker: TypeAlias = OfferMessages | MetricSamples | Look | AwaitConsumer | Leave | FromCarrier
+FromWorker: TypeAlias = OfferMessages | MetricSamples | Look | AwaitConsumer | Leave
 ToWorker: TypeAlias = (
     Configure
     | Renew
@@ -262,7 +261,6 @@ ToWorker: TypeAlias = (
     | Drain
     | MessageFound
     | Ended
-    | ToCarrier
 )
 
 PassingError: TypeAlias = RefusedError | OutcomeUnknownError | KeyReusedError

@@ -20,8 +20,6 @@ from crowd.model.metrics import MetricType, parse_sample
 from crowd.producers.messages import Absence
 from crowd.raft.frames import FRAME_BYTES_MAX
 from crowd.raft.proposal import group_bytes
-from crowd.workers.attempts import AttemptsMade, Leaving
-from crowd.workers.carriage import Carriage
 from crowd.workers.message_log import OFFER_BYTES_MAX, WINDOW_BYTES
 from crowd.workers.wire import (
     Accepted,
@@ -39,7 +37,7 @@ from crowd.workers.wire import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
 
     from twisted.internet.defer import Deferred
 
@@ -69,7 +67,6 @@ class EngineSide(NamedTuple):
     accept_many: TakesMany
     standings: Standings
     waits: Waits
-    attempts_until_s: Callable[[], float] = lambda: 0.0
 
 
 class _Offering:
@@ -157,7 +154,6 @@ class Worker:
         self._runs: list[_Run] = []
         self._answering = False
         self._waits: dict[int, tuple[Position, ConsumerId, Deferred[Any]]] = {}
-        self.carriage = Carriage(clock, self._write, engine.attempts_until_s)
 
     @property
     def takes_messages(self) -> bool:
@@ -168,11 +164,8 @@ class Worker:
 
     def tell(self, frame: ToWorker) -> None:
         """Send a frame that the worker has to have."""
-        self._write([frame])
-
-    def _write(self, frames: Iterable[ToWorker]) -> None:
         if self.link is not None:
-            self.link.write(frames)
+            self.link.write([frame])
 
     def push(self, state: State) -> None:
         """Send a state that the worker does not have yet, if it reads; else the next one will do."""
@@ -194,10 +187,6 @@ class Worker:
             self._wait(frame)
         elif isinstance(frame, Leave):
             self._leave(frame.number)
-        elif isinstance(frame, AttemptsMade):
-            self.carriage.answered(frame)
-        elif isinstance(frame, Leaving):
-            self.carriage.open = False
         else:
             self._counted(frame)
 
@@ -212,7 +201,6 @@ class Worker:
         self._runs.clear()
         for number in list(self._waits):
             self._leave(number)
-        self.carriage.lost()
 
     # --- Messages --------------------------------------------------------------------------------
 

@@ -129,13 +129,13 @@ def rolling_rounds(stage: Stage, rounds: int) -> None:
 
 
 def worker_rounds(stage: Stage, rounds: int) -> None:
-    """Kill the worker that delivers, have it stand still, and have it starve, in turn.
+    """Kill, pause and starve one of the leader's workers, in turn.
 
-    Only who is connected to its node is excused. The consumer hears on meanwhile, or after the worker woke.
+    Only requests to the leader may fail meanwhile. Deliveries must continue.
     """
     for number in range(rounds):
         leader = stage.cluster.leader()
-        pid = eventually("a worker that delivers", lambda name=leader: _delivers(stage, name), 20)
+        pid = eventually("a ready worker", lambda name=leader: _busiest_worker(stage, name), 20)
         with stage.traffic.outage(stage.url(leader)):
             if number % 3 == 0:
                 os.kill(pid, signal.SIGKILL)
@@ -157,10 +157,11 @@ def worker_rounds(stage: Stage, rounds: int) -> None:
         stage.rounds += 1
 
 
-def _delivers(stage: Stage, name: str) -> int | None:
-    """Return the process of a node's worker that has a consumer."""
+def _busiest_worker(stage: Stage, name: str) -> int | None:
+    """Return the pid of the node's ready worker with the most connections."""
     workers = stage.cluster.status(name).get(name, {}).get("workers", [])
-    return next((each["pid"] for each in workers if each["consumers"]), None)
+    ready = [each for each in workers if each["ready"]]
+    return max(ready, key=lambda each: each["connections"])["pid"] if ready else None
 
 
 def _stop(pid: int, for_s: float) -> None:

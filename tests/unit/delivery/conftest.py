@@ -8,8 +8,6 @@ import pytest
 from twisted.internet.selectreactor import SelectReactor
 from twisted.logger import formatEvent, globalLogPublisher
 
-from tests.unit.delivery.rig import Node
-
 
 @pytest.fixture
 def reactor():
@@ -31,9 +29,3 @@ def logged():
     globalLogPublisher.addObserver(observer)
     yield lambda: [formatEvent(event) for event in events]
     globalLogPublisher.removeObserver(observer)
-
-
-@pytest.fixture(params=["as it was read", "as it is stored"])
-def both_ways(request, monkeypatch):
-    """Have a lane hand messages over in both ways."""
-    monkeypatch.setattr(Node, "takes_stored", request.param == "as it is stored")

@@ -26,7 +26,7 @@ from crowd.model.command import (
     encode_command,
 )
 from crowd.model.definition import Answers, ConsumerDefinition, Retry, RouteDefinition
-from crowd.model.message import Message, RouteId, decode_message, encode_message
+from crowd.model.message import Message, RouteId, encode_message
 
 OK = Answered(200)
 DOWN = Failed(FailureKind.CONNECT, "refused")
@@ -178,12 +178,7 @@ class Node:
         cluster.listeners.append(self.dispatcher)
         self.dispatcher.startService()
 
-    takes_stored = False
-    """Whether couriers take messages as they are stored, as those do that have a worker."""
-
     def courier(self, definition):
-        if self.takes_stored and definition.batch is None:
-            return StoredCourier(self, definition)
         return Courier(self, definition)
 
     def pass_s(self, seconds, step=0.01):
@@ -251,10 +246,3 @@ class Courier:
 
     def abort(self):
         self.node.closed.append(("abort", self.definition.url))
-
-
-class StoredCourier(Courier):
-    """One that decodes messages itself."""
-
-    def attempt_stored(self, stored, naming):
-        return self.attempt(decode_message(stored), naming)

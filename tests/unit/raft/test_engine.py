@@ -174,7 +174,6 @@ def test_a_leader_that_is_cut_off_acknowledges_nothing(cluster):
     heard = cluster.post(leader, b"lost?")
     cluster.run(0.6)
     assert not cluster.engines[leader].may_attempt()
-    assert cluster.engines[leader].attempts_until_s() == 0.0
     cluster.run(6)
     assert isinstance(failure(heard), OutcomeUnknownError)
     assert cluster.leader != leader

@@ -59,13 +59,10 @@ class Node:
         self.clock, self.proposer, self.port = Clock(), Proposer(), Port()
         self.processes, self.refusal, self.fails = [], None, False
         self.waits = Waits()
-        self.until_s = 0.0  # until when deliveries may start
         self.crew = Crew(
             self.clock, given or configuration(workers), [self.port],
             spawn=self.spawn, state=self.state, name=b"thisnode",
-            engine=EngineSide(
-                self.proposer.accept_many, FakeStandings(), self.waits, lambda: self.until_s
-            ),
+            engine=EngineSide(self.proposer.accept_many, FakeStandings(), self.waits),
         )  # fmt: skip
         self.crew.startService()
         settle(self.clock)

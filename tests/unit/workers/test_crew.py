@@ -91,6 +91,10 @@ def test_a_worker_that_crashed_is_started_again_and_the_others_go_on(node):
     assert [each["pid"] for each in node.crew.workers()] == [1002, 1001]
 
 
+def test_status_keeps_the_delivery_fields_of_each_worker_at_zero(node):
+    assert [(each["consumers"], each["attempts"]) for each in node.crew.workers()] == [(0, 0)] * 2
+
+
 def test_one_that_never_serves_is_started_ever_more_rarely(node):
     for _ in range(20):
         node.processes[-1].end("exit status 1")

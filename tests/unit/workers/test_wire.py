@@ -10,9 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.config.file import from_text, single_node
-from crowd.delivery.planning.outcome import Answered, Failed
-from crowd.http.client.failure import FailureKind
-from crowd.http.client.request import Naming
 from crowd.model import errors
 from crowd.model.codec import pack
 from crowd.model.errors import (
@@ -25,14 +22,6 @@ from crowd.model.errors import (
 from crowd.model.idempotency import keyed
 from crowd.model.message import MessageIds
 from crowd.raft.frames import FRAME_BYTES_MAX, encode_frame
-from crowd.workers.attempts import (
-    CloseCourier,
-    Leaving,
-    MayAttempt,
-    OpenCourier,
-    attempts,
-    attempts_made,
-)
 from crowd.workers.wire import (
     ERRORS,
     OFFER_MESSAGES_MAX,
@@ -59,7 +48,6 @@ from crowd.workers.wire import (
     error_of,
     refusal_of,
 )
-from tests.unit.delivery.rig import consumer
 
 REFUSAL = Refusal(2, "the backlog is full", 10)
 FROM = (
@@ -70,10 +58,6 @@ FROM = (
     OfferMessages(3, 0, (1, 2), (b"a", b"b", b"c"), (0, 2), (b"k" * 32, keyed(0, b"k" * 32, 2))),
     Look(1, 2**62),
     AwaitConsumer(2, 1, 3, 30_000),
-    attempts_made(
-        {Answered(200): [(1, 0.1), (2, 0.2)], Failed(FailureKind.TIMEOUT, "late"): [(3, 9.0)]}
-    ),
-    Leaving(),
 )
 TO = (
     Configure(2, b"node", b"{}"),
@@ -91,10 +75,6 @@ TO = (
     MessageFound(2, None, "unknown", ()),
     Ended(3, "delivered", 201, ((b"A", b"\xff"),), b"made"),
     Drain(),
-    OpenCourier(1, consumer("crm")),
-    attempts(1, 7.5, [(9, b"x", Naming("0123abcd-0000000000000007", 7, 2))]),
-    MayAttempt(0),
-    CloseCourier(1, at_once=True),
 )
 
 
@@ -125,7 +105,6 @@ def test_each_side_takes_only_what_the_other_one_says(frame):
         [1, 1, 0, [0], [b"x"]], [1, 1, -1, [1], [b"x"]], [1, 1, 0, [1], ["x"]], [1, 1, 0, [1], [b"x"], 1],
         [2, [["x", -1.0]]], [2, [["x", float("nan")]]], [2, [["x" * 257, 1.0]]], [[1], 1],
         [1, 1, 0, [1] * (OFFER_MESSAGES_MAX + 1), [b""] * (OFFER_MESSAGES_MAX + 1)], ["crowd-peer", 1], [16, 0, b""], [20],
-        [6, []], [6, [[["", "", 200, None, b"", None, False, False]]]], [6, [[["", "", 200, None, b"", None, False], [1]]]],
     ],
 )  # fmt: skip
 def test_anything_else_is_refused_with_the_one_error(value):

@@ -24,6 +24,7 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
+import msgspec
 from twisted.logger import globalLogPublisher
 
 from crowd.admin.replays import ReplayRequest
@@ -31,6 +32,7 @@ from crowd.model.command import REJECT_SINCE, RaiseFormat, Reject
 from crowd.model.errors import ChangeRefusedError, CrowdError
 from crowd.model.message import parse_message_id
 from crowd.tools.backup import take
+from crowd.tools.backup_file import ancestors_of
 from crowd.tools.backup_folder import Folder, Retention
 from crowd.tools.restore import select_chain
 from tests.simulation import sizes, versions
@@ -230,7 +232,7 @@ class Scenario:
         self.checks.rejected.add(token)
         positions = (parse_message_id(message.id)[1],)
         consumer = engine.ledger.consumer_id("consumer-0")
-        self._ask(leader, lambda: engine.propose(Reject(consumer, positions)))
+        self._ask(leader, lambda: engine.propose(Reject(consumer, positions, as_letters=False)))
         return None
 
     def change_members(self):
@@ -311,6 +313,12 @@ class Scenario:
             self.fail("CurrentMeansComplete", f"{result.file.path.name} lacks entry {needed}")
         if is_current and keep and 0 < keep.count < len(list(self.folder.glob("full-*"))):
             self.fail("RetentionHolds", f"more than {keep.count} full backups are left")
+        as_from_0_2 = msgspec.structs.replace(result.file.header, ancestors=None)
+        if (
+            result.file.is_full
+            and ancestors_of(result.file.path, as_from_0_2) != result.header.ancestors
+        ):
+            self.fail("OneLineage", "the ancestors in a file's log differ from its header")
         self.backed_up = history, result.file.last_index
         return is_current
 

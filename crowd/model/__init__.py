@@ -1,1 +1,1 @@
-"""Messages, commands, definitions and errors, and the bytes of each. Pure."""
+"""Value types and their encodings: messages, commands, definitions and errors. No I/O."""

@@ -1,10 +1,11 @@
-"""Commands whose messages were erased: of the same length, and with nothing left in them.
+"""Tombstones for erased messages in log entries.
 
-Decides what stands in an entry where a message was. Leaves which messages are erased to the ledger
-(`crowd.model.command.Erase`), and the log's files to ``crowd/raft/erasing``.
+The ledger determines which messages are erased (`crowd.model.command.Erase`), and
+``crowd.raft.erasing`` rewrites the log files.
 
-A blank is as long as what it replaces, so an entry keeps its place in a segment and each message its size.
-A stored message is a CBOR array and never begins with a zero byte.
+A tombstone is a run of zero bytes as long as the message it replaces, so entry offsets and message
+sizes do not change. It is unambiguous because a stored message is a CBOR array and never starts
+with a zero byte.
 """
 
 from __future__ import annotations
@@ -21,19 +22,19 @@ if TYPE_CHECKING:
 _Batch = TypeVar("_Batch", "Accept", "Relocate")
 
 NO_MESSAGE: Final = b"\1"
-"""Above any blank, and below what every message begins with."""
+"""Sorts after every tombstone and before every stored message."""
 
 _OF_WIDTH: Final = ("", " ", "\xb7", "\u2026", "\U00010000")
-"""A character of each length in UTF-8, from one byte on: words keep their characters' number, too."""
+"""Filler characters indexed by UTF-8 length, so erased text keeps its byte and character counts."""
 
 
 def is_blank(stored: bytes) -> bool:
-    """Tell whether a stored message was erased."""
+    """Return whether a stored message is a tombstone."""
     return stored.startswith(b"\0")
 
 
 def blank_messages(batch: _Batch, places: Collection[int]) -> _Batch:
-    """Return a batch without what its messages at these places (from 0) say."""
+    """Return `batch` with tombstones in place of the messages at the 0-based offsets `places`."""
     messages = tuple(
         bytes(len(message)) if place in places else message
         for place, message in enumerate(batch.messages)
@@ -42,7 +43,7 @@ def blank_messages(batch: _Batch, places: Collection[int]) -> _Batch:
 
 
 def blank_letters(bury: Bury, is_erased: Callable[[int], bool]) -> Bury:
-    """Return a burial without what its letters say whose positions are erased, nor what was answered to them."""
+    """Return `bury` with the message and failure text overwritten for each erased position."""
     letters = tuple(
         msgspec.structs.replace(
             letter,

@@ -1,8 +1,8 @@
-r"""A text in the bodies of stored messages, however it is spelt there. Pure.
+r"""Substring search in the bodies of stored messages, across common encodings. No I/O.
 
-Decides what it means that a message contains a text, for `crowd find` and for a replay's filter alike. A person types
-``Müller`` or ``anna@example.com``; a producer's JSON may say ``M\u00fcller``, its form ``anna%40example.com``, and its
-body may be gzip. All of these are found, and ASCII letters in either case.
+Used by `crowd find` and by replay filters. A search for ``Müller`` or ``anna@example.com`` also
+matches the JSON escape ``M\u00fcller``, the form encoding ``anna%40example.com``, and
+gzip-compressed bodies. ASCII letters match case-insensitively.
 """
 
 from __future__ import annotations
@@ -23,13 +23,15 @@ if TYPE_CHECKING:
     from crowd.model.message import Message
 
 DECODED_BYTES_MAX: Final = 16 << 20
-"""Of a body that came compressed; as much as a plain one may have. Of a larger one nothing is found."""
+"""Maximum size of a decompressed body, equal to that of a plain one. A body that expands further is
+not searched in decompressed form.
+"""
 
 CODED: Final = b"content-encoding"
 
 
 def spellings(text: str) -> tuple[bytes, ...]:
-    """Return how bodies and targets may spell `text`, in lower case as far as that is ASCII."""
+    """Return the encodings of `text` that a body or URL may contain, with ASCII lowercased."""
     found: dict[bytes, None] = {}
     for one in (text, text.lower(), text.upper()):
         quoted = json.dumps(one)[1:-1]
@@ -37,32 +39,34 @@ def spellings(text: str) -> tuple[bytes, ...]:
         escaped = (quoted, plain, quoted.replace("/", "\\/"), plain.replace("/", "\\/"))
         for spelt in (one, *escaped, quote(one, safe=""), quote(one), quote_plus(one)):
             found[spelt.encode("utf-8", "surrogatepass").lower()] = None
-        with suppress(UnicodeEncodeError):  # old forms
+        with suppress(UnicodeEncodeError):  # legacy HTML forms use Latin-1
             old = one.encode("latin-1")
             found |= dict.fromkeys((old.lower(), quote_plus(old).encode("ascii").lower()))
-    # What has a shorter one in it is found with that.
+    # A spelling that contains a shorter one is redundant.
     return tuple(one for one in found if not any(o in one for o in found if o != one))
 
 
 class BodyText:
-    """A text that is looked for in one message after the other, a piece of its body at a time.
+    """Incremental search for one text in message bodies.
 
-    So whoever looks in the reactor can leave off: a body of 16 MiB, or one that becomes as large, takes 50 ms.
+    The search yields after each chunk so that a caller on the reactor thread can pause it: a 16 MiB
+    body, plain or decompressed, takes 50 ms.
     """
 
     def __init__(self, text: str) -> None:
-        """Look for `text`, which is not empty."""
+        """Prepare a search for `text`, which must not be empty."""
         self._spelt = spellings(text)
         self._overlap = max(map(len, self._spelt)) - 1
 
     def search(self, stored: bytes) -> Generator[int, None, bool]:
-        """Yield the bytes that were looked through, at most `PIECE_BYTES` or so; return whether the body has the text.
+        """Search a stored message's body; the generator returns whether it contains the text.
 
-        An erased message has none. One that is malformed has what its bytes have: nothing is left out unseen.
+        Each step yields the number of bytes scanned, at most about `PIECE_BYTES`. An erased message
+        never matches. A malformed message is searched as raw bytes, so that no match is missed.
         """
         if is_blank(stored):
             return False
-        if len(stored) <= PIECE_BYTES:  # nearly all, and most of them have it nowhere
+        if len(stored) <= PIECE_BYTES:  # fast path: most messages are small and do not match
             yield len(stored)
             lowered = stored.lower()
             if CODED not in lowered and not self._is_in(lowered):
@@ -78,7 +82,7 @@ class BodyText:
         return (yield from self._search((message.body,)))
 
     def _search(self, parts: Iterable[bytes]) -> Generator[int, None, bool]:
-        """Search a body's parts to their end: what is no whole coded body counts as it came."""
+        """Search all of `parts`, even after a match, so that a decompression error is still raised."""
         found, before = False, b""
         for part in parts:
             for start in range(0, len(part), PIECE_BYTES):
@@ -95,6 +99,6 @@ class BodyText:
 
 
 def coding_of(message: Message) -> bytes:
-    """Return which coding of a message's body can be undone; nothing for none."""
+    """Return the message's Content-Encoding if it is a supported one, otherwise ``b""``."""
     codings = (value.lower() for name, value in message.headers if name.lower() == CODED)
     return next((coding for coding in codings if coding in WINDOWS), b"")

@@ -1,7 +1,7 @@
-"""The clock, as crowd uses it: seconds that never step back, and calls to come.
+"""Interface of a monotonic clock with timers.
 
-Decides nothing. Twisted's reactor is one (``service.py`` gives it the monotonic clock, as
-its own follows the wall clock), and so is ``twisted.internet.task.Clock`` in tests.
+Implemented by Twisted's reactor and, in tests, by ``twisted.internet.task.Clock``. The reactor uses
+the wall clock by default, so ``crowd.service`` gives it the monotonic one.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ if TYPE_CHECKING:
 
 
 class Timer(Protocol):
-    """A call to come."""
+    """A scheduled call."""
 
     def active(self) -> bool:
-        """Tell whether the call is still to come."""
+        """Return whether the call is still pending."""
 
     def cancel(self) -> None:
-        """Call it off; raises if it was made already."""
+        """Cancel the call. Raises if it has already run."""
 
 
 class Clock(Protocol):
-    """What is used of Twisted's IReactorTime, which is not typed well enough to be used."""
+    """The subset of Twisted's IReactorTime that crowd uses, with precise types."""
 
     def seconds(self) -> float:
-        """Return the time in seconds since some moment; it never steps back."""
+        """Return monotonic time in seconds since an arbitrary origin."""
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: Any) -> Timer:  # noqa: A002, N802
-        """Call after `delay` seconds; return what can be called off."""
+        """Schedule a call in `delay` seconds and return its timer."""

@@ -1,7 +1,7 @@
-"""CloudEvents 1.0 over HTTP: their media types, and attributes in header fields. Pure.
+"""CloudEvents 1.0 over HTTP: media types, and the encoding of attributes in headers. No I/O.
 
-The HTTP binding, section 3.1.3.2: a value is UTF-8, percent-encoded where a field cannot hold it, and
-may stand in quotes.
+Per section 3.1.3.2 of the HTTP binding, a value is UTF-8, percent-encodes the characters that a
+header cannot carry, and may be quoted.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ _NOT_PLAIN: Final = re.compile(rb'[^\x21-\x7e]|[%"]')
 
 
 def from_field(value: bytes) -> str:
-    """Return the attribute that a field's value is; UnicodeDecodeError if it is no UTF-8."""
+    """Decode a header value into an attribute. Raises UnicodeDecodeError if it is not UTF-8."""
     quoted = _QUOTED.match(value)
     return unquote_to_bytes(value if quoted is None else _ESCAPED.sub(rb"\1", quoted[1])).decode()
 
 
 def to_field(attribute: bytes) -> bytes:
-    """Return the field's value that an attribute, in UTF-8, is."""
+    """Encode a UTF-8 attribute as a header value."""
     return _NOT_PLAIN.sub(_percent, attribute)
 
 

@@ -1,11 +1,11 @@
-"""CBOR in and out: the one place that names cbor2.
+"""CBOR encoding and strict decoding. The only module that imports cbor2.
 
-Decides which part of CBOR (RFC 8949) crowd speaks: integers, floats, byte and text strings,
-booleans, null and arrays of definite length, nested at most `DEPTH_MAX` deep. No tag is
-ever decoded: a tag can make a decoder build dates, patterns, shared references or numbers of
-a million digits out of a few bytes from a stranger. Nor is a map, as nothing that crowd writes
-is one, and an empty one of a single byte takes a hundred in memory. Leaves the meaning of the
-decoded values to ``command``, ``message`` and ``crowd/raft/wire``.
+crowd uses a subset of RFC 8949: integers, floats, byte and text strings, booleans, null, and
+definite-length arrays nested at most `DEPTH_MAX` deep.
+
+Tags are rejected because they let a few untrusted bytes make the decoder build dates, regular
+expressions, shared references or million-digit numbers. Maps are rejected because crowd never
+writes one, and a one-byte empty map takes a hundred bytes of memory.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import cbor2
 from crowd.model.errors import MalformedError
 
 DEPTH_MAX: Final = 16
-"""The deepest thing crowd writes is 6 deep; a bound keeps a decoder's stack small."""
+"""Limits the decoder's stack. crowd itself nests at most 6 deep."""
 
 
 class _ForbiddenError(Exception):
@@ -30,17 +30,17 @@ def _refuse(*_: object) -> Never:
     raise _ForbiddenError
 
 
-# Every tag that cbor2 itself would decode; any other tag reaches the tag hook.
+# Every tag that cbor2 decodes natively. All other tags reach the tag hook.
 _TAGS: Final = dict.fromkeys(
     [*range(6), 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799],
     _refuse,
 )
 
 _spare: list[cbor2.CBORDecoder] = []
-"""Decoders that are of use again, as many as were at work at once: making one takes as long as
-decoding a small message. One at work is not among them, so no two threads have the same; nor is
-one that refused something, so that nothing of a stranger's bytes is left in it. Each holds on to
-the bytes that it decoded last."""
+"""Pool of idle decoders: creating one costs as much as decoding a small message. A decoder leaves
+the pool while in use, so threads never share one. It is discarded after an error, so no state from
+invalid input survives. Each keeps a reference to its last input.
+"""
 
 
 def _make_decoder() -> cbor2.CBORDecoder:
@@ -57,12 +57,12 @@ def _make_decoder() -> cbor2.CBORDecoder:
 
 
 pack = cbor2.dumps
-"""Return a value's CBOR. Values are of the types above; tuples are written as arrays."""
+"""Encode a value of the supported types as CBOR. Tuples become arrays."""
 
 
-@lru_cache(maxsize=4096)  # what is encoded on hot paths is of a few hundred lengths
+@lru_cache(maxsize=4096)  # hot paths see only a few hundred distinct lengths
 def head_of_bytes(length: int) -> bytes:
-    """Return what CBOR has before a byte string of this length, below 2**32 (RFC 8949, section 3)."""
+    """Return the CBOR header of a byte string of `length` < 2**32 (RFC 8949, section 3)."""
     if length < 24:
         return bytes((0x40 + length,))
     for kind, size in ((0x58, 1), (0x59, 2)):
@@ -72,17 +72,17 @@ def head_of_bytes(length: int) -> bytes:
 
 
 def head_of_array(length: int) -> bytes:
-    """Return what CBOR has before so many items, below 65 536 (RFC 8949, section 3)."""
+    """Return the CBOR header of an array of `length` < 65,536 items (RFC 8949, section 3)."""
     if length < 24:
         return bytes((0x80 + length,))
     return bytes((0x98, length)) if length < 1 << 8 else b"\x99" + length.to_bytes(2, "big")
 
 
 def unpack(data: bytes) -> Any:
-    """Return the one value that `data` holds, arrays as tuples.
+    """Decode exactly one CBOR value, with arrays as tuples.
 
-    Raises MalformedError if `data` is anything else: cut short, too deep, tagged, a map,
-    or with bytes left over. Time and memory stay proportional to ``len(data)``.
+    Raises MalformedError if `data` is truncated or nested too deeply, or contains a tag, a map or
+    trailing bytes. Time and memory are proportional to ``len(data)``.
     """
     try:
         decoder = _spare.pop()

@@ -1,7 +1,7 @@
-"""Bodies with a Content-Encoding, decoded to be looked at. Pure.
+"""Size-limited decompression of bodies that have a Content-Encoding. No I/O.
 
-What is stored and delivered stays as it came. Decoding is bounded: a body is decoded up to a
-size and no further, whatever it would become (a "bomb" of 1 MiB may hold a GiB).
+Bodies are decompressed only for inspection; they are stored and delivered unchanged. The size limit
+guards against decompression bombs: 1 MiB can expand to 1 GiB.
 """
 
 from __future__ import annotations
@@ -16,33 +16,38 @@ GZIP: Final = 16 + zlib.MAX_WBITS
 ZLIB: Final = zlib.MAX_WBITS
 
 WINDOWS: Final = {b"gzip": GZIP, b"x-gzip": GZIP, b"deflate": ZLIB}
-"""RFC 9110, section 8.4.1; its ``deflate`` is zlib's format."""
+"""zlib's ``wbits`` for each content coding. HTTP's ``deflate`` is the zlib format (RFC 9110,
+section 8.4.1).
+"""
 
 MEMBERS_MAX: Final = 64
-"""Of a gzip file. Some programs write a handful; an empty one takes 20 bytes of a body."""
+"""Maximum members in a gzip body. Some programs write a few; an empty one takes only 20 bytes."""
 
 
 PIECE_BYTES: Final = 64 << 10
-"""Decoded at once by `pieces`, in a fifth of a millisecond."""
+"""Maximum size of a decompressed chunk, which takes about 0.2 ms to produce."""
 
 
 class TooLargeError(Exception):
-    """The decoded body is over its bound."""
+    """The decompressed body exceeds the size limit."""
 
 
 def decode(body: bytes, coding: bytes, bytes_max: int) -> bytes:
-    """Return `body` without its `coding`, one of `WINDOWS`.
+    """Decompress `body`. `coding` is a key of `WINDOWS`.
 
-    Raises TooLargeError if that has more than `bytes_max` bytes, and ValueError if the body is
-    not so encoded, whole, and with nothing behind it.
+    Raises TooLargeError if the result exceeds `bytes_max`, and ValueError if the body is invalid,
+    truncated or followed by trailing data.
     """
     return b"".join(pieces(body, coding, bytes_max))
 
 
 def pieces(body: bytes, coding: bytes, bytes_max: int) -> Iterator[bytes]:
-    """Yield what `decode` returns, at most `PIECE_BYTES` at once; raise what it raises, at the latest at the end."""
+    """Decompress `body` in chunks of at most `PIECE_BYTES`.
+
+    Raises the same errors as `decode`, possibly only after the last chunk.
+    """
     window, left = WINDOWS[coding], bytes_max
-    # A piece at a time here, too: what zlib leaves over is copied each time.
+    # The input is chunked too, because zlib copies the unconsumed input on every call.
     here, rest = b"", memoryview(body)
     for _ in range(MEMBERS_MAX):
         decoder = zlib.decompressobj(window)

@@ -1,18 +1,17 @@
-"""Commands: what the log's entries say to the ledger, one command an entry.
+"""The ledger's commands, with their limits and encoding. A log entry holds one command.
 
-Decides the shape of every command, its bounds and its bytes. Leaves what a command does to
-``crowd/ledger``, and when one is proposed to ``crowd/raft`` and ``crowd/delivery``.
+``crowd.ledger`` applies commands; ``crowd.raft`` and ``crowd.delivery`` propose them.
 
-A command is one CBOR array (RFC 8949) that starts with its kind. An entry's payload puts
-the leader's log time before it, in a form of fixed length, so that a leader stamps what a
-follower encoded without reading it: ``[log_time_us, command]``. The bytes are drawn in
-docs/internals/log-format.md.
+A command is a CBOR array (RFC 8949) whose first item is its type tag. An entry's payload is
+``[log_time_us, command]``. The timestamp has a fixed length, so the leader can prepend it to a
+command encoded by a follower without parsing it. See docs/internals/log-format.md.
 
-Invariant: a command has exactly one byte form; any other is refused at decoding. So equal
-commands are equal bytes, and a digest over the one is a digest over the other.
+Invariants:
 
-Invariant: what `decode_command` returns lies within every bound named here. Code behind it
-trusts that and checks nothing again.
+- Each command has one canonical encoding, and decoding rejects any other. Equal commands therefore
+  have equal bytes and equal digests.
+- A command returned by `decode_command` is within every limit in this module. Later code does not
+  check again.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 Index = NewType("Index", int)
-"""An entry's number in the log, from 1 without gaps (Raft paper, section 5.3)."""
+"""A log entry's index, starting at 1 with no gaps (Raft paper, section 5.3)."""
 
 Term = NewType("Term", int)
 """A Raft term. The first entry of any log, a no-op, has term 0."""
@@ -51,16 +50,18 @@ SessionId = NewType("SessionId", int)
 """A proposal session's id: the index of the entry that opened it."""
 
 FORMAT: Final = 3
-"""The newest version of the ledger's state and of its commands that this code knows.
+"""The newest version of the ledger's state and commands that this code supports.
 
-docs/internals/log-format.md says what each brought, and when to raise this.
+docs/internals/log-format.md lists what each version introduced, and when to raise this.
 """
 
 FORMAT_BEFORE: Final = 2
-"""What the released version before this one knows: a node can go back to it while the log has no later one."""
+"""The newest format of the previous release. A node can be downgraded until the log exceeds it."""
 
 ERASE_SINCE: Final = 2
-"""The format that brought `Erase`. Messages that a batch leaves out don't count in the messages' hash from there on."""
+"""The format that introduced `Erase`. From this format on, messages omitted from a batch are
+excluded from the hash of all messages.
+"""
 
 REJECT_SINCE: Final = 3
 """The log format that introduced `Reject`."""
@@ -69,38 +70,39 @@ RELOCATE_SINCE: Final = 3
 """The format that introduced `Relocate`."""
 
 FORMAT_AT_BIRTH: Final = 1
-"""What a log begins with: `RaiseFormat` raises it when something is used that needs it."""
+"""The format of a new log. `RaiseFormat` raises it when a feature first needs a later one."""
 
 MESSAGES_MAX: Final = 16_384
-"""Messages in one `Accept`. An entry of 1 MiB holds fewer of any real size (64 bytes each)."""
+"""Maximum messages per `Accept`. A 1 MiB entry holds fewer of realistic size (over 64 bytes)."""
 
 PROPOSALS_MAX: Final = 1_024
-"""How far `Accept.number` may be above `Accept.low`. A node has a few proposals in flight;
-this bounds what a ledger remembers of one session, whatever its proposer does."""
+"""Maximum distance from `Accept.low` to `Accept.number`. A node has only a few proposals in flight;
+this limits the ledger's state per session even if a proposer misbehaves.
+"""
 
 RANGES_MAX: Final = 16_384
-"""Ranges in one `Settle`. The dispatcher settles about 500 outcomes at a time."""
+"""Maximum ranges per `Settle`. The dispatcher settles about 500 results at a time."""
 
 LETTERS_MAX: Final = 1_024
-"""Letters in one command; with bytes, an entry of 1 MiB holds fewer of any real size."""
+"""Maximum letters per command. A 1 MiB entry holds fewer if it includes realistic payloads."""
 
 ERASED_AT_ONCE: Final = 256
-"""Messages in one `Erase`: with a thousand consumers that is a second of each node."""
+"""Maximum messages per `Erase`. With a thousand consumers, applying it takes a second per node."""
 
 REJECTED_AT_ONCE: Final = 256
-"""Messages in one `Reject`. Each is settled for every consumer."""
+"""Maximum messages per `Reject`. Each is settled for every consumer."""
 
 RELOCATED_AT_ONCE: Final = 1_024
-"""Messages in one `Relocate`: applying it takes some milliseconds."""
+"""Maximum messages per `Relocate`, which then takes a few milliseconds to apply."""
 
 TRIALS_MAX: Final = 10_000
-"""Waiting messages whose attempts are remembered. Of more, the leader says some."""
+"""Maximum retry states per `Remember`. If there are more, the leader replicates a subset."""
 
 WORDS_MAX: Final = 1_024
-"""Characters kept of a last answer's body, or of a failure's words."""
+"""Maximum characters kept of the last response body or error text."""
 
 MEMBERS_MAX: Final = 32
-"""Members of a cluster. Raft with more than about nine is slow, long before this."""
+"""Maximum cluster size. Raft already becomes slow above about nine members."""
 
 _Index = Annotated[Index, Meta(ge=1, le=INTEGER_MAX)]
 _SessionId = Annotated[SessionId, Meta(ge=1, le=INTEGER_MAX)]
@@ -113,9 +115,9 @@ _Range = tuple[_Position, _Position]
 
 
 class Member(Value, frozen=True):
-    """A voting member. ``journal_id`` (16 bytes) was drawn when its directory was made.
+    """A voting member. ``journal_id`` is 16 random bytes generated with its data directory.
 
-    ``address`` is where its peers find it, as ``host:port``; empty for a node without peers.
+    ``address`` is its peer address as ``host:port``, or empty in a single-node cluster.
     """
 
     name: Name
@@ -124,7 +126,7 @@ class Member(Value, frozen=True):
 
 
 class Birth(Value, frozen=True, tag=1):
-    """The first command of a cluster's log: who it is. ``tag`` is in every message's id."""
+    """Bootstrap a cluster: the first command of its log. ``tag`` prefixes every message id."""
 
     cluster: Name
     tag: _Tag
@@ -133,10 +135,10 @@ class Birth(Value, frozen=True, tag=1):
 
 
 class OpenSession(Value, frozen=True, tag=2):
-    """Open a proposal session for a node and close its older ones.
+    """Open a proposal session for a node and close its older sessions.
 
-    The session's id is this entry's index. ``nonce`` (16 random bytes) makes a repeated
-    proposal of the same opening recognisable.
+    The session's id is this entry's index. ``nonce`` (16 random bytes) identifies duplicates of
+    this proposal.
     """
 
     node: Name
@@ -144,11 +146,11 @@ class OpenSession(Value, frozen=True, tag=2):
 
 
 class Accept(Value, frozen=True, tag=3):
-    """Accept a batch: messages in their stored form, with one route each.
+    """Accept a batch of encoded messages, each with its route.
 
-    ``number`` counts a session's proposals from 1. ``low`` is the lowest number whose fate
-    its proposer still wants to know; ``low <= number < low + PROPOSALS_MAX``. ``keys`` says
-    which messages have an idempotency key, packed as in ``crowd/model/idempotency``.
+    ``number`` is the proposal's sequence number in its session, from 1. ``low`` is the lowest
+    number whose result the proposer still awaits; ``low <= number < low + PROPOSALS_MAX``. ``keys``
+    holds the messages' idempotency keys, packed by ``crowd.model.idempotency``.
     """
 
     session: _SessionId
@@ -160,25 +162,25 @@ class Accept(Value, frozen=True, tag=3):
 
 
 class Settle(Value, frozen=True, tag=4):
-    """These messages are done with for this consumer: inclusive ranges, rising and disjoint."""
+    """Settle messages for one consumer. The ranges are inclusive, ascending and disjoint."""
 
     consumer: _ConsumerId
     ranges: Annotated[tuple[_Range, ...], Meta(min_length=1, max_length=RANGES_MAX)]
 
 
 NO_FILE: Final = bytes(32)
-"""In place of a file's hash: an operator's own definitions, which stand in no file."""
+"""The `Define.file_hash` of definitions that come from an operator's request instead of a file."""
 
 
 class Define(Value, frozen=True, tag=5):
-    """One node's configuration file: its routes, consumers and bounds, and their SHA-256.
+    """Define the routes, consumers and limits of one node's configuration file, with their SHA-256.
 
-    ``keys`` of None leave the bounds of idempotency keys as they are. With `NO_FILE` as its hash
-    it is an operator's order: what `node`'s file last brought stays remembered, so that a node
-    that starts again with that file undoes nothing.
+    If ``keys`` is None, the idempotency key limits are unchanged. A hash of `NO_FILE` marks an
+    operator's request. The ledger then keeps its record of the last file from `node`, so restarting
+    that node with the same file does not undo the request.
 
-    In the log it is of kind `DEFINE_WITH_OPTIONS` if any of its definitions has options, or it
-    has more routes than format 1 of the log knows.
+    The command is encoded with the tag `DEFINE_WITH_OPTIONS` if any definition has options, or if
+    it has more routes than log format 1 allows.
     """
 
     node: Name
@@ -189,10 +191,10 @@ class Define(Value, frozen=True, tag=5):
 
 
 class Promote(Value, frozen=True, tag=6):
-    """A learner that has everything votes from here on, with this journal.
+    """Promote a learner that has caught up to a voter, bound to the given journal.
 
-    ``after``, here and in the next three, is the index of the change of members that the
-    proposer saw last: a change that another one overtook has no effect.
+    In this command, `Enroll`, `Demote` and `Expel`, ``after`` is the index of the last membership
+    change that the proposer saw. The command has no effect if another change came in between.
     """
 
     name: Name
@@ -201,20 +203,20 @@ class Promote(Value, frozen=True, tag=6):
 
 
 class Control(Value, frozen=True, tag=7):
-    """An operator's order about one consumer."""
+    """Pause or resume a consumer at an operator's request."""
 
     consumer: _ConsumerId
     action: Literal["pause", "resume"]
 
 
 class RaiseFormat(Value, frozen=True, tag=8):
-    """From here on the ledger's state has this version; every member's hello supports it."""
+    """Raise the log's format to a version that every member announced in its handshake."""
 
     version: Counted
 
 
 class Enroll(Value, frozen=True, tag=9):
-    """A new member, as a learner; or another address for one that is there."""
+    """Add a member as a learner, or change an existing member's address."""
 
     name: Name
     address: _Address
@@ -222,32 +224,32 @@ class Enroll(Value, frozen=True, tag=9):
 
 
 class Demote(Value, frozen=True, tag=10):
-    """A voter is a learner from here on: its journal is gone, and with it what it promised."""
+    """Demote a voter to a learner because it lost its journal, with its votes and entries."""
 
     name: Name
     after: _Index
 
 
 class Expel(Value, frozen=True, tag=11):
-    """A member is none any more."""
+    """Remove a member from the cluster."""
 
     name: Name
     after: _Index
 
 
 class Release(Value, frozen=True, tag=12):
-    """Entries up to ``floor`` may leave every node's log: no consumer needs them any more."""
+    """Allow every node to compact entries up to ``floor``, which no consumer needs any more."""
 
     floor: _Index
 
 
 class Burial(Value, frozen=True):
-    """A message that leaves its consumer's backlog, with its stored bytes.
+    """A message that moves from a consumer's backlog to the letters, with its stored bytes.
 
-    ``state`` is ``dead``, or ``parked`` for one that is still tried and would pin the log.
-    ``reason`` says why in a word, ``status`` the last answer's (0 for none), ``words`` the rest:
-    a failure's words, or a sanitised piece of the answer's body. Times are the log's, in
-    microseconds since 1970: of its first attempt and of its last one.
+    ``state`` is ``dead``, or ``parked`` for a message that is still retried but would block
+    compaction. ``status`` is the last response's status, or 0 if there was none. ``words`` is the
+    error text or a sanitised excerpt of the response body. ``first_us`` and ``last_us`` are the log
+    times of the first and last attempt, in microseconds since 1970.
     """
 
     position: _Position
@@ -262,10 +264,10 @@ class Burial(Value, frozen=True):
 
 
 class Bury(Value, frozen=True, tag=13):
-    """Messages of one consumer become letters: settled for it, kept with their bytes.
+    """Turn a consumer's messages into letters: settle them and keep a copy of their bytes.
 
-    Those of them that are letters already waited for ``target``, which gives them up; 0 stands
-    for ``consumer`` itself.
+    For messages that are already letters, ``target`` is the consumer that they were being delivered
+    to and that now gives up on them; 0 means ``consumer``.
     """
 
     consumer: _ConsumerId
@@ -274,9 +276,9 @@ class Bury(Value, frozen=True, tag=13):
 
 
 class Conclude(Value, frozen=True, tag=14):
-    """These letters were delivered to `consumer`: rising numbers, which the ledger gave them.
+    """Record that letters were delivered to `consumer`. Letter numbers ascend.
 
-    Those that wait for another one by now go on waiting.
+    A letter that has since been redirected to another consumer stays pending.
     """
 
     consumer: _ConsumerId
@@ -284,25 +286,25 @@ class Conclude(Value, frozen=True, tag=14):
 
 
 class Replay(Value, frozen=True, tag=15):
-    """These letters are to be delivered again, to `consumer`: rising numbers."""
+    """Queue letters for redelivery to `consumer`. Letter numbers ascend."""
 
     consumer: _ConsumerId
     letters: Annotated[tuple[Counted, ...], Meta(min_length=1, max_length=LETTERS_MAX)]
 
 
 class Purge(Value, frozen=True, tag=16):
-    """These letters are given up for good: rising numbers. ``reason`` is told of them."""
+    """Delete letters permanently, recording ``reason``. Letter numbers ascend."""
 
     reason: Literal["operator", "age"]
     letters: Annotated[tuple[Counted, ...], Meta(min_length=1, max_length=LETTERS_MAX)]
 
 
 class RememberedTrial(Value, frozen=True):
-    """A message that failed and waits: its ``attempts`` so far, and when the next one is due.
+    """Replicated retry state of a failed message: its attempts so far and its next due time.
 
-    ``letter`` is a letter's number, or 0 for the message at ``position``. ``spared`` of the
-    attempts do not count towards a bound. ``aged_us`` is what the consumer's own was at the
-    first attempt: the message's age is the difference.
+    ``letter`` is a letter number, or 0 for the log message at ``position``. ``spared`` attempts do
+    not count towards the attempt limit. ``aged_us`` is the value of `Remember.aged_us` at the first
+    attempt; the message's age is the difference between the two.
     """
 
     position: _Position
@@ -315,11 +317,11 @@ class RememberedTrial(Value, frozen=True):
 
 
 class Remember(Value, frozen=True, tag=17):
-    """What the leader knows of one consumer's delivery, in place of what it said before.
+    """Replace the replicated retry and circuit breaker state of one consumer.
 
-    ``opened`` counts the breaker's waits in a row, 0 while it is closed; attempts begin again
-    at ``held_until_us``. ``aged_us`` is how long the consumer answered, of all the time since
-    it began. Times are the log's. Trials rise by position and letter.
+    ``opened`` counts the breaker's consecutive open periods and is 0 while it is closed. Attempts
+    resume at ``held_until_us``. ``aged_us`` is the total time for which the consumer has been
+    responding. Times are log times. ``trials`` are sorted by position and letter.
     """
 
     consumer: _ConsumerId
@@ -330,10 +332,10 @@ class Remember(Value, frozen=True, tag=17):
 
 
 class Dismiss(Value, frozen=True, tag=18):
-    """A consumer is none any more.
+    """Remove a consumer. Its letters are kept.
 
-    ``backlog`` says what happens to what it was not delivered: ``drop`` counts it as dropped,
-    ``refuse`` has no effect while there is any. Its letters stay.
+    If it has undelivered messages, ``backlog="drop"`` counts them as dropped, and ``"refuse"``
+    makes the command a no-op.
     """
 
     consumer: _ConsumerId
@@ -341,23 +343,24 @@ class Dismiss(Value, frozen=True, tag=18):
 
 
 class Skip(Value, frozen=True, tag=19):
-    """All of a consumer's messages up to ``through`` are settled: skipped, and counted so."""
+    """Settle all of a consumer's messages up to ``through``, counting them as skipped."""
 
     consumer: _ConsumerId
     through: _Position
 
 
 class Erase(Value, frozen=True, tag=22):
-    """What these messages say is erased on every node, and nobody gets them any more: rising positions."""
+    """Erase the content of messages on every node and stop delivering them. Positions ascend."""
 
     positions: Annotated[tuple[_Position, ...], Meta(min_length=1, max_length=ERASED_AT_ONCE)]
 
 
 class Refound(Value, frozen=True, tag=23):
-    """One copy of a log becomes the beginning of another cluster, which has all that the copy has.
+    """Start a new cluster from one copy of a log, keeping all of its contents.
 
-    Messages keep their ids. New ones get ids with ``tag``, so that none is used twice, whatever the
-    cluster before went on to accept. The ``founder`` votes; ``learners``, names with addresses, join it.
+    Existing messages keep their ids. New messages get ids with ``tag``, so they cannot collide with
+    ids that the old cluster assigned after the copy was made. ``founder`` is the only voter;
+    ``learners`` are the (name, address) pairs of the nodes that will join it.
     """
 
     cluster: Name
@@ -403,9 +406,10 @@ class Relocate(Value, frozen=True, tag=26):
 
 
 class Once(Value, frozen=True, tag=20):
-    """An operator's order: what it asks for has its effect the first time only.
+    """An operator's request, wrapped so that it takes effect only once.
 
-    ``order`` is its name, 16 random bytes. It may be offered, and be in the log, any number of times.
+    ``order`` is the request id, 16 random bytes. The command may be proposed, and appear in the
+    log, any number of times.
     """
 
     order: Bytes16
@@ -441,24 +445,24 @@ Command: TypeAlias = (
 )
 _KINDS: Final[dict[object, type[Command]]] = by_kind(Command)
 DEFINE_WITH_OPTIONS: Final = 21
-"""The kind of a `Define` that `is_of_first_format` is not true of; format 2 of the log brought it."""
+"""The type tag of a `Define` that does not fit log format 1. Introduced in format 2."""
 _DEFINE: Final = 5
 _ONCE: Final = 20
 _KIND_MAX: Final = 26
 
-_STAMP_HEAD: Final = b"\x82\x1b"  # an array of two; an unsigned integer in eight bytes
+_STAMP_HEAD: Final = b"\x82\x1b"  # CBOR: array of two items, then an 8-byte unsigned integer
 _STAMP_BYTES: Final = len(_STAMP_HEAD) + 8
 
 
 def encode_command(command: Command) -> bytes:
-    """Return a command's bytes. That it lies within its bounds is the caller's care."""
+    """Encode a command. The caller must ensure that it is within its limits."""
     if isinstance(command, Define | Once):
         return pack(_with_definitions(command))
     return pack(msgspec.to_builtins(command, builtin_types=(bytes,)))
 
 
 def is_of_first_format(command: Define) -> bool:
-    """Return whether format 1 of the log can hold a file: few routes, and no options."""
+    """Return whether a `Define` fits log format 1: few enough routes, and no options."""
     if any(each.options for each in command.routes):
         return False
     if any(each.options for each in command.consumers):
@@ -467,7 +471,7 @@ def is_of_first_format(command: Define) -> bool:
 
 
 def _with_definitions(command: Command) -> list[Any]:
-    """Return the fields of a command that may define something: its kind goes by what it defines."""
+    """Return the fields of a `Define` or `Once`, with the type tag that its definitions need."""
     fields = list(msgspec.to_builtins(command, builtin_types=(bytes,)))
     if isinstance(command, Once):
         fields[2] = _with_definitions(command.command)
@@ -480,7 +484,7 @@ def _with_definitions(command: Command) -> list[Any]:
 
 
 def _as_define(fields: Any) -> Any:
-    """Return a command's fields with the kind of a `Define`, if that is what it is or holds."""
+    """Replace the tag `DEFINE_WITH_OPTIONS` with that of `Define`, also inside a `Once`."""
     if fields[0] == DEFINE_WITH_OPTIONS:
         return (_DEFINE, *fields[1:])
     is_once = fields[0] == _ONCE and len(fields) == 3 and type(fields[2]) is tuple
@@ -490,11 +494,11 @@ def _as_define(fields: Any) -> Any:
 
 
 def decode_command(data: bytes) -> Command:
-    """Return the command that `data` holds, whoever it is from.
+    """Decode and fully validate a command from an untrusted source.
 
-    Raises MalformedCommandError if it holds none, or holds it in another than its one byte
-    form, and NeedsNewerCrowdError if it is of a kind that this version does not know. A leader
-    that was offered such bytes refuses them; nothing else enters the log.
+    Raises MalformedCommandError if it is invalid or not canonically encoded, and
+    NeedsNewerCrowdError if its type is unknown to this version. The leader rejects such proposals,
+    so they never enter the log.
     """
     command = read_command(data)
     if encode_command(command) != data:
@@ -503,11 +507,11 @@ def decode_command(data: bytes) -> Command:
 
 
 def read_command(data: bytes) -> Command:
-    """Return the command that a log entry's `data` holds.
+    """Decode a command from a log entry, without checking that its encoding is canonical.
 
-    The leader checked the byte form with `decode_command` before it appended the entry, and
-    checksums guard it since, so encoding it again would prove nothing: it is a third of the
-    cost. Raises as `decode_command`; at apply that is fatal.
+    The leader checked that with `decode_command` before appending, and checksums have protected the
+    entry since. Skipping the check saves a third of the cost. Raises the same errors as
+    `decode_command`; they are fatal when applying an entry.
     """
     try:
         fields = unpack(data)
@@ -521,7 +525,7 @@ def read_command(data: bytes) -> Command:
     if kind >= _ONCE:
         fields = _as_define(fields)
     try:
-        # By its kind: msgspec looks at all of a union anew each time, which takes 35 us.
+        # Look the class up by tag: msgspec re-analyses a union on every call, which takes 35 us.
         command = msgspec.convert(fields, _KINDS[fields[0]])
     except msgspec.ValidationError as error:
         raise MalformedCommandError(f"a command of kind {kind}: {error}") from error
@@ -530,7 +534,7 @@ def read_command(data: bytes) -> Command:
 
 
 def _check(command: Command) -> None:
-    """Raise MalformedCommandError for what no single field's bounds can say."""
+    """Raise MalformedCommandError if a constraint that spans several values is violated."""
     if isinstance(command, Once):
         command = command.command
     if isinstance(command, Accept):
@@ -578,14 +582,14 @@ def _check_rising(values: Sequence[Any], what: str) -> None:
 
 
 def stamp(log_time_us: int) -> bytes:
-    """Return what stands before a command's bytes in an entry: the leader's log time (µs since 1970)."""
+    """Return the prefix of a command in an entry: the leader's log time (µs since 1970)."""
     return _STAMP_HEAD + log_time_us.to_bytes(8, "big")
 
 
 def open_entry(entry: bytes, start: int = 0) -> tuple[int, bytes]:
-    """Return an entry's log time (µs since 1970) and its command's bytes, not decoded.
+    """Split ``entry[start:]`` into its log time (µs since 1970) and its encoded command.
 
-    Both begin at `start`. Raises MalformedCommandError if there is no stamped command.
+    Raises MalformedCommandError if it is not a timestamp followed by a command.
     """
     begin = start + _STAMP_BYTES
     if len(entry) <= begin or not entry.startswith(_STAMP_HEAD, start):

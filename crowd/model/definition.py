@@ -1,11 +1,10 @@
-"""Definitions of routes and consumers, as configuration files and operators have them in the log.
+"""Route and consumer definitions as stored in the log: fields, limits and defaults.
 
-Decides which fields there are, their bounds and what stands where none is named. Leaves how a
-file says them to ``crowd/config/definition_tables``, and what comes of them to ``crowd/ledger``, ``crowd/delivery`` and
-``crowd/producers``. The bytes are drawn in docs/internals/log-format.md.
+``crowd.config.definition_tables`` parses them from the configuration file. The encoding is
+specified in docs/internals/log-format.md.
 
-No field is ever added here: what else a route or a consumer may be told stands in `options`, as
-``crowd/config/options`` declares it.
+Never add a field here. A new setting goes into `options` and is declared in
+``crowd.config.options``.
 """
 
 from __future__ import annotations
@@ -22,32 +21,33 @@ from crowd.model.quantity import time_us
 from crowd.model.value import INTEGER_MAX, Amount, Counted, Name, Text, Value
 
 ROUTE_IDS_MAX: Final = 65_535
-"""Routes that a cluster can ever have had: a row of the ledger has two bytes for one, and ids are never
-given again, as a message on its way may carry one."""
+"""Maximum routes over a cluster's lifetime. The ledger stores a route id in two bytes, and ids are
+never reused because a message in flight may still carry one.
+"""
 
 ROUTES_MAX: Final = 8_192
-"""Routes of a cluster, from all files."""
+"""Maximum routes in a cluster, across all configuration files."""
 
 CONSUMERS_MAX: Final = 1_024
-"""Consumers of a cluster. Every accepted batch costs a step for each."""
+"""Maximum consumers in a cluster. Applying a batch takes one step per consumer."""
 
 FIRST_FORMAT_MAX: Final = (1_024, 256)
-"""Routes and consumers of a cluster while its log has format 1, which older nodes read."""
+"""Maximum routes and consumers while the log has format 1, which older nodes can read."""
 
 NAMED_MAX: Final = 1_024
-"""Methods of a route, and routes that a consumer names."""
+"""Maximum methods per route, and maximum routes per consumer."""
 
 SCHEDULE_MAX: Final = 64
-"""Waits in a retry schedule."""
+"""Maximum delays in a retry schedule."""
 
 SECRETS_MAX: Final = 8
-"""Secrets of one consumer: the present one, and older or newer ones while they change."""
+"""Maximum secrets per consumer: the current one, plus others during a rotation."""
 
 NETWORKS_MAX: Final = 64
-"""Networks that a consumer's host may, or may not, be in."""
+"""Maximum networks in an allow or deny list."""
 
 OPTIONS_MAX: Final = 64
-"""Options of one definition that are not left as they are by default."""
+"""Maximum non-default options per definition."""
 
 _Options = Annotated[tuple[tuple[Name, Text], ...], Meta(max_length=OPTIONS_MAX)]
 _Factor = Annotated[float, Meta(ge=1, le=1_000)]
@@ -59,7 +59,7 @@ _Networks = Annotated[tuple[Name, ...], Meta(max_length=NETWORKS_MAX)]
 
 
 def _check_options(options: tuple[tuple[str, str], ...]) -> None:
-    """Refuse names that do not rise, so that equal options are equal bytes."""
+    """Require strictly ascending names, so that equal options encode to equal bytes."""
     if not all(one < other for (one, _), (other, _) in pairwise(options)):
         raise ValueError("options whose names do not rise")
 
@@ -70,9 +70,10 @@ def _make_floats(value: msgspec.Struct, *names: str) -> None:
 
 
 class Proof(Value, frozen=True):
-    """What TLS with a consumer, or an upstream, rests on: paths of files that every node has, or None.
+    """TLS settings for a consumer or upstream: paths of files that exist on every node.
 
-    Without an ``authority`` it is the system's; ``certificate`` and ``private_key`` are ours.
+    ``authority`` is the CA bundle, or None for the system's. ``certificate`` and ``private_key``
+    are crowd's client credentials.
     """
 
     authority: Text | None = None
@@ -81,16 +82,16 @@ class Proof(Value, frozen=True):
 
 
 class Reach(Value, frozen=True):
-    """Which addresses a consumer's, or an upstream's, host may be at: networks, ``"10.0.0.0/8"``.
+    """Egress filter for a consumer or upstream, as CIDR networks such as ``"10.0.0.0/8"``.
 
-    Any may be that ``allow`` names; without it, any that ``deny`` does not.
+    If ``allow`` is set, only its networks are permitted. Otherwise everything outside ``deny`` is.
     """
 
     allow: _Networks = ()
     deny: _Networks = (
-        "169.254.0.0/16",  # link-local, and most clouds' metadata
+        "169.254.0.0/16",  # link-local, including most clouds' metadata services
         "fe80::/10",
-        "fd00:ec2::254/128",  # metadata: AWS
+        "fd00:ec2::254/128",  # AWS metadata service
         "fd20:ce::254/128",  # Google Cloud
         "100.100.100.200/32",  # Alibaba Cloud
         "168.63.129.16/32",  # Azure
@@ -99,11 +100,11 @@ class Reach(Value, frozen=True):
 
 
 class RouteDefinition(Value, frozen=True):
-    """Which requests are accepted, and how. Its identity is its ``path`` (Klein's rule syntax).
+    """A route: which requests are accepted, and how. Identified by ``path``, a Klein URL rule.
 
-    ``reads`` says what happens to GET, HEAD and OPTIONS; ``upstream`` is where they are passed
-    on to. It has ``timeout_us`` for an answer's head, and for each piece of its body.
-    ``options`` are read by ``crowd/config/options``.
+    ``reads`` selects whether GET, HEAD and OPTIONS are proxied to ``upstream`` or rejected.
+    ``timeout_us`` applies to the upstream's response head and to each chunk of its body.
+    ``options`` are declared in ``crowd.config.options``.
     """
 
     path: Text
@@ -116,15 +117,15 @@ class RouteDefinition(Value, frozen=True):
     options: _Options = ()
 
     def __post_init__(self) -> None:
-        """Refuse options out of order; a ValueError is a refusal to msgspec."""
+        """Reject unsorted options. msgspec reports the ValueError as a validation error."""
         _check_options(self.options)
 
 
 class Retry(Value, frozen=True):
-    """How attempts follow one another. Times in microseconds; ``for_us`` is the whole span.
+    """Retry policy of a consumer. Times are in microseconds; ``for_us`` is the total retry period.
 
-    At most ``attempts`` attempts, 0 for any number. ``jitter`` is the share of a wait that is
-    drawn by chance, 1 for all of it. A ``schedule_us`` names each wait and takes the place of
+    ``attempts`` is the maximum number of attempts, or 0 for no limit. ``jitter`` is the randomized
+    fraction of each delay, 1 for full jitter. ``schedule_us`` lists explicit delays and overrides
     ``first_us``, ``factor`` and ``most_us``. ``asked_most_us`` caps a consumer's Retry-After.
     """
 
@@ -138,15 +139,15 @@ class Retry(Value, frozen=True):
     asked_most_us: Amount = 3_600_000_000
 
     def __post_init__(self) -> None:
-        """Make numbers that may be whole floats, so that 2 and 2.0 are the same bytes."""
+        """Convert integers to floats, so that 2 and 2.0 encode to the same bytes."""
         _make_floats(self, "factor", "jitter")
 
 
 class Answers(Value, frozen=True):
-    """Which statuses have the message retried, the consumer held, or the message dead.
+    """Response statuses that cause a retry, open the circuit breaker, or dead-letter the message.
 
-    Each is a status as text, ``"404"``, or all of a hundred, ``"4xx"``; the exact one decides
-    before the class. Statuses that none names go by the table of ``crowd/delivery/planning/outcome.py``.
+    Each is an exact status (``"404"``) or a class (``"4xx"``); an exact match takes precedence.
+    Other statuses follow the defaults in ``crowd.delivery.planning.outcome``.
     """
 
     retry: _Statuses = ()
@@ -155,10 +156,11 @@ class Answers(Value, frozen=True):
 
 
 class Breaker(Value, frozen=True):
-    """When attempts stop for a while: after so many failures in a row, or by their share.
+    """Circuit breaker settings: it opens on consecutive failures or on a high failure ratio.
 
-    ``ratio`` is the share of failures among the last attempts, from ``failures`` of them on;
-    above 1 for never. The waits before probes double from ``first_us`` to ``most_us``.
+    ``ratio`` is the fraction of recent attempts that failed. It applies once there have been
+    ``failures`` attempts, and a value above 1 disables it. The delay between probes doubles from
+    ``first_us`` up to ``most_us``.
     """
 
     failures: Counted = 10
@@ -167,14 +169,14 @@ class Breaker(Value, frozen=True):
     most_us: Counted = 60_000_000
 
     def __post_init__(self) -> None:
-        """Make ``ratio`` a float."""
+        """Convert ``ratio`` to a float, so that its encoding is canonical."""
         _make_floats(self, "ratio")
 
 
 class BatchBounds(Value, frozen=True):
-    """Many messages in one request: at most ``count``, and ``bytes_max`` of bodies.
+    """Batched delivery: at most ``count`` messages and ``bytes_max`` body bytes per request.
 
-    A batch that is not full waits ``linger_us`` for more.
+    An incomplete batch waits up to ``linger_us`` for more messages.
     """
 
     form: Literal["ndjson", "json", "cloudevents", "bulk"]
@@ -184,7 +186,7 @@ class BatchBounds(Value, frozen=True):
 
 
 class DeadLetterRetention(Value, frozen=True):
-    """How long, and how many bytes of, a consumer's dead letters are kept."""
+    """Age and size limits for a consumer's dead letters."""
 
     for_us: Amount = 30 * 86_400_000_000
     bytes_max: Amount = 1 << 30
@@ -194,17 +196,17 @@ _AT_POSITION: Final = re.compile(r"position:([1-9][0-9]{0,18})\Z")
 
 
 class Start(msgspec.Struct, frozen=True, gc=False):
-    """Where a new consumer begins: ``value`` is a position, a time in microseconds, or 0."""
+    """A new consumer's starting point. ``value`` is a position, a time in microseconds, or 0."""
 
     at: Literal["now", "beginning", "position", "time"]
     value: int = 0
 
 
 def read_start(text: str) -> Start:
-    """Return where `text`, a consumer's ``from``, says that it begins.
+    """Parse a consumer's ``from`` setting.
 
-    ``now``, ``beginning``, ``position:123`` (the first message that it takes, from 1 on), or a
-    time as `crowd.model.quantity.time_us` reads it. Raises ValueError.
+    Accepts ``now``, ``beginning``, ``position:123`` (the first message to deliver, 1-based), or a
+    time in the format of `crowd.model.quantity.time_us`. Raises ValueError otherwise.
     """
     if text == "now":
         return Start("now")
@@ -219,14 +221,15 @@ def read_start(text: str) -> Start:
 
 
 class ConsumerDefinition(Value, frozen=True):
-    """Who is delivered to, and how. Its identity is its ``name``.
+    """A consumer: where messages are delivered, and how. Identified by ``name``.
 
-    ``routes`` are paths of routes, and none means all. ``from_`` says where a consumer that
-    is new begins, as `read_start` reads it. ``rate`` and ``order`` are texts in the configuration's syntax, which
-    ``crowd/config/kinds.py`` has checked. ``path`` is None to keep each message's own target.
-    ``on_dead`` says what a dead letter does to its key. ``secrets`` are references,
-    ``"file:/path"`` or ``"env:NAME"``, and never the secrets themselves. ``options`` are read by
-    ``crowd/config/options``.
+    - ``routes`` lists route paths; empty means all routes.
+    - ``from_`` is a new consumer's starting point, in the format of `read_start`.
+    - ``rate`` and ``order`` use the configuration syntax, validated by ``crowd.config.kinds``.
+    - ``path`` is None to keep each message's own request target.
+    - ``on_dead`` selects whether a dead letter blocks later messages with its ordering key.
+    - ``secrets`` are references (``"file:/path"`` or ``"env:NAME"``), never the values.
+    - ``options`` are declared in ``crowd.config.options``.
     """
 
     name: Name
@@ -256,30 +259,30 @@ class ConsumerDefinition(Value, frozen=True):
     options: _Options = ()
 
     def __post_init__(self) -> None:
-        """Refuse a beginning that is none, and options out of order; a ValueError is a refusal to msgspec."""
+        """Reject an invalid ``from_`` or unsorted options, as a msgspec validation error."""
         read_start(self.from_)
         _check_options(self.options)
 
 
 def origin_of(url: str) -> str:
-    """Return what anybody may see of a `url`: scheme, host and port. Paths may have a token."""
+    """Return the scheme, host and port of `url`, without the path, which may contain a token."""
     scheme, separator, rest = url.partition("://")
     return scheme + separator + rest.partition("/")[0]
 
 
 def plain_fields(definition: RouteDefinition | ConsumerDefinition) -> list[Any]:
-    """Return a definition as values that CBOR can say, the last of them its options if it has any.
+    """Return a definition's fields as CBOR-encodable values, omitting empty options.
 
-    Without any it is what it was before there were options, byte for byte.
+    A definition without options thus encodes exactly as it did before options were introduced.
     """
     fields: list[Any] = list(msgspec.to_builtins(definition, builtin_types=(bytes,)))
     return fields if definition.options else fields[:-1]
 
 
 class KeyBounds(Value, frozen=True):
-    """For how long idempotency keys are remembered at least, and how many at most.
+    """Minimum retention time and maximum number of idempotency keys.
 
-    ``count_max`` of 0 is none: keys are not looked at.
+    A ``count_max`` of 0 disables idempotency keys.
     """
 
     window_us: Counted = 86_400_000_000

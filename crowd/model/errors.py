@@ -1,45 +1,45 @@
-"""Every error of crowd's own, branched by what its receiver can do about it.
+"""crowd's exception hierarchy, grouped by how the caller can respond.
 
-Decides nothing; it only names. Facts are attributes, so that a log line, an HTTP answer
-(``crowd/http/server/problems.py``) and a test read the same ones. *Unknown is not failed*: an
-outcome that may still happen has a class of its own (:class:`OutcomeUnknown`).
+Details are attributes, so that logs, HTTP responses (``crowd.http.server.problems``) and tests read
+the same values. An unknown outcome is not a failure: an operation that may still take effect raises
+`OutcomeUnknownError`.
 """
 
 from __future__ import annotations
 
 
 class CrowdError(Exception):
-    """The root: anything that crowd itself raises."""
+    """Base class of all exceptions that crowd defines."""
 
 
-# --- Bytes that came from outside: refuse them, keep what was -------------------------------
+# --- Invalid input: reject it and change nothing ---
 
 
 class MalformedError(CrowdError):
-    """Bytes that are not what they should be. The sender is at fault; nothing was changed."""
+    """Input is invalid. The sender is at fault, and no state was changed."""
 
 
 class MalformedMessageError(MalformedError):
-    """A stored message does not decode."""
+    """A stored message cannot be decoded."""
 
 
 class MalformedCommandError(MalformedError):
-    """A command is not CBOR of a known shape."""
+    """A command is not valid CBOR or does not match its schema."""
 
 
 class MalformedFrameError(MalformedError):
-    """A peer's frame, hello or message is not what the protocol allows."""
+    """A peer's frame, handshake or message violates the protocol."""
 
 
 class PeerRejectedError(CrowdError):
-    """A peer that proved to be another than expected, or proved nothing. Disconnect it."""
+    """A peer failed authentication or is not the expected node. Disconnect it."""
 
 
-# --- A proposal's fate: the producer may try again --------------------------------------------
+# --- Failed proposals: the producer may retry ---
 
 
 class RefusedError(CrowdError):
-    """Certainly not stored. ``retry_after_s`` is when to try again, in whole seconds."""
+    """The message was definitely not stored. ``retry_after_s`` is the delay before a retry."""
 
     def __init__(self, reason: str, *, retry_after_s: int = 1) -> None:
         super().__init__(reason)
@@ -48,27 +48,27 @@ class RefusedError(CrowdError):
 
 
 class NoQuorumError(RefusedError):
-    """No leader could be asked in time; the message was never offered to one."""
+    """No leader was reachable in time, so the message was never sent to one."""
 
 
 class BacklogFullError(RefusedError):
-    """The configured backlog or the disk's floor is reached; delivery goes on."""
+    """The backlog limit or the minimum of free disk space was reached. Delivery continues."""
 
     def at(self, retry_after_s: int) -> BacklogFullError:
-        """Return the same refusal with another time to try again."""
+        """Return a copy of this error with a different retry delay."""
         return BacklogFullError(self.reason, retry_after_s=retry_after_s)
 
 
 class DrainingError(RefusedError):
-    """This node is stopping; another one takes the message."""
+    """This node is shutting down. Another node can accept the message."""
 
 
 class KeyReusedError(CrowdError):
-    """Certainly not stored: its idempotency key came with another request before."""
+    """The message was not stored: its idempotency key was already used for a different request."""
 
 
 class OutcomeUnknownError(CrowdError):
-    """Offered, but not seen accepted in time: it may be stored, now or soon."""
+    """The message was proposed but not confirmed in time. It may be stored, now or later."""
 
     def __init__(self, reason: str, *, retry_after_s: int = 1) -> None:
         super().__init__(reason)
@@ -76,13 +76,13 @@ class OutcomeUnknownError(CrowdError):
         self.retry_after_s = retry_after_s
 
 
-# --- A request to a consumer or an upstream: an attempt is made again -----------------------------
+# --- Failed requests to a consumer or upstream: the attempt is retried ---
 
 
 class AttemptFailedError(CrowdError):
-    """A request got no answer, or not all of it. ``kind`` is a `FailureKind`'s value.
+    """A request got no response, or an incomplete one. ``kind`` is a `FailureKind` value.
 
-    ``words`` are for operators: they may tell addresses.
+    ``words`` is the error text. It may contain addresses, so it is for operators only.
     """
 
     def __init__(self, kind: str, words: str) -> None:
@@ -92,7 +92,7 @@ class AttemptFailedError(CrowdError):
 
 
 class SecretUnreadableError(CrowdError):
-    """A secret cannot be used. ``reference`` says which one, ``why`` nothing of its content."""
+    """The secret at ``reference`` is unusable. ``why`` never includes its content."""
 
     def __init__(self, reference: str, why: str) -> None:
         super().__init__(f"the secret {reference} cannot be used: {why}")
@@ -100,54 +100,54 @@ class SecretUnreadableError(CrowdError):
         self.why = why
 
 
-# --- A change: an operator asked for what cannot be -----------------------------------------------
+# --- Rejected operator requests ---
 
 
 class ChangeRefusedError(CrowdError):
-    """Nothing can be changed so, as things are; nothing was asked of the log."""
+    """The change is not possible in the current state. Nothing was proposed."""
 
 
 class UnknownMemberError(ChangeRefusedError):
-    """There is no such member."""
+    """The member does not exist."""
 
 
 class UnknownConsumerError(ChangeRefusedError):
-    """There is no such consumer."""
+    """The consumer does not exist."""
 
 
 class UnknownLetterError(ChangeRefusedError):
-    """There is no such dead letter; or not any more."""
+    """The dead letter does not exist, or no longer exists."""
 
 
 class UnknownOrderError(ChangeRefusedError):
-    """This node has no such order; or not any more."""
+    """The bulk letter job does not exist on this node, or no longer exists."""
 
 
 class BacklogLeftError(ChangeRefusedError):
-    """A consumer that is to go has messages left. ``backlog`` says how many."""
+    """The consumer cannot be removed because it has ``backlog`` undelivered messages."""
 
     def __init__(self, reason: str, *, backlog: int) -> None:
         super().__init__(reason)
         self.backlog = backlog
 
 
-# --- The node itself: an operator must act ----------------------------------------------------
+# --- Node failures: an operator must act ---
 
 
 class FatalError(CrowdError):
-    """The node must not go on. It says why, and exits."""
+    """The node cannot continue. It logs the reason and exits."""
 
 
 class NeedsNewerCrowdError(FatalError):
-    """The log holds a kind or a format version that this version does not know."""
+    """The log contains a command type or format that this version does not support."""
 
 
 class StorageFailedError(FatalError):
-    """A write, fsync or read failed; its effects are unknown, so the process ends (I8)."""
+    """A write, fsync or read failed with unknown effects, so the process exits (I8)."""
 
 
 class DamagedError(FatalError):
-    """Stored bytes fail their checksum or their order. ``place`` says where (file, offset, index)."""
+    """Stored data fails its checksum or is out of order. ``place`` is the file, offset or index."""
 
     def __init__(self, what: str, *, place: str) -> None:
         super().__init__(f"{what} at {place}")
@@ -156,7 +156,7 @@ class DamagedError(FatalError):
 
 
 class DamagedEntryError(DamagedError):
-    """One stored entry fails its checksum. ``index`` says which: a peer that has it can mend it."""
+    """The log entry at ``index`` fails its checksum. It can be repaired from a peer's copy."""
 
     def __init__(self, what: str, *, place: str, index: int) -> None:
         super().__init__(what, place=place)
@@ -164,19 +164,19 @@ class DamagedEntryError(DamagedError):
 
 
 class DirectoryError(FatalError):
-    """The directory belongs to another node or cluster, or another process uses it."""
+    """The data directory belongs to another node or cluster, or is in use by another process."""
 
 
 class NoSpaceError(CrowdError):
-    """A write found no space and was undone; what was durable before still is."""
+    """A write ran out of disk space and was rolled back. Previously durable data is intact."""
 
 
 class UsageError(CrowdError):
-    """A command's arguments do not fit together; the words say what is expected."""
+    """The command-line arguments are inconsistent. The message states what is expected."""
 
 
 class ConfigurationError(CrowdError):
-    """A configuration's problems, all of them, one line each."""
+    """The configuration is invalid. ``problems`` lists every problem, one line each."""
 
     def __init__(self, problems: tuple[str, ...]) -> None:
         super().__init__("\n".join(problems))

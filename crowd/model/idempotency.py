@@ -1,16 +1,15 @@
-"""Idempotency keys on their way through the log: digests, and what became of a message.
+"""Packed encodings of idempotency keys and deduplication results.
 
-Decides how a batch says which of its messages came under a key, and how the ledger says which
-of them took no position. Both are packed bytes, as most messages have no key: such a batch
-carries an empty string and costs nothing more. Leaves what a key is to ``crowd/producers/idempotency``, and
-which ones are known to ``crowd/ledger/keys``.
+A batch lists which of its messages have a key, and the ledger reports which messages it omitted
+instead of assigning them a position. Both lists are packed bytes, so the common batch without keys
+carries only an empty string. ``crowd.producers.idempotency`` extracts keys from requests, and
+``crowd.ledger.keys`` stores them.
 
-A key is of one message, or of all that came in one request: a group, which is contiguous.
-
-A key is known by a digest that its node made of it, and so is the request: of sixteen bytes each.
-The first fourteen of a key's are its name: two of 500 000 have the same by chance once in 10^22 times.
-The last two say whose it is from format 2 of the log on, so that one producer's many keys do not
-push out another's; before that they are two more of its SHA-256.
+A key covers one message or one group: the contiguous messages of a single request. The receiving
+node computes a 16-byte digest of the key and another of the request. The first 14 bytes of the key
+digest identify the key; among 500,000 keys the probability of a collision is 10^-22. From log
+format 2 on, the last two bytes identify the producer, so that one producer's keys cannot evict
+another's. In format 1 they are two more bytes of the SHA-256.
 """
 
 from __future__ import annotations
@@ -26,25 +25,25 @@ if TYPE_CHECKING:
     from crowd.model.message import Position
 
 DIGEST_BYTES: Final = 16
-"""Of a key, and of a request."""
+"""Length of a key digest and of a request digest."""
 
 NAME_BYTES: Final = 14
-"""Of a key's digest, from its start: what tells it from others."""
+"""Length of the prefix of a key digest that identifies the key."""
 
 OWNERS_SINCE: Final = 2
-"""The format of the log from which on a key's digest says whose it is."""
+"""The first log format in which a key digest identifies its producer."""
 
 DIGESTS_BYTES: Final = 2 * DIGEST_BYTES
-"""A message's two digests: its key's, then its request's."""
+"""Length of a key digest followed by a request digest."""
 
 NO_KEY: Final = b""
-"""In place of digests: a message without a key."""
+"""The digests of a message that has no key."""
 
 KEYS_MAX: Final = 5_000_000
-"""Keys that a cluster can be told to remember: a quarter of a gigabyte of every node's memory."""
+"""Highest configurable number of remembered keys, which takes 250 MB of memory on every node."""
 
 MISMATCH: Final = 0
-"""In place of a position: the key is known for another request. The first position is 1."""
+"""Position value meaning that the key was used for a different request. Positions start at 1."""
 
 _KEYED: Final = Struct(">HH16s16s")
 KEYED_BYTES: Final = _KEYED.size
@@ -54,17 +53,16 @@ _LEFT_OUT: Final = Struct(">HHQ")
 
 
 class Replayed(msgspec.Struct, frozen=True, gc=False):
-    """A message that was not stored, as the first under its key stands at ``position``."""
+    """Result for a duplicate that was not stored. ``position`` is that of the original message."""
 
     position: Position
 
 
 class Grouped(msgspec.Struct, frozen=True, gc=False):
-    """What became of a group of ``count`` messages, which came in one request.
+    """Result for a group of ``count`` messages from one request.
 
-    Those that were stored stand one behind the other, from ``first`` on. ``replayed`` has, by
-    rising place, what was not: a place in the group, how many messages from there on, and the
-    position of the first of those under their key.
+    The stored messages have consecutive positions from ``first``. ``replayed`` lists the runs of
+    duplicates in ascending order, as (offset in the group, length, position of the first original).
     """
 
     first: Position
@@ -72,7 +70,7 @@ class Grouped(msgspec.Struct, frozen=True, gc=False):
     replayed: tuple[tuple[int, int, int], ...] = ()
 
     def positions(self) -> list[int]:
-        """Return each message's position, or that of the first one under its key."""
+        """Return each message's position; for a duplicate, that of the original."""
         first, found = int(self.first), list[int]()
         for place, count, position in self.replayed:
             stored = place - len(found)
@@ -84,25 +82,22 @@ class Grouped(msgspec.Struct, frozen=True, gc=False):
 
 
 def keyed(place: int, digests: bytes, count: int = 1) -> bytes:
-    """Return what a batch says of its `count` messages from `place` (from 0) on.
-
-    They have one key, and such digests.
-    """
+    """Pack a key record: `digests` covers `count` messages from the 0-based offset `place`."""
     return _AHEAD.pack(place, count) + digests
 
 
 def keyed_messages(packed: bytes) -> Iterator[tuple[int, int, bytes, bytes]]:
-    """Yield place, count, key's digest and request's digest of all messages that have a key.
+    """Yield (offset, count, key digest, request digest) for each key record.
 
-    `packed` is as `is_keyed` wants it.
+    `packed` must satisfy `is_keyed`.
     """
     return _KEYED.iter_unpack(packed)
 
 
 def is_keyed(packed: bytes, messages: int) -> bool:
-    """Return whether `packed` can be what a batch of so many messages says of its keys.
+    """Return whether `packed` is a valid list of key records for a batch of `messages` messages.
 
-    Each is of one message at least, behind those of the one before it, and within the batch.
+    The records must be non-empty, ascending, disjoint and within the batch.
     """
     if len(packed) % KEYED_BYTES:
         return False
@@ -111,7 +106,7 @@ def is_keyed(packed: bytes, messages: int) -> bool:
 
 
 def _are_apart(spans: list[tuple[int, int]], messages: int) -> bool:
-    """Return whether places and counts rise without a common message, below `messages`."""
+    """Return whether (offset, count) spans are non-empty, ascending, disjoint and in range."""
     end = 0
     for place, count in spans:
         if place < end or not count:
@@ -121,7 +116,7 @@ def _are_apart(spans: list[tuple[int, int]], messages: int) -> bool:
 
 
 def moved(packed: bytes, by: int) -> bytes:
-    """Return what a group says of its keys once `by` messages stand before it."""
+    """Return the key records with every offset increased by `by`."""
     if not by or not packed:
         return packed
     return b"".join(
@@ -133,9 +128,9 @@ def moved(packed: bytes, by: int) -> bytes:
 
 
 def without_first(packed: bytes, count: int) -> bytes:
-    """Return what a batch says of its keys once its first `count` messages were taken out.
+    """Return the key records of a batch after removing its first `count` messages.
 
-    They are whole requests' messages, so no key is of some that go and some that stay.
+    Only complete requests may be removed, so no record spans the cut.
     """
     return b"".join(
         keyed(place - count, key + request, size)
@@ -145,21 +140,21 @@ def without_first(packed: bytes, count: int) -> bytes:
 
 
 def pack_left_out(spans: list[tuple[int, int, int]]) -> bytes:
-    """Return spans that were left out as twelve bytes each.
+    """Pack spans of omitted messages into 12 bytes each.
 
-    A span has a place, a count, and the position of the first message under its key, or
-    `MISMATCH`. They rise, and have no message in common.
+    A span is (offset, count, position of the first original or `MISMATCH`). Spans are ascending and
+    disjoint.
     """
     return b"".join([_LEFT_OUT.pack(*span) for span in spans])
 
 
 def left_out_spans(packed: bytes) -> Iterator[tuple[int, int, int]]:
-    """Yield the spans of `pack_left_out`."""
+    """Yield the spans packed by `pack_left_out`."""
     return _LEFT_OUT.iter_unpack(packed)
 
 
 def left_out_places(packed: bytes) -> list[int]:
-    """Return the place of every message that is left out."""
+    """Return the batch offset of every omitted message."""
     return [
         each
         for place, count, _ in _LEFT_OUT.iter_unpack(packed)
@@ -168,7 +163,10 @@ def left_out_places(packed: bytes) -> list[int]:
 
 
 def is_left_out(packed: bytes, messages: int, tip: int) -> bool:
-    """Return whether `packed` can be of a batch of so many messages, in a ledger up to `tip`."""
+    """Return whether `packed` is a valid, non-empty list of omitted spans.
+
+    `messages` is the size of the batch, and `tip` is the ledger's last position.
+    """
     if not packed or len(packed) % _LEFT_OUT.size:
         return False
     spans = list(_LEFT_OUT.iter_unpack(packed))

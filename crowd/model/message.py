@@ -1,10 +1,8 @@
-"""A message: what a producer posted, kept byte for byte (invariant I9).
+"""Messages: their stored encoding and their ids.
 
-Decides how a message looks in the log and what it is called. Leaves to others which
-requests become messages (``crowd/producers``) and where they stand in the log (``crowd/ledger``).
-
-In the log a message is one CBOR array (RFC 8949), encoded once at the door and decoded
-only to be delivered; on the way through proposal, journal and ledger it is opaque bytes.
+A message preserves a producer's request byte for byte (invariant I9). It is stored as one CBOR
+array (RFC 8949), encoded once on admission and decoded only for delivery. The proposer, the journal
+and the ledger treat it as opaque bytes.
 """
 
 from __future__ import annotations
@@ -22,47 +20,49 @@ if TYPE_CHECKING:
     from collections.abc import Container, Sequence
 
 Position = NewType("Position", int)
-"""A message's number in the order of acceptance, counted from 1, without gaps.
+"""A message's sequence number in order of acceptance, starting at 1 with no gaps.
 
-It grows with acceptance, is the same on every node, and never changes. What a ledger
-refused (a repeated proposal) has none.
+It is the same on every node and never changes. Messages of a proposal that the ledger rejects, such
+as a duplicate, get no position.
 """
 
 RouteId = NewType("RouteId", int)
-"""A route's number, given by the ledger when the route was first defined; from 1."""
+"""A route's id, starting at 1. The ledger assigns it when the route is first defined."""
 
 ConsumerId = NewType("ConsumerId", int)
-"""A consumer's number, given by the ledger when the consumer was first defined; from 1."""
+"""A consumer's id, starting at 1. The ledger assigns it when the consumer is first defined."""
 
 FORMAT: Final = 1
-"""The version of a stored message's shape."""
+"""Version of the stored message encoding."""
 
 WAIT_FIELD: Final = b"Crowd-Wait"
-"""The name of `wait_mark`'s field."""
+"""Name of the header that `wait_mark` returns."""
 
 VERSION_FIELD: Final = b"Crowd-Version"
-"""Stored with a message that came by another version than HTTP/1.1: which one, for Via."""
+"""Internal header that records an HTTP version other than 1.1, for use in Via."""
 
 CAME_BY_1_0: Final = (VERSION_FIELD, b"1.0")
 
 ANSWER_MARK: Final = (WAIT_FIELD, b"answer")
-"""Stands before `wait_mark` where the producer's answer is the consumer's own, whatever it says.
+"""Internal header before `wait_mark`: pass the consumer's response to the producer, whatever its
+status.
 
-So a refusal ends the message as a delivery does. Versions that do not know it pass the answer on, too,
-and keep what was refused as a dead letter.
+A rejection then settles the message, as a delivery does. Older versions that do not know this
+header also pass the response on, but keep the rejected message as a dead letter.
 """
 
 EVENT_MARK: Final = (b"Crowd-Event", b"1")
-"""Stored with a message that was a CloudEvent when it came, and is to stay that one.
+"""Internal header: the message arrived as a CloudEvent and must be delivered as that event.
 
-Those of 0.1.0 have none, and become events of crowd's, as they may have at their first attempts.
+Messages stored by 0.1.0 lack it and are wrapped in a new event, as they may have been on earlier
+attempts.
 """
 
 MARKS: Final = frozenset({WAIT_FIELD, VERSION_FIELD, EVENT_MARK[0]})
-"""Fields that crowd stores for itself. No producer can say them, and no consumer gets them."""
+"""Names of the internal headers. Producers cannot set them, and consumers never receive them."""
 
-_AHEAD: Final = b"\x88" + pack(FORMAT)  # an array of eight, the first of which is the format
-_LATE: Final = Struct(">BQ")  # an integer that takes eight bytes
+_AHEAD: Final = b"\x88" + pack(FORMAT)  # CBOR: array of eight items, starting with the format
+_LATE: Final = Struct(">BQ")  # CBOR: 8-byte unsigned integer
 _HEAD_BYTES_MAX: Final = 5
 
 _ID = re.compile(r"([0-9a-f]{8})-([0-9a-f]{16})\Z")
@@ -82,12 +82,12 @@ class Passed(msgspec.Struct, frozen=True):
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):
-    """One producer's request, as it came.
+    """A producer's request, as received.
 
-    ``headers`` are the end-to-end ones in their order and case, names and values without
-    surrounding white space, the producer's own ``Host`` among them. ``target`` is the
-    request-target as it stood in the request line. ``received_us`` is the accepting node's
-    wall clock, in microseconds since 1970. ``client`` is the producer's address as text.
+    ``headers`` are the end-to-end headers, including the producer's ``Host``, in their original
+    order and case and without surrounding whitespace. ``target`` is the request-target from the
+    request line. ``received_us`` is the accepting node's wall-clock time in microseconds since
+    1970. ``client`` is the producer's address as text.
     """
 
     method: bytes
@@ -100,7 +100,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
 
 
 def encode_message(message: Message) -> bytes:
-    """Return the message's stored form. Headers are flattened: name, value, name, value."""
+    """Encode a message for storage. Headers are flattened: name, value, name, value."""
     return stored_form(
         message.method, message.target, pack_headers(message.headers), message.body,
         message.received_us, message.client, message.scheme,
@@ -108,19 +108,19 @@ def encode_message(message: Message) -> bytes:
 
 
 def pack_headers(headers: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """Return headers, below 32 768, as they stand in a stored message."""
+    """Encode fewer than 32,768 headers as they appear in a stored message."""
     return head_of_array(2 * len(headers)) + _pack_some(headers)
 
 
 def pack_around(headers: Sequence[tuple[bytes, bytes]], place: int) -> tuple[bytes, bytes]:
-    """Return what `pack_headers` has before and behind the `pack_value` of one header's value."""
+    """Return the bytes of `pack_headers` before and after the value of ``headers[place]``."""
     name = headers[place][0]
     ahead = _pack_some(headers[:place]) + head_of_bytes(len(name)) + name
     return head_of_array(2 * len(headers)) + ahead, _pack_some(headers[place + 1 :])
 
 
 def pack_value(value: bytes) -> bytes:
-    """Return a header's value as it stands in a stored message."""
+    """Encode a header value as it appears in a stored message."""
     return head_of_bytes(len(value)) + value
 
 
@@ -136,10 +136,10 @@ def stored_form(
     method: bytes, target: bytes, headers: bytes, body: bytes, received_us: int, client: bytes,
     scheme: bytes,
 ) -> bytes:  # fmt: skip
-    """Return what `encode_message` returns for these; `headers` are packed. On the hot path.
+    """Encode a message like `encode_message`, from its fields and already packed `headers`.
 
-    Joined by hand, as few parts of it are new with each message: CBOR's own encoder takes six
-    times as long.
+    This is on the hot path. Few parts change between messages, so joining them by hand is six times
+    as fast as the CBOR encoder.
     """
     head = head_of_bytes
     when = _LATE.pack(0x1B, received_us) if received_us >= 2**32 else pack(received_us)
@@ -150,27 +150,28 @@ def stored_form(
 
 
 class MessageStem:
-    """What the messages of one request have in common, encoded once: all but their bodies.
+    """Encoder for the messages of one request, which differ only in their bodies.
 
-    Invariant: what `encode` returns for a body is what `encode_message` returns for that message.
+    The shared fields are encoded once. Invariant: `encode` and `encode_message` produce identical
+    bytes for the same message.
     """
 
     def __init__(self, message: Message) -> None:
-        """Take all of `message` but its body."""
+        """Encode every field of `message` except its body."""
         parts = map(pack, (message.method, message.target))
         self._ahead = b"".join((_AHEAD, *parts, pack_headers(message.headers)))
         self._behind = b"".join(map(pack, (message.received_us, message.client, message.scheme)))
         self.bytes_max = len(self._ahead) + len(self._behind) + _HEAD_BYTES_MAX
-        """What a stored message has beside its body, at most."""
+        """Maximum size of a stored message, excluding its body."""
 
     def encode(self, bodies: Sequence[bytes | msgspec.Raw]) -> list[bytes]:
-        """Return the stored form of the message with each of `bodies`, below 4 GiB."""
+        """Return one stored message per body. Each body must be smaller than 4 GiB."""
         ahead, behind, head, join = self._ahead, self._behind, head_of_bytes, b"".join
         return [join((ahead, head(len(body)), body, behind)) for body in bodies]
 
 
 def decode_message(stored: bytes) -> Message:
-    """Return the message that `stored` holds; raise MalformedMessageError if it holds none."""
+    """Decode a stored message. Raises MalformedMessageError if it is invalid."""
     try:
         fields = unpack(stored)
         version, method, target, flat, body, received_us, client, scheme = fields
@@ -186,9 +187,10 @@ def decode_message(stored: bytes) -> Message:
 
 
 def glance(stored: bytes) -> tuple[tuple[tuple[bytes, bytes], ...], int]:
-    """Return a stored message's last two headers, and when it was received, as `Message` has them.
+    """Return the last two headers and the ``received_us`` of a stored message.
 
-    Half of what `decode_message` costs, as it looks at nothing else. Raises MalformedMessageError.
+    Costs half as much as `decode_message` because it validates nothing else. Raises
+    MalformedMessageError.
     """
     try:
         _, _, _, flat, _, received_us, _, _ = unpack(stored)
@@ -202,26 +204,28 @@ def glance(stored: bytes) -> tuple[tuple[tuple[bytes, bytes], ...], int]:
 
 
 def wait_mark(consumer: ConsumerId) -> tuple[bytes, bytes]:
-    """Return what stands last among the headers of a message whose producer waits for `consumer`.
+    """Return the internal header which records that the producer waits for `consumer`.
 
-    It is one of `MARKS`: ``Crowd-*`` is never kept of a request.
+    It is stored as the last header. Producers cannot forge it: ``Crowd-*`` request headers are
+    never stored.
     """
     return WAIT_FIELD, b"%d" % consumer
 
 
 def message_id(tag: str, position: Position) -> str:
-    """Return the id of the message at `position` in the cluster whose tag is `tag`.
+    """Return the id of the message at `position` in the cluster with the given `tag`.
 
-    The same message has the same id at every attempt (I4); two clusters' ids never meet,
-    as their tags are drawn at random at birth.
+    The id is the same on every attempt (I4). Ids of different clusters do not collide because each
+    tag is generated randomly at bootstrap.
     """
     return f"{tag}-{position:016x}"
 
 
 class Origin(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A cluster that a copy of was founded anew: its messages up to ``through`` have its ``tag``.
+    """A predecessor cluster that this one was restored from.
 
-    ``index`` is the entry that says so.
+    Messages up to position ``through`` keep its ``tag``. ``index`` is the log entry that recorded
+    the restore.
     """
 
     through: Position
@@ -230,7 +234,10 @@ class Origin(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class MessageIds(msgspec.Struct, frozen=True, array_like=True):
-    """How a cluster's messages are called. ``tag`` is in new ones' ids; those of its `origins` keep theirs."""
+    """Mapping between positions and message ids.
+
+    New messages use ``tag``. Messages inherited from `origins` keep their original tags.
+    """
 
     tag: str = ""
     origins: tuple[Origin, ...] = ()
@@ -243,13 +250,16 @@ class MessageIds(msgspec.Struct, frozen=True, array_like=True):
         return message_id(self.tag, position)
 
     def position(self, name: str) -> Position | None:
-        """Return the position that an id is of; None if it is another cluster's. Raises ValueError if it is none."""
+        """Return the position of a message id, or None if it belongs to another cluster.
+
+        Raises ValueError if the id is malformed.
+        """
         _, position = parse_message_id(name)
         return position if name == self.of(position) else None
 
 
 def parse_message_id(text: str) -> tuple[str, Position]:
-    """Return the tag and position of an id; raise ValueError if it is none."""
+    """Split a message id into its tag and position. Raises ValueError if it is malformed."""
     match = _ID.match(text)
     if match is None:
         raise ValueError(

@@ -1,7 +1,6 @@
-"""Sizes, durations, rates and times as people write them: ``"1 MiB"``, ``"5 s"``, ``"200/s"``.
+"""Parsing of sizes, durations, rates and times, such as ``"1 MiB"``, ``"5 s"`` and ``"200/s"``.
 
-Decides the units and their exact meaning. Leaves bounds to who asks. A number without a
-unit is refused: whether 30 was seconds or milliseconds is not for a program to guess.
+A number without a unit is rejected: 30 could mean seconds or milliseconds. Callers check ranges.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ SIZE_UNITS: Final = {
     "TB": 1_000_000_000_000,
     "TiB": 2**40,
 }
-"""IEC 80000-13's binary prefixes beside SI's decimal ones; bytes."""
+"""Bytes per unit, with SI decimal and IEC 80000-13 binary prefixes."""
 
 DURATION_UNITS: Final = {
     "us": 1,
@@ -32,10 +31,10 @@ DURATION_UNITS: Final = {
     "h": 3_600_000_000,
     "d": 86_400_000_000,
 }
-"""Microseconds; a day has 24 hours."""
+"""Microseconds per unit. A day is always 24 hours."""
 
 RATE_UNITS: Final = {"s": 1.0, "min": 60.0, "h": 3_600.0}
-"""Seconds."""
+"""Seconds per unit."""
 
 _SPELLINGS: Final = {
     "us": ("µs", "μs", "usec", "microsecond", "microseconds"),
@@ -46,7 +45,7 @@ _SPELLINGS: Final = {
     "d": ("day", "days"),
     "B": ("byte", "bytes"),
 }
-"""What people write for a unit, in capitals or not. Not ``K``, which is 1000 or 1024."""
+"""Case-insensitive aliases of units. ``K`` is excluded because it could mean 1000 or 1024."""
 
 _UNITS: Final = {
     name.lower(): unit
@@ -60,23 +59,23 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def size_bytes(text: str) -> int:
-    """Return the bytes that `text` means; raise ValueError if it is no size."""
+    """Parse a size into bytes. Raises ValueError if it is invalid."""
     return _amount(text, SIZE_UNITS, "a size such as")
 
 
 def duration_us(text: str) -> int:
-    """Return the microseconds that `text` means; raise ValueError if it is no duration."""
+    """Parse a duration into microseconds. Raises ValueError if it is invalid."""
     return _amount(text, DURATION_UNITS, "a duration such as")
 
 
 def rate_per_s(text: str) -> float:
-    """Return how often a second `text` means, above 0; raise ValueError if it is no rate."""
+    """Parse a positive rate into events per second. Raises ValueError if it is invalid."""
     count, _, unit = plain_rate(text).partition("/")
     return float(count) / RATE_UNITS[unit.strip()]
 
 
 def plain_rate(text: str) -> str:
-    """Return a rate with its unit's own name, as the log has it; raise ValueError if it is none."""
+    """Return a rate with its canonical unit, as stored in the log. Raises ValueError if invalid."""
     match = _RATE.match(text)
     unit = match and _unit(match[2])
     if match is None or unit not in RATE_UNITS or not Decimal(match[1]):
@@ -85,9 +84,9 @@ def plain_rate(text: str) -> str:
 
 
 def time_us(text: str) -> int:
-    """Return the microseconds since 1970 that `text`, such as ``"2026-11-24T12:00:00Z"``, means.
+    """Parse a time such as ``"2026-11-24T12:00:00Z"`` into microseconds since 1970.
 
-    ISO 8601 with a zone, from 1970 on. Raises ValueError.
+    Raises ValueError unless it is ISO 8601, has a time zone and is not before 1970.
     """
     try:
         moment = datetime.fromisoformat(text)
@@ -103,7 +102,7 @@ def time_us(text: str) -> int:
 
 
 def plain_time(since_us: int) -> str:
-    """Return a time as the log has it, in UTC, which `time_us` reads."""
+    """Format microseconds since 1970 as the UTC time stored in the log. Inverse of `time_us`."""
     return (
         f"{_EPOCH + timedelta(microseconds=since_us):%Y-%m-%dT%H:%M:%S.%f}".rstrip("0").rstrip(".")
         + "Z"
@@ -111,7 +110,7 @@ def plain_time(since_us: int) -> str:
 
 
 def counted(count: int, what: str) -> str:
-    """Return a number of things as people say it: ``"1 letter"``, ``"1,200 letters"``."""
+    """Format a count with its noun: ``"1 letter"``, ``"1,200 letters"``."""
     return f"{count:,} {what}{'' if count == 1 else 's'}"
 
 
@@ -125,5 +124,5 @@ def _amount(text: str, units: dict[str, int], what: str) -> int:
 
 
 def _unit(name: str) -> str | None:
-    """Return a unit's own name; None for what is none. To those who write ``M``, it is a month."""
+    """Return a unit's canonical name, or None if unknown. ``M`` is rejected: it may mean months."""
     return None if name == "M" else _UNITS.get(name.lower())

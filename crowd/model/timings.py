@@ -1,7 +1,7 @@
-"""How long something took, counted in buckets: what a histogram shows. Pure.
+"""Latency histogram. No I/O.
 
-It is counted on the way of every message, so it is a list and a sum, and no library's histogram, which
-takes a lock each time. ``crowd/admin/scrape.py`` gives it out when somebody asks.
+It is updated for every message, so it is a plain list and a sum: a library histogram would take a
+lock on each update. ``crowd.admin.scrape`` exports it.
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ if TYPE_CHECKING:
 BOUNDS_S: Final = (
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0, 60.0, 600.0, 3600.0,
 )  # fmt: skip
-"""The buckets' upper bounds, the same for all: from an fsync to a consumer that was away for an hour.
-More of them would be more series for each consumer."""
+"""Upper bounds of the buckets of every histogram, spanning an fsync to a one-hour consumer outage.
+Each extra bucket would add time series for every consumer.
+"""
 
 
 class Timings:
-    """Counts of times by bucket, the last of which has no bound, and their sum in seconds."""
+    """Counts of durations per bucket, and their sum in seconds. The last bucket is unbounded."""
 
     __slots__ = ("counts", "seconds")
 
@@ -29,14 +30,15 @@ class Timings:
         self.seconds = 0.0
 
     def note(self, took_s: float) -> None:
-        """Count one time, which is not below 0."""
+        """Record one non-negative duration."""
         self.counts[bisect_left(BOUNDS_S, took_s)] += 1
         self.seconds += took_s
 
     def note_falling(self, took_s: Sequence[float]) -> None:
-        """Count times, at least one and none below 0, none longer than the one before it.
+        """Record a non-empty sequence of non-negative durations, sorted in descending order.
 
-        Most of those that end together are in one bucket, and that is seen at both ends.
+        Durations that end together usually share a bucket, which checking the first and last
+        detects.
         """
         place = bisect_left(BOUNDS_S, took_s[0])
         if place == bisect_left(BOUNDS_S, took_s[-1]):

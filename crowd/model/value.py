@@ -1,8 +1,7 @@
-"""What values in the log, and between processes, have in common: their shape, and the bounds of their fields.
+"""Base struct, field limits and tagged-union codec for values in the log and on the wire.
 
-Decides how a value is laid out, how large a number or a text in it may be, and how one of several kinds is
-read. Leaves which values there are to ``definition`` and ``command``, ``crowd/raft/wire`` and
-``crowd/workers/wire``.
+The values themselves are defined in ``crowd.model.definition``, ``crowd.model.command``,
+``crowd.raft.wire`` and ``crowd.workers.wire``.
 """
 
 from __future__ import annotations
@@ -16,13 +15,13 @@ from crowd.model.codec import pack, unpack
 from crowd.model.errors import MalformedError, MalformedFrameError
 
 INTEGER_MAX: Final = 2**63 - 1
-"""No integer in a command is larger, so each fits 64 bits, signed or not, everywhere."""
+"""Largest integer in a command. It fits in 64 bits, signed or unsigned."""
 
 COMPLAINT_LENGTH_MAX: Final = 160
-"""A decoder's complaint may repeat what was received; more of it than this is in no log line."""
+"""Maximum characters logged of a decoding error, which may quote the input."""
 
 PLAIN: Final = (bytes,)
-"""CBOR has byte strings: they pass as they are, not as base64 text."""
+"""Types that msgspec passes through unchanged: CBOR has byte strings and needs no base64."""
 
 Counted = Annotated[int, Meta(ge=1, le=INTEGER_MAX)]
 Amount = Annotated[int, Meta(ge=0, le=INTEGER_MAX)]
@@ -33,30 +32,30 @@ Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class Value(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """The shape of every value: in CBOR an array of the fields in their order.
+    """Base class of values that are encoded as a CBOR array of their fields, in order.
 
-    Each repeats ``frozen=True``, as type checkers do not inherit it.
+    Subclasses repeat ``frozen=True`` because type checkers do not inherit it.
     """
 
 
 def by_kind(union: Any) -> dict[Any, Any]:
-    """Return the classes of a union by the number that their arrays begin with."""
+    """Return the classes of a tagged union, keyed by tag."""
     return {kind.__struct_config__.tag: kind for kind in get_args(union)}
 
 
 def encode_value(value: Value) -> bytes:
-    """Return a value's CBOR. It must be one that the other side would take."""
+    """Encode a value as CBOR. The caller must ensure that it is within its limits."""
     return pack(msgspec.to_builtins(value, builtin_types=PLAIN))
 
 
 def decode_value(data: bytes, kinds: dict[Any, Any], what: str) -> Any:
-    """Return the value of one of `kinds` that `data` holds.
+    """Decode a value whose tag is a key of `kinds`.
 
-    Raises MalformedFrameError if it is anything else, and says in words, for a log line, why it is not `what`.
+    Raises MalformedFrameError otherwise, with a message that explains why `data` is not `what`.
     """
     try:
         value: Any = unpack(data)
-        # The kind is looked up here: msgspec takes 6 us more a value to do it by a union.
+        # Look the class up by tag: converting to a union costs msgspec 6 us more per value.
         kind = kinds[value[0]]
         return msgspec.convert(value, kind, builtin_types=PLAIN)
     except MalformedError as error:
@@ -68,19 +67,19 @@ def decode_value(data: bytes, kinds: dict[Any, Any], what: str) -> Any:
 
 
 def complaint(error: Exception) -> str:
-    """Return what a log line has of a decoder's error."""
+    """Return the text of a decoding error, truncated for logging."""
     return str(error)[:COMPLAINT_LENGTH_MAX]
 
 
 def _unknown(value: Any) -> str:
-    """Say what `value`, which is of no known kind, is instead."""
+    """Describe a decoded value that has no known tag."""
     if type(value) is not tuple:
         return f"{type(value).__name__} where an array with a kind belongs"
     if not value:
         return "an empty array"
     kind = value[0]
     if type(kind) is str:
-        # Most likely a peer's hello where none belongs: its first field is worth seeing.
+        # Probably a peer's handshake at the wrong time, so its first field is worth logging.
         return f"found kind {kind[:63]!r}; expected a number"
     if type(kind) is int:
         return f"found kind {kind}; expected a known one"

@@ -1,1 +1,1 @@
-"""Raft: the engine that drives pysyncobj, the journal under it, the links to its peers."""
+"""Raft consensus: the engine around pysyncobj, its storage, and the peer transport."""

@@ -1,11 +1,11 @@
-"""Makes a cluster's authority and its nodes' certificates, for ``crowd init``.
+"""Generation of a cluster's certificate authority and node certificates, for ``crowd init``.
 
-Decides what such a certificate looks like and which name in it proves a node. Leaves
-checking to ``tls`` and files to the caller. EC P-256 keys, SHA-256, ten years.
+Certificates use EC P-256 keys and SHA-256 and are valid for ten years. ``crowd.raft.tls`` verifies
+them.
 
-A node is proved by one DNS name among its subject alternative names (RFC 6125):
-``NAME.CLUSTER.crowd``. The name is never looked up. The cluster's name is in it, so a
-certificate serves one cluster even where an authority serves two.
+A node is identified by the DNS name ``NAME.CLUSTER.crowd`` among its subject alternative names (RFC
+6125). The name is never resolved. It includes the cluster's name, so a certificate is valid for
+only one cluster even if two share a CA.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 VALIDITY: Final = timedelta(days=3652)
-"""Ten years: a forgotten renewal must not stop a cluster; replace an authority to revoke."""
+"""Ten years, so that a forgotten renewal does not stop a cluster. To revoke, replace the CA."""
 
 CLOCK_SKEW: Final = timedelta(days=7)
-"""Valid from a week ago, for a node whose clock is behind that of the maker."""
+"""Certificates are backdated by this much, for nodes whose clocks are behind the issuer's."""
 
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\Z")
 _DOMAIN: Final = "crowd"
 
 
 def identity_of(cluster: str, name: str) -> str:
-    """Return the DNS name that proves node `name` of `cluster`.
+    """Return the DNS name that identifies node `name` of `cluster`.
 
-    Raises ValueError unless both are DNS labels in lower case: TLS compares names without
-    regard to case, so "a" and "A" would be one node.
+    Raises ValueError unless both are lowercase DNS labels. TLS compares names case-insensitively,
+    so "a" and "A" would be the same node.
     """
     for what, label in (("cluster", cluster), ("node", name)):
         if not _LABEL.match(label):
@@ -49,10 +49,9 @@ def identity_of(cluster: str, name: str) -> str:
 
 
 def make_authority(cluster: str, *, now: datetime | None = None) -> tuple[bytes, bytes]:
-    """Return a new authority for `cluster`: its certificate and its private key, as PEM.
+    """Create a CA for `cluster` and return its certificate and private key as PEM.
 
-    `now` is the wall clock, taken from the system if left out. Raises ValueError for a
-    name that `identity_of` refuses.
+    `now` defaults to the current time. Raises ValueError if `identity_of` rejects the name.
     """
     identity_of(cluster, "x")
     key = ec.generate_private_key(ec.SECP256R1())
@@ -76,11 +75,11 @@ def make_node(
     *,
     now: datetime | None = None,
 ) -> tuple[bytes, bytes]:
-    """Return a new certificate and private key for node `name` of `cluster`, as PEM.
+    """Create a certificate and private key for node `name` of `cluster`, and return them as PEM.
 
-    Authority and key are PEM, as `make_authority` returns them. `hosts` are addresses or
-    host names to stand beside the node's identity, for people's tools; crowd ignores them.
-    Raises ValueError for a name or host that is none, or a host that would prove a node.
+    The CA's certificate and key are PEM, as returned by `make_authority`. `hosts` are additional IP
+    addresses or host names for other tools; crowd ignores them. Raises ValueError for an invalid
+    name or host, or for a host that would identify a node.
     """
     issuer = x509.load_pem_x509_certificate(authority_certificate)
     signer = serialization.load_pem_private_key(authority_key, password=None)
@@ -95,7 +94,7 @@ def make_node(
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
         .add_extension(
-            # A node both dials and accepts, so its certificate serves as both.
+            # A node both dials and accepts connections, so it is a TLS client and a server.
             x509.ExtendedKeyUsage(
                 [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
             ),
@@ -127,7 +126,7 @@ def _begun(
 
 
 def _name(text: str) -> x509.Name:
-    # RFC 5280 gives a common name 64 characters; it is for people, nothing reads it.
+    # RFC 5280 limits a common name to 64 characters. It is only informational.
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])
 
 
@@ -135,7 +134,7 @@ def _host(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:
-        pass  # not an address: a host name, or nothing
+        pass  # not an IP address; validate it as a host name
     labels = host.lower().split(".")
     if not all(map(_LABEL.match, labels)):
         raise ValueError(f"found host {host!r}; expected an IP address or a host name")

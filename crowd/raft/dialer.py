@@ -1,6 +1,6 @@
-"""Keeps calling one peer until it answers, and again when it is lost.
+"""Dialing and redialing of one peer, with exponential backoff.
 
-Decides when the next call is due; leaves what is said to ``link``.
+``crowd.raft.link`` implements the protocol on the resulting connection.
 """
 
 from __future__ import annotations
@@ -22,52 +22,56 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock
 
 DELAY_FIRST_S: Final = 0.05
-"""A restarted peer is back within a second; the first calls are to meet it early."""
+"""First redial delay. It is short because a restarted peer is back within a second."""
 
 DELAY_MOST_S: Final = 1.0
-"""Calling a dead peer costs one packet a second; longer would delay its return."""
+"""Maximum redial delay. A dead peer costs one packet per second; more would delay its rejoining."""
 
 DELAY_IN_RESERVE_S: Final = 5.0
-"""Who is to call does so within a second or two of its start: whoever waits for it then calls no more."""
+"""Delay of a fallback dialer. The primary dialer connects within a second or two of starting, so
+the fallback is normally cancelled before it dials.
+"""
 
 CONNECT_WITHIN_S: Final = 5.0
-"""For name lookup and TCP's handshake, with one lost packet of it sent again."""
+"""Timeout for the DNS lookup and TCP handshake, allowing for one retransmission."""
 
 
 class PeerEndpoint(Protocol):
-    """What is used of Twisted's IStreamClientEndpoint."""
+    """The subset of Twisted's IStreamClientEndpoint that crowd uses."""
 
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]:  # noqa: N803
         """Connect, and return the protocol that the factory built."""
 
 
 def way_to(reactor: Any, address: str) -> PeerEndpoint:
-    """Return the way to a ``host:port``, an IPv6 address in brackets; raise ValueError if it is none.
+    """Return a client endpoint for ``host:port``, with an IPv6 address in brackets.
 
-    A name is looked up for each connection: a container that is started anew has another address.
+    Raises ValueError if the address is invalid. A host name is resolved for every connection,
+    because a restarted container may have a new address.
     """
     host, port = split_address(address)
-    if isIPAddress(host) or isIPv6Address(host):  # no thread is needed, nor anybody who knows names
+    if isIPAddress(host) or isIPv6Address(host):  # needs no resolver or thread
         return TCP4ClientEndpoint(reactor, host, port)
     return HostnameEndpoint(reactor, host, port)
 
 
 class Nowhere:
-    """The way to an address that is none: like a peer that never answers, with the reason."""
+    """Endpoint for an invalid address: every connection attempt fails with the parsing error."""
 
     def __init__(self, error: ValueError) -> None:
         self._error = error
 
     def connect(self, _: Any, /) -> Deferred[Any]:
-        """Fail."""
+        """Return a Deferred that has failed with the parsing error."""
         return fail(self._error)
 
 
 def delay_s(failures: int, chance: float, *, in_reserve: bool = False) -> float:
-    """Return how long to wait after `failures` (>= 1) calls in a row that came to nothing.
+    """Return the delay before redialing after `failures` (>= 1) consecutive failures.
 
-    Doubles from 50 ms to 1 s, or is always the same `in_reserve`; `chance` in [0, 1) takes off
-    up to half, so that two nodes that lost a third one do not call it in step.
+    The delay doubles from 50 ms to 1 s, or is constant for a fallback dialer (`in_reserve`).
+    `chance`, a random number in [0, 1), shortens it by up to half, so that two nodes do not redial
+    a third in lockstep.
     """
     longest_s = min(DELAY_MOST_S, DELAY_FIRST_S * 2.0 ** min(failures - 1, 10))
     if in_reserve:
@@ -76,11 +80,11 @@ def delay_s(failures: int, chance: float, *, in_reserve: bool = False) -> float:
 
 
 class Dialer:
-    """Calls `endpoint` from `start` until `stop`, one connection at a time.
+    """Dials `endpoint` between `start` and `stop`, one connection at a time.
 
-    Whoever owns the connection that came about says `ended` when it is over, and `rest` when
-    one came about otherwise. `failed` is told in words why a call came to nothing; `chance`
-    returns a random number in [0, 1). One `in_reserve` leaves the peer some seconds to call first.
+    The owner calls `ended` when the connection closes, and `rest` when the peer connects first.
+    `failed` receives the reason for each failed attempt, and `chance` returns a random number in
+    [0, 1). A fallback dialer (`in_reserve`) gives the peer a few seconds to dial first.
     """
 
     def __init__(
@@ -105,18 +109,18 @@ class Dialer:
         self._due: Any = None
 
     def start(self, *, linked: bool = False) -> None:
-        """Call now; or, if `linked` says that a connection is there already, when it `ended`."""
+        """Start dialing, or wait for `ended` if a connection already exists (`linked`)."""
         self._running = True
         if not linked:
             (self._again if self.in_reserve else self._call)()
 
     def stop(self) -> None:
-        """Call no more, and give up a call under way. A connection stays as it is."""
+        """Stop dialing and cancel any attempt. An established connection is left open."""
         self._running = False
         self.rest()
 
     def rest(self) -> None:
-        """Give up a call under way or due: there is a connection, and `ended` will be said."""
+        """Cancel any running or scheduled attempt, and pause until `ended` is called."""
         if self._due is not None:
             self._due.cancel()
             self._due = None
@@ -125,7 +129,7 @@ class Dialer:
             connecting.cancel()
 
     def ended(self, *, served: bool) -> None:
-        """Note that a connection is over; `served` says that it had been of use, so call again soon."""
+        """Redial after a connection closed. Reset the backoff if it had worked (`served`)."""
         if served:
             self._failures = 0
         self._again()
@@ -140,7 +144,7 @@ class Dialer:
         self._connecting = None
 
     def _unanswered(self, failure: Failure) -> None:
-        if self._connecting is not None:  # else the failure is that of giving up
+        if self._connecting is not None:  # otherwise `rest` cancelled the attempt
             self._connecting = None
             self._failed(reason_words(failure))
             self._again()

@@ -1,17 +1,18 @@
-"""Takes what was erased out of this node's log, while the node goes on.
+"""Background rewriting of this node's log to remove the content of erased messages.
 
-Decides where a message's copies are: in its own entry; in the entry that made a letter of it; and where its batch was
-proposed again, or its producer posted it again under the same key. What came again has no position, and nobody reads it.
-So all of that goes, whatever it is a copy of: the first one's entry may have left the log, and its key be forgotten.
-Leaves which messages are erased to the ledger (`crowd.ledger.erasures.Erasure`), and the files to ``journal``.
+The ledger determines which messages are erased (`crowd.ledger.erasures.Erasure`). A message's bytes
+can be in its own entry, in the entry that dead-lettered it, and in duplicates: a re-proposed batch,
+or a request repeated with the same idempotency key. Duplicates have no position and are never read.
+All of them are overwritten, whichever message they duplicate, because the original's entry may be
+compacted and its key forgotten.
 
-Copies can be anywhere between a message's entry and the one that erases it. All of these are read, a piece at a time.
-Those that come later the ledger knows by itself. No checkpoint covers an `Erase` before all of that is done, so a node
-that ends meanwhile begins again with it.
+Copies can be anywhere between the message's entry and the `Erase` entry, so a sweep reads that
+entire range in chunks. The ledger itself tracks copies that arrive later. No checkpoint covers an
+`Erase` until its sweep is complete, so a node that stops midway repeats the sweep.
 
-The search text of a replay that has ended is erased too, by every sweep that passes its definition.
+A sweep also erases the search text of every finished replay whose definition it passes.
 
-In the reactor only.
+Reactor thread only.
 """
 
 from __future__ import annotations
@@ -48,22 +49,24 @@ if TYPE_CHECKING:
     from crowd.raft.journal.shape import Entry
 
 PIECE_BYTES: Final = 256 << 10
-"""Read in one turn: about a millisecond."""
+"""Bytes read per reactor turn, which takes about a millisecond."""
 PAUSE_S: Final = 0.01
-"""Between two pieces. A gigabyte takes a minute, and a tenth of the reactor's time."""
+"""Pause between chunks. A gigabyte then takes a minute and a tenth of the reactor's time."""
 AGAIN_S: Final = 0.5
-"""Until an entry is tried again that is damaged, not durable, or in the log's last batch."""
+"""Delay before retrying an entry that is corrupt, not yet durable, or in the log's last batch."""
 DAMAGED_S: Final = 60.0
-"""So long a damaged entry is waited for: a peer may have it. Then it is passed over."""
+"""Time to wait for a corrupt entry to be repaired from a peer before skipping it."""
 _KIND_AT: Final = len(REGULAR) + len(stamp(0)) + 1
 _WITH_MESSAGES: Final = (3, 13, 24)
-"""The first byte of the kinds that hold messages: `Accept`, `Bury`, and `Relocate` (in CBOR, every kind from 24 on)."""
+"""First tag byte of the commands that contain messages: `Accept`, `Bury` and `Relocate`. CBOR
+starts every tag from 24 on with the same byte.
+"""
 _ONCE: Final = 20
-"""The kind of an operator's request, which may define a replay."""
+"""Tag of an operator's request, which may define a replay."""
 
 
 class _Sweep:
-    """One way through the log, for one erasure or more."""
+    """One pass over the log, for one or more erasures."""
 
     def __init__(self, erasures: Sequence[Erasure], first_index: int) -> None:
         self._positions = frozenset().union(*(each.positions for each in erasures))
@@ -80,7 +83,7 @@ class _Sweep:
         self.last_index = max(each.last_index for each in erasures)
 
     def blank(self, entry: Entry, ledger: Ledger) -> Entry | None:
-        """Return an entry without what was erased; None if it says nothing of that."""
+        """Return `entry` with erased content overwritten, or None if it is unchanged."""
         command, index, term = entry
         if len(command) <= _KIND_AT or command[_KIND_AT] not in self._kinds:
             return None
@@ -117,7 +120,7 @@ class _Sweep:
 
 
 class Erasing:
-    """What is left to erase in one node's log."""
+    """Queue of pending erasures, and the sweep that applies them to this node's log."""
 
     _log = Logger()
 
@@ -129,7 +132,7 @@ class Erasing:
         damaged: Callable[[DamagedEntryError], object],
         done: Callable[[], object],
     ) -> None:
-        """`damaged` is told of entries that can't be read; `done` is called when all is erased."""
+        """`damaged` is called for each unreadable entry, and `done` after each sweep."""
         self._clock = clock
         self._journal = journal
         self._ledger = ledger
@@ -144,34 +147,34 @@ class Erasing:
 
     @property
     def entries_left(self) -> int:
-        """How many entries are still to be looked through, about."""
+        """The approximate number of entries left to scan."""
         sweep = self._sweep
         left = 0 if sweep is None else sweep.last_index - sweep.next_index + 1
         return left + sum(each.last_index - each.first_index + 1 for each in self._due)
 
     @property
     def unreadable_entries(self) -> int:
-        """How many damaged entries were skipped, are still in the log, and may hold erased content."""
+        """The number of skipped corrupt entries that are in the log and may hold erased content."""
         return sum(index >= self._journal.first_index for index in self._unreadable)
 
     def done_through(self, index: int) -> bool:
-        """Tell whether all is erased that entries up to `index` ask for."""
+        """Return whether every erasure requested by entries up to `index` is complete."""
         sweep = self._sweep
         is_done = sweep is None or sweep.last_index > index
         return is_done and all(each.last_index > index for each in self._due)
 
     def have(self, erasures: Sequence[Erasure]) -> None:
-        """Erase this as well."""
+        """Queue more erasures."""
         if erasures:
             self._due += erasures
             self._soon(0.0)
 
     def begin_anew(self) -> None:
-        """Forget what was to be erased: the log is another one."""
+        """Drop all pending erasures because the log was replaced."""
         self._due, self._sweep = [], None
 
     def close(self) -> None:
-        """Do nothing more."""
+        """Cancel the next scheduled step."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -186,7 +189,8 @@ class Erasing:
         if self._sweep is None:
             if not self._due:
                 return
-            # Texts get sweeps of their own: they must not widen the range in which messages are blanked.
+            # Search texts get separate sweeps, so that they do not widen the range in which
+            # messages are erased.
             texts = [each for each in self._due if each.is_of_texts]
             messages = [each for each in self._due if not each.is_of_texts]
             chosen, self._due = (messages, texts) if messages else (texts[:1], texts[1:])
@@ -202,7 +206,7 @@ class Erasing:
         self._soon(0.0)
 
     def _look(self, sweep: _Sweep) -> bool:
-        """Look through the next piece, and see to it that this goes on; False if there is none."""
+        """Process the next chunk and schedule the next step. Return False if the sweep is done."""
         sweep.next_index = max(sweep.next_index, self._journal.first_index)
         if sweep.next_index > sweep.last_index:
             return False
@@ -228,13 +232,13 @@ class Erasing:
         self._soon(PAUSE_S)
         return True
 
-    def _replaced(self, sweep: _Sweep, is_whole: bool) -> None:  # noqa: FBT001  a writer's report
+    def _replaced(self, sweep: _Sweep, is_whole: bool) -> None:  # noqa: FBT001  callback
         self._is_rewriting = False
         sweep.next_index += is_whole  # harmless if a snapshot has replaced the sweep
         self._soon(0.0 if is_whole else AGAIN_S)
 
     def _wait_for(self, sweep: _Sweep, error: DamagedEntryError) -> None:
-        """Have a damaged entry mended, and pass over it if nobody has it."""
+        """Request repair of a corrupt entry, and skip it if it is still corrupt after `DAMAGED_S`."""
         self._damaged(error)
         now_s = self._clock.seconds()
         if self._damaged_since_s is None:

@@ -1,8 +1,8 @@
-"""The follower's side of replication: where a leader's entries join, and what is taken of them.
+"""Follower side of log replication: the consistency check, and conflict resolution.
 
-Decides what a message proves about the log, and what of the log has to go. Pure, but for the
-log that it appends to and truncates. Figure 2 of the Raft paper, AppendEntries, with the first
-index of a conflicting term as an answer (section 5.3). Mends D1 and L2.
+Implements AppendEntries from figure 2 of the Raft paper, including the optimization that returns
+the first index of a conflicting term (section 5.3). The only side effects are appending to and
+truncating the given log. Fixes D1 and L2 (docs/internals/engine-defects.md).
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ if TYPE_CHECKING:
     from crowd.raft.wire import PeerMessage
 
 TERM_STEP_MAX: Final = 1 << 32
-"""A term further ahead than any number of elections can bring it is refused: it would leave
-no terms to elect leaders in."""
+"""Maximum accepted jump in term. No real sequence of elections gets this far, and accepting any
+jump would let one message exhaust the range of terms.
+"""
 
 
 def check_terms(message: PeerMessage, term: int) -> None:
-    """Raise PeerRejectedError for terms that contradict themselves or cannot be.
+    """Raise PeerRejectedError if a message's terms are inconsistent or implausibly high.
 
-    `term` is this member's own.
+    `term` is this node's current term.
     """
     claimed = getattr(message, "term", 0)
     if claimed > term + TERM_STEP_MAX:
@@ -35,7 +36,7 @@ def check_terms(message: PeerMessage, term: int) -> None:
     if isinstance(message, RequestVote):
         earlier = message.last_term
     elif isinstance(message, PreVote):
-        earlier = message.last_term + 1  # the term that it asks for is above its log's
+        earlier = message.last_term + 1  # the proposed term must exceed the log's last term
     elif isinstance(message, AppendEntries):
         earlier = message.prev_term
         if message.entries and message.entries[0][2] < message.prev_term:
@@ -48,15 +49,15 @@ def check_terms(message: PeerMessage, term: int) -> None:
 
 
 def where_to_join(log: Log, commit_index: int, prev_index: int, prev_term: int) -> int:
-    """Return 0 if the log has that entry, else the index from which to send (L2).
+    """Return 0 if the log matches at `prev_index`, else the index the leader should send from (L2).
 
-    Raises FatalError if the leader contradicts what is committed here.
+    Raises FatalError if the leader contradicts a locally committed entry.
     """
     last = log.last_index
     if prev_index > last:
         return last + 1
     if prev_index < log.first_index:
-        return 0  # compacted here, so committed, so the same everywhere
+        return 0  # compacted, hence committed, hence identical on all nodes
     term = log.term_at(prev_index)
     if term == prev_term:
         return 0
@@ -69,9 +70,9 @@ def where_to_join(log: Log, commit_index: int, prev_index: int, prev_term: int) 
 
 
 def take(log: Log, commit_index: int, entries: Sequence[tuple[bytes, int, int]]) -> None:
-    """Append what the log lacks; truncate only at the first real conflict (D1).
+    """Append the missing entries, truncating only at the first real conflict (D1).
 
-    Raises FatalError if the leader contradicts what is committed here; the log is as it was.
+    Raises FatalError, leaving the log unchanged, if the leader contradicts a committed entry.
     """
     for place, (_, index, term) in enumerate(entries):
         if index <= commit_index and index < log.first_index:

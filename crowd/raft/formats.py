@@ -1,14 +1,13 @@
-"""Formats of the log: which the members understand, and what may enter the log by that.
+"""Negotiation of the log format version, and gating of commands that need a newer one.
 
-Decides whether the log's format allows a command, and who stands in the way of a later format. Leaves what
-each format brought to docs/internals/log-format.md, and the raising to the log's own `RaiseFormat`.
+Each node announces the newest format it supports in its handshake. A command that needs a newer
+format than the log's is not proposed. The node proposes `RaiseFormat` instead, and only while every
+member is connected and supports that format. The leader checks again before appending.
 
-Each node's hello says the newest format that it understands. What needs a later one than the log's is
-not offered: in its place the node asks for the format to be raised, and that only while every member is
-connected and understands it. The leader looks again before it appends. So the way back to an older crowd
-stays open until something is used that it lacks, and what it lacks is in no log that it reads.
+So a downgrade stays possible until a newer feature is first used, and an older node never reads an
+entry that it cannot decode. docs/internals/log-format.md lists the formats.
 
-In the reactor only.
+Reactor thread only.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ if TYPE_CHECKING:
 
 
 def needs(command: Command) -> tuple[int, str]:
-    """Return the format that the log must have to hold `command`, and what of it needs that, in words."""
+    """Return the minimum log format for `command`, and a description of the feature that needs it."""
     if isinstance(command, Once):
         command = command.command
     if isinstance(command, RaiseFormat):
@@ -52,7 +51,7 @@ def needs(command: Command) -> tuple[int, str]:
         return REJECT_SINCE, "a rejected write"
     if isinstance(command, Relocate):
         return RELOCATE_SINCE, "that pending messages are to be relocated"
-    needed = 0, ""  # any log may hold it, one before its birth too
+    needed = 0, ""  # allowed in any log, even before bootstrap
     if isinstance(command, Define):
         if len(command.routes) > FIRST_FORMAT_MAX[0]:
             needed = 2, f"{len(command.routes)} routes in one file"
@@ -68,7 +67,7 @@ def needs(command: Command) -> tuple[int, str]:
 
 
 class Formats:
-    """What this node knows of the members' formats."""
+    """Tracks the log formats that the members support, and gates commands accordingly."""
 
     _log = Logger()
 
@@ -77,29 +76,29 @@ class Formats:
         self._ledger = ledger
         self._heard: dict[str, int] = {}
         self.newest = FORMAT
-        """The newest format that this node understands, as its hello says."""
+        """The newest format that this node supports, as announced in its handshake."""
         self.waiting = ""
-        """Why something that this node wants of the log has to wait, in words; else empty."""
+        """Why a proposal of this node is waiting for a newer format, or empty if none is."""
 
     def heard(self, name: str, newest: int) -> None:
-        """Take what a peer's hello says."""
+        """Record the newest format that a peer announced in its handshake."""
         self._heard[name] = newest
 
     def left(self, name: str) -> None:
-        """Forget a peer whose link is gone: it may come back as another version."""
+        """Forget a disconnected peer, which may come back running another version."""
         self._heard.pop(name, None)
 
     def knows(self, name: str, version: int) -> bool:
-        """Tell whether a peer that is connected understands a format, and what came with it."""
+        """Return whether a peer is connected and supports format `version`."""
         return self._heard.get(name, 0) >= version
 
     def understood(self) -> dict[str, int | None]:
-        """Return the newest format that each member understands; None for one that is not connected."""
+        """Return the newest format that each member supports, or None if it is disconnected."""
         names = sorted({*self._ledger.members, *self._heard} - {self._node})
         return {self._node: self.newest, **{name: self._heard.get(name) for name in names}}
 
     def obstacle(self, version: int) -> str:
-        """Return which members keep the log from having this format, in words; empty if none does."""
+        """Describe the members that prevent raising the format to `version`; empty if none do."""
         found = []
         for name, newest in self.understood().items():
             if newest is None:
@@ -109,7 +108,7 @@ class Formats:
         return "; ".join(found)
 
     def objection(self, command: Command) -> str:
-        """Return why the log cannot hold `command`, nor be made to, in words; empty if it can."""
+        """Return why `command` cannot be appended even by raising the format; empty if it can."""
         if objection := self._crowd(command):
             return objection
         version, what = self._needs(command)
@@ -119,9 +118,10 @@ class Formats:
         return obstacle and f"found {what}; expected every member to know it, but {obstacle}"
 
     def fit(self, wanted: Iterable[Command]) -> list[Command]:
-        """Return what to offer of what this node wants, now that the log's format is what it is.
+        """Return the commands to propose now, given the log's current format.
 
-        In place of what needs a later one it is to raise the format, or nothing; `waiting` says so.
+        Commands that need a newer format are withheld, and `waiting` gives the reason. If the
+        format can be raised, a `RaiseFormat` is proposed in their place.
         """
         offers: list[Command] = []
         later, waiting, tell = 0, "", self._log.info
@@ -145,23 +145,23 @@ class Formats:
         return [*offers, RaiseFormat(later)] if later else offers
 
     def _keys_are_many(self) -> bool:
-        """Tell whether it is time to tell producers' keys apart.
+        """Return whether to raise the format so that idempotency keys are partitioned by producer.
 
-        It is before any of them go early, and while those from before, which become one share, are fewer
-        than the other shares can be.
+        This must happen before any key is evicted early, and while the existing keys, which become
+        a single partition, are fewer than the other partitions can hold.
         """
         ledger = self._ledger
         are_many = ledger.keys_held * 3 > ledger.key_bounds.count_max > 0
         return are_many and ledger.format < OWNERS_SINCE
 
     def admits(self, command: Command) -> bool:
-        """Tell whether a leader may append `command` now; if not, it is offered again."""
+        """Return whether the leader may append `command` now. If not, its proposer retries."""
         if isinstance(command, RaiseFormat):
             return not self.obstacle(command.version)
         return self._needs(command)[0] <= self._ledger.format and not self._crowd(command)
 
     def _needs(self, command: Command) -> tuple[int, str]:
-        """Return what `needs` does, for a file with all that the ledger has beside it."""
+        """Like `needs`, but also count the routes and consumers that the ledger already has."""
         version, what = needs(command)
         routes, consumers = self._together(command)
         if version < 2 and (routes > FIRST_FORMAT_MAX[0] or consumers > FIRST_FORMAT_MAX[1]):
@@ -169,7 +169,7 @@ class Formats:
         return version, what
 
     def _crowd(self, command: Command) -> str:
-        """Return in words why there is no room for a file in any format; empty if there is."""
+        """Return an error text if a `Define` exceeds the limits of every format; otherwise empty."""
         routes, consumers = self._together(command)
         if routes <= ROUTES_MAX and consumers <= CONSUMERS_MAX:
             return ""

@@ -1,10 +1,8 @@
-"""Frames: how one peer message is told from the next on a stream of bytes.
+"""Length-prefixed framing of the peer protocol. No I/O.
 
-Decides the length prefix and its bound. Does no I/O and looks at no content. A frame is
-four bytes of length, big-endian, and that many bytes; an empty one is a keep-alive.
-
-A length over the bound is refused when its four bytes are there, before anything of the
-frame is kept, so a stranger's claim of 4 GiB costs nothing (I7).
+A frame is a 4-byte big-endian length followed by that many bytes. An empty frame is a keep-alive.
+An excessive length is rejected as soon as the prefix arrives, before any of the frame is buffered,
+so an untrusted peer that claims 4 GiB costs no memory (I7).
 """
 
 from __future__ import annotations
@@ -14,32 +12,32 @@ from typing import Final
 from crowd.model.errors import MalformedFrameError
 
 FRAME_BYTES_MAX: Final = 20 * 1024 * 1024
-"""The largest message is 16 MiB with its headers beside it; an entry is at most that."""
+"""Maximum frame size. It fits the largest entry: a 16 MiB message plus its headers."""
 
 LENGTH_BYTES: Final = 4
 
 KEEP_ALIVE: Final = bytes(LENGTH_BYTES)
-"""The empty frame: says only that the sender lives."""
+"""An empty frame, which only signals that the sender is alive."""
 
 _SMALL_BYTES: Final = 4 << 10
-"""Below this a piece is small: what Python keeps beside its bytes would count."""
+"""Chunks below this size are coalesced, because Python's per-object overhead would matter."""
 _TOGETHER_BYTES: Final = 64 << 10
-"""To how much small pieces are put together."""
+"""Size up to which small chunks are coalesced."""
 
 
 def encode_frame(body: bytes) -> bytes:
-    """Return `body` as a frame; raise ValueError if it is over FRAME_BYTES_MAX."""
+    """Prefix `body` with its length. Raises ValueError if it exceeds `FRAME_BYTES_MAX`."""
     if len(body) > FRAME_BYTES_MAX:
         raise ValueError(f"a frame of {len(body)} bytes; expected at most {FRAME_BYTES_MAX}")
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
 class FrameDecoder:
-    """Cuts received bytes into frames.
+    """Incremental decoder that splits a byte stream into frames.
 
-    Holds at most one frame that is not whole, plus what one `feed` brought. The first
-    frame, from a peer that has not said hello, may have a smaller bound than the rest.
-    After an error it takes nothing more: there is no way to find the next frame.
+    Buffers at most one incomplete frame plus the data of one `feed` call. The first frame, which
+    precedes the handshake, can have a lower size limit. After an error all input is rejected,
+    because the next frame boundary cannot be found.
     """
 
     def __init__(
@@ -47,25 +45,25 @@ class FrameDecoder:
     ) -> None:
         self._bytes_max = frame_bytes_max
         self._next_bytes_max = frame_bytes_max if first_bytes_max is None else first_bytes_max
-        # As they came, joined when the frame is whole: what grows piece by piece is copied
-        # again and again. Only small ones are put together, so that none costs more than it says.
+        # Chunks are joined only when the frame is complete, since a growing buffer would be copied
+        # repeatedly. Small chunks are coalesced to limit memory overhead.
         self._held: list[bytes | bytearray] = []
         self._held_bytes = 0
-        # No frame ends before so many bytes are held: a large frame that arrives in small
-        # pieces costs one comparison a piece.
+        # Bytes needed before a frame can be complete. A large frame that arrives in small chunks
+        # then costs one comparison per chunk.
         self._wanted_bytes = LENGTH_BYTES
         self._broken = False
 
     @property
     def held_bytes(self) -> int:
-        """Bytes kept of a frame that is not whole yet."""
+        """The number of buffered bytes of an incomplete frame."""
         return self._held_bytes
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Return the frames that `data` completes, in order, without their lengths.
+        """Return the frames that `data` completes, in order and without their length prefixes.
 
-        Raises MalformedFrameError when a length is over the bound; frames that were whole
-        before it in the same call are lost with the connection.
+        Raises MalformedFrameError if a length exceeds the limit. Frames completed earlier in the
+        same call are then lost with the connection.
         """
         if self._broken:
             raise MalformedFrameError("bytes after a frame that was refused")
@@ -76,7 +74,7 @@ class FrameDecoder:
             data = b"".join(self._held)
             self._held.clear()
             self._held_bytes = 0
-        # Most often whole frames arrive: they are cut from `data` without a copy more.
+        # Frames usually arrive complete and are sliced from `data` without an extra copy.
         frames, used = self._cut(data)
         if used < len(data):
             self._keep(data[used:])
@@ -93,7 +91,7 @@ class FrameDecoder:
             held.append(bytearray(data))
 
     def _cut(self, data: bytes) -> tuple[list[bytes], int]:
-        """Return the whole frames at the start of `data`, and how many bytes they took."""
+        """Return the complete frames at the start of `data`, and the number of bytes consumed."""
         frames: list[bytes] = []
         start, end = 0, len(data)
         self._wanted_bytes = LENGTH_BYTES

@@ -1,7 +1,6 @@
-"""What Raft's rules ask of the world: a log, the links to the peers, and the engine.
+"""Interfaces that the consensus code depends on: the log, the peer transport and the engine.
 
-Decides nothing; each protocol's docstrings are the contract. Everything here is called in the
-reactor's thread.
+The docstrings are the contract. All methods are called on the reactor thread.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ if TYPE_CHECKING:
     from crowd.raft.wire import PeerMessage
 
 REGULAR: Final = b"\x00"
-"""The first byte of an entry that holds a command; any other kind is Raft's own."""
+"""First byte of an entry that holds a command. Other entry types are internal to Raft."""
 
 HEARTBEAT_S: Final = 0.1
 
@@ -31,7 +30,7 @@ class Role(enum.Enum):
 
 
 class Log(Protocol):
-    """What the guard asks of the journal. Indices are absolute."""
+    """The journal, as used by the consensus code. Indices are absolute."""
 
     first_index: int
     last_index: int
@@ -40,25 +39,25 @@ class Log(Protocol):
     vote_pending: bool
 
     def entry(self, index: int) -> tuple[bytes, int, int]:
-        """Return (command, index, term); raise DamagedEntryError if its bytes are bad."""
+        """Return (command, index, term). Raises DamagedEntryError if the entry is corrupt."""
 
     def entries(self, from_index: int, bytes_max: int) -> Sequence[tuple[bytes, int, int]]:
-        """Return consecutive entries: at least one, and no more than `bytes_max` beyond it."""
+        """Return consecutive entries: the first, plus at most `bytes_max` bytes of further ones."""
 
     def term_at(self, index: int) -> int:
         """Return the term of the entry at `index`, which must be in the log."""
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append; not durable at return."""
+        """Append an entry. It is not yet durable when this returns."""
 
     def clear(self) -> None:
-        """Empty the log: the entry that is added next begins it, in one durable step."""
+        """Empty the log. The next entry added becomes its first, in one atomic, durable step."""
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Truncate from this place, counted from the first entry."""
+        """Truncate the log from `entryFrom`, which is an offset from the first entry."""
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        """Start writing term and vote; `vote_pending` until they are durable."""
+        """Start writing the term and vote. `vote_pending` is true until they are durable."""
 
     def getCurrentTerm(self) -> int:
         """Return the stored term."""
@@ -67,69 +66,69 @@ class Log(Protocol):
         """Return the stored vote."""
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Remember the commit index; written with the next other write."""
+        """Record the commit index. It is persisted with the next write."""
 
     def getRaftCommitIndex(self) -> int:
         """Return the stored commit index, never above the last durable entry."""
 
 
 class Outbox(Protocol):
-    """What the guard asks of the links to the peers. Nothing is delivered within `send`."""
+    """The peer transport, as used by the consensus code. `send` never delivers synchronously."""
 
     def send(self, name: str, message: PeerMessage) -> bool:
-        """Queue a message; False if the peer is not connected or its buffer is full."""
+        """Queue a message. Return False if the peer is disconnected or its buffer is full."""
 
     def writable(self, name: str) -> bool:
-        """Tell whether there is room for entries; if not, the peer lags (back-pressure)."""
+        """Return whether the peer's send buffer has room for entries (backpressure)."""
 
 
 class Host(Protocol):
-    """What the guard asks of the engine."""
+    """The engine, as used by the consensus code."""
 
     def apply(self, index: int, term: int, command: bytes) -> None:
-        """Apply a committed entry. Any exception ends the node (D13)."""
+        """Apply a committed entry. Any exception is fatal to the node (D13)."""
 
     def voters(self) -> AbstractSet[str]:
-        """Return the names of the members that vote, by the durable roster."""
+        """Return the names of the voters in the durable configuration."""
 
     def followers(self) -> AbstractSet[str]:
-        """Return the names of all other members, learners among them: who is replicated to."""
+        """Return the names of all other members, including learners."""
 
     def is_voter(self, name: str) -> bool:
-        """Tell whether this member's copy counts: a voter, with the journal of the roster (D8)."""
+        """Return whether a member is a voter and has the journal that the configuration names (D8)."""
 
     def roster_index(self) -> int:
-        """Return the index of the last change of members that is durable here (D14)."""
+        """Return the index of the last locally durable configuration change (D14)."""
 
     def roster_term(self) -> int:
-        """Return the term of the entry at `roster_index`, 0 if it is not known."""
+        """Return the term of the entry at `roster_index`, or 0 if it is unknown."""
 
     def may_apply(self) -> bool:
-        """Tell whether more may be applied now: not while too much of it waits for the disk."""
+        """Return whether to apply more entries: False while too much applied data is unwritten."""
 
     def may_append(self) -> bool:
-        """Tell whether a leader's entries may be taken now: not while too many wait for the disk."""
+        """Return whether to accept the leader's entries: False while too many are unwritten."""
 
     def has_letters(self) -> bool:
-        """Tell whether this node has the bytes of every letter of its ledger."""
+        """Return whether this node stores the payload of every letter in its ledger."""
 
     def may_stand(self) -> bool:
-        """Tell whether this node could lead: it could not with a hole in its log."""
+        """Return whether this node may campaign: False while its log has a corrupt entry."""
 
     def waits(self, name: str, after: int) -> bool:
-        """Tell whether producers of that member wait for an entry behind index `after`.
+        """Return whether producers on member `name` are waiting for an entry after index `after`.
 
-        If none do, the next entries or heartbeat bring it early enough.
+        If not, the new commit index can wait for the next entries or heartbeat.
         """
 
     def wants_snapshot(self, name: str) -> None:
-        """Note that a follower needs entries that this log no longer has. Called repeatedly."""
+        """Report that a follower needs entries that have been compacted. Called repeatedly."""
 
     def forgot(self, name: str, last_index: int, had_index: int) -> None:
-        """Note that a follower's log ends at `last_index`, and it had acknowledged `had_index`."""
+        """Report that a follower's log ends at `last_index` although it acknowledged `had_index`."""
 
     def damaged(self, error: DamagedEntryError) -> None:
-        """Note that an entry could not be read; have it mended."""
+        """Report an unreadable entry so that it is repaired."""
 
     def role_changed(self) -> None:
-        """Term, role or leader changed."""
+        """Report a change of term, role or leader."""

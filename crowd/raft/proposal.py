@@ -1,10 +1,9 @@
-"""One proposal, and who waits for it: which producer hears what, once the log has said.
+"""A proposed batch, and the distribution of its result to the waiting producers.
 
-Decides whose messages stand where in a batch, and what becomes of each. Leaves to ``proposer``
-when a proposal is made, offered and given up.
+``crowd.raft.proposer`` creates, sends and abandons proposals.
 
-Whoever waits does so for one message, or for a group: all messages of one request, which are
-never in two entries. A group costs one Deferred, whatever its size.
+Each waiter waits for one message or one group: all messages of a single request, which are never
+split across entries. A group needs only one Deferred, whatever its size.
 """
 
 from __future__ import annotations
@@ -25,44 +24,48 @@ if TYPE_CHECKING:
     from crowd.model.message import RouteId
 
 Outcome = Position | Replayed | Grouped
-"""What is heard of a message: its position, or the first one's under its key. Or of a group."""
+"""Result passed to a waiter: the message's position, the original's position for a duplicate, or
+the result for a group.
+"""
 
 
 class Waiter(Protocol):
-    """Who waits for the fate of a message, or of a group. One of the two is called, and once.
+    """Receiver of the result for a message or group, such as a Deferred.
 
-    A Deferred is one.
+    Exactly one of the two methods is called, once.
     """
 
     def callback(self, outcome: Outcome, /) -> object:
-        """Hear what became of what is safe now, or was before (I1)."""
+        """Receive the result for messages that are committed, now or by an earlier request (I1)."""
 
     def errback(self, error: RefusedError | OutcomeUnknownError | KeyReusedError, /) -> object:
-        """Hear that it is certainly not stored, or that nobody knows."""
+        """Receive an error: the messages are definitely not stored, or the outcome is unknown."""
 
 
 Due = tuple[Waiter, float, int]
-"""An answer that is to come: who waits, its deadline in seconds, a group's messages or 0."""
+"""A pending result: (waiter, deadline in seconds, group size or 0 for a single message)."""
 
 Wanted = tuple["RouteId", "bytes | Sequence[bytes]", bytes, Waiter]
-"""A message or a group that comes with who waits: its route, its stored form or forms, and its digests
-or its keys."""
+"""A submitted message or group: (route, stored message or messages, digests or key records,
+waiter).
+"""
 
 Offered = tuple["RouteId", "bytes | Sequence[bytes]", Waiter, float, bytes, int, int]
-"""A message or a group, not in a proposal yet: its route, its stored form or forms, who waits, its
-deadline in seconds, its digests or its keys, its bytes in an entry; a group's messages, or 0."""
+"""A queued message or group that is not yet in a proposal: (route, stored message or messages,
+waiter, deadline in seconds, digests or key records, size in an entry, group size or 0).
+"""
 
 MESSAGE_OVERHEAD_BYTES: Final = 16
-"""What a message takes of an entry beside its own bytes: its route and two lengths, at most."""
+"""Maximum overhead of a message in an entry: its route id and two lengths."""
 
 
 def group_bytes(stored: Sequence[bytes], keys: bytes) -> int:
-    """Return what a group takes of an entry."""
+    """Return the number of bytes that a group occupies in an entry, at most."""
     return sum(map(len, stored)) + len(stored) * MESSAGE_OVERHEAD_BYTES + len(keys)
 
 
 class Proposal:
-    """A batch and its `waiters`, in the order of their messages; the first `heard` were answered."""
+    """A batch and its `waiters`, in message order. The first `heard` waiters have been notified."""
 
     __slots__ = ("command", "encoded", "heard", "offered", "offered_s", "waiters")
 
@@ -75,7 +78,7 @@ class Proposal:
         self.offered_s = float("-inf")
 
     def forget_heard(self) -> None:
-        """Take out the messages of those who heard that they are not stored: nobody has them."""
+        """Remove the messages whose waiters were told they are not stored. Only valid if unsent."""
         assert not self.offered
         gone = sum([count or 1 for _, _, count in self.waiters[: self.heard]])
         command = self.command
@@ -90,9 +93,9 @@ class Proposal:
         self.heard = 0
 
     def answer(self, first: int, left_out: bytes) -> None:
-        """Answer those who have heard nothing yet; the first message stored is at `first`.
+        """Notify the remaining waiters that the batch was stored from position `first`.
 
-        `left_out` says which took no position, as `crowd.model.idempotency` packs it.
+        `left_out` lists the messages that got no position, packed by `crowd.model.idempotency`.
         """
         if left_out:
             self._answer_around(first, list(left_out_spans(left_out)))
@@ -120,12 +123,12 @@ class Proposal:
 
 
 def answer_known(waiter: Waiter, count: int, left_out: bytes) -> None:
-    """Answer one for whose message, or group of `count`, nothing is stored, as all of it is known.
+    """Notify the waiter of a message, or group of `count`, whose keys are all already known.
 
-    `left_out` is of every message of it, as `crowd.model.idempotency` packs it.
+    Nothing is stored. `left_out` covers every message, packed by `crowd.model.idempotency`.
     """
     spans = list(left_out_spans(left_out))
-    first = spans[0][2]  # of those that are stored, which are none: any one does
+    first = spans[0][2]  # arbitrary, because no message is stored
     _tell(waiter, _outcome(first, 0, count, spans))
 
 
@@ -139,9 +142,9 @@ def _tell(waiter: Waiter, outcome: Outcome | None) -> None:
 def _outcome(
     first: int, place: int, count: int, own: Sequence[tuple[int, int, int]]
 ) -> Outcome | None:
-    """Return what is heard of a message, or a group, at `place`; None for a refusal.
+    """Return the result for the message or group at offset `place`, or None on a key mismatch.
 
-    `own` are its spans of those that were left out; what is stored of it begins at `first`.
+    `own` holds its spans of omitted messages. Its stored messages start at position `first`.
     """
     if any(position == MISMATCH for _, _, position in own):
         return None

@@ -1,28 +1,21 @@
-"""From messages to answers: batches, sessions, and completion by application (I1, I2).
+"""Batching of producers' messages into proposals, and exactly-once acceptance (I1, I2).
 
-Decides which messages make one entry, when it is proposed again, and what a producer hears.
-Leaves to others how a command reaches the leader (`offer`) and what the log made of it
-(`ledger`).
+A proposal is identified by (session, number). It is sent to the leader, and resent with the same
+number after a leader change or a timeout, until this node's own ledger shows that it was accepted.
+Only then are its producers acknowledged. Nothing depends on a reply from the leader, so no reply
+can be lost (D12, L6). After `acknowledge_within_s`, a message that was never sent fails as not
+stored. Any other fails with an unknown outcome, because its entry may still commit.
 
-A proposal is known by (session, number). It is offered, and offered again under the same
-number after a leader change or a silence, until this node's own ledger says that the number
-was accepted: only then are its producers answered. No reply is relied on, so none can be
-lost (D12, L6). When `acknowledge_within_s` has passed, a producer whose message was never
-offered hears that it is not stored; any other one hears that this is unknown, because an
-entry that was offered may still commit.
+Each message in an accepted batch has its own result: a new position or, if its idempotency key was
+already known, the original's position or a rejection. The ledger returns the same results for a
+resent proposal. The messages of one request (a group) share one proposal and one result.
 
-Each message of an accepted batch has an outcome of its own: a position, or, where its
-idempotency key was known, the position of the first message under it, or a refusal. The ledger
-says which, and says the same of a proposal that was offered again. The messages of one request,
-a group, are in one proposal and have one answer.
+While new messages are being rejected, a duplicate whose key is in the local ledger is still
+acknowledged, because the original is committed. A key that is unknown locally is rejected, since
+another node's proposal with it may be in flight.
 
-While nothing may be accepted, what is known to be stored is answered all the same, from this
-node's own ledger: its first one is committed, so no log has to be asked. What is not known there
-is refused, as another node's may be under way.
-
-Everything here runs in the reactor's thread. `accept` is on the hot path: plain calls, one
-Deferred and one tuple for a message, or for a group. `accept_many` takes what a worker gathered, and
-spares the Deferred.
+Reactor thread only. `accept` is on the hot path and allocates only one Deferred and one tuple per
+message or group. `accept_many` takes a worker's batch and avoids the Deferred.
 """
 
 from __future__ import annotations
@@ -56,55 +49,60 @@ if TYPE_CHECKING:
     from crowd.raft.proposal import Due, Offered, Waiter, Wanted
 
 IN_FLIGHT_MAX: Final = 4
-"""Proposals under way: so that one who posts now and then need not wait for another's."""
+"""Maximum proposals in flight. More than one, so an occasional producer need not wait for others.
+"""
 BATCH_BYTES_MAX: Final = (1 << 20) - (1 << 14)
-"""An entry stays below 1 MiB, unless one message alone is larger."""
+"""Keeps an entry below 1 MiB, unless a single message is larger."""
 BATCH_MESSAGES_MAX: Final = 4096
-"""Bounds the work of one entry: answering 4 096 producers takes about 40 ms in all."""
+"""Limits the work per entry: acknowledging 4,096 producers takes about 40 ms."""
 GROUPS_BYTES_MAX: Final = 64 << 20
-"""Of groups that are not in a proposal yet. A request's messages take more than its body did, as
-each has the request's header fields, so that a bound of bodies alone would not hold them."""
+"""Maximum bytes of queued groups. Each message repeats its request's headers, so a group is larger
+than the request body, and the limit on bodies is not sufficient.
+"""
 TOO_MANY: Final = "too many messages wait to be proposed"
 GATHER_S: Final = 0.001
-"""How long a message waits at most for others to share its entry (see `accept`)."""
+"""Maximum time a message waits for others to share its entry (see `Proposer._gather`)."""
 WAVE_MIN: Final = 8
-"""Batches so large mean that producers come in waves, and that sharing an entry pays."""
+"""Batch size from which producers are assumed to arrive in waves, so that waiting pays off."""
 SECOND_MIN: Final = 128
-"""A batch so large leaves at once, and beside another one: splitting it costs little."""
+"""Batch size that is proposed immediately, even with another in flight: splitting costs little."""
 SECOND_BYTES: Final = 1 << 18
-"""So many bytes of groups are as large."""
+"""Bytes of queued groups that have the same effect as `SECOND_MIN` messages."""
 OFFER_AGAIN_S: Final = 1.0
-"""Silence after which a proposal is offered again; a leader change does so at once."""
+"""Timeout after which a proposal is resent. A leader change resends it immediately."""
 SENT_BYTES_A_SECOND: Final = 4 << 20
-"""A large one is still on its way then: to send it twice would take twice as long."""
+"""Assumed throughput, which extends the timeout so that a large proposal is not resent in transit.
+"""
 LATE_S: Final = 5
-"""When to try again after `acknowledge_within`: no election takes that long by default, so that some
-node must come back first, which takes seconds. Producers hear it as they came, not all at once."""
+"""Retry-After once `acknowledge_within` has expired. By default no election takes that long, so a
+node has to come back first, which takes seconds. No jitter is needed: producers time out in the
+order they arrived.
+"""
 CHECK_S: Final = 0.05
-"""How often deadlines are looked at while anything waits."""
+"""Interval between deadline checks while producers are waiting."""
 
 
 class Acceptances(Protocol):
-    """What the proposer asks of the ledger."""
+    """The ledger queries that the proposer needs."""
 
     def session_of(self, node: str, nonce: bytes) -> SessionId | None:
         """Return the session that was opened with `nonce`."""
 
     def session_is_open(self, session: SessionId) -> bool:
-        """Tell whether a session still takes proposals."""
+        """Return whether a session still accepts proposals."""
 
     def acceptance(self, session: SessionId, number: int) -> Position | None:
         """Return the first position of an accepted proposal."""
 
     def left_out(self, session: SessionId, number: int) -> bytes:
-        """Return what of it took no position, as `crowd.model.idempotency.left_out_places` reads it."""
+        """Return a proposal's omitted messages, packed by `crowd.model.idempotency`."""
 
     def known(self, keys: bytes, messages: int) -> bytes:
-        """Return the same of so many messages, if their keys are known, all of them; else nothing."""
+        """Return omitted spans for all `messages` if every key is known; otherwise ``b""``."""
 
 
 class Proposer:
-    """This node's proposals, from the messages to the producers' answers."""
+    """Batches this node's messages into proposals and reports the results to producers."""
 
     _log = Logger()
 
@@ -117,7 +115,7 @@ class Proposer:
         *,
         acknowledge_within_s: float,
     ) -> None:
-        """Make a proposer; `nonce` draws 16 random bytes, `offer` says whether it could send."""
+        """`nonce` returns 16 random bytes. `offer` sends a command and returns whether it could."""
         self._node = node
         self._clock = clock
         self._offer = offer
@@ -138,29 +136,29 @@ class Proposer:
         self._session_offered_s = float("-inf")
         self._drained: Deferred[None] | None = None
         self.refusal: RefusedError | None = None
-        """Set by the engine while nothing may be accepted; raised to every producer of something new."""
+        """Set by the engine to reject all new messages with this error."""
         self.refusals: Mapping[RouteId, RefusedError] = {}
-        """The same for single routes, those that a full consumer takes."""
+        """Like `refusal`, but per route: for the routes of a consumer whose backlog is full."""
         self.refused = 0
-        """Requests refused by either since the start."""
+        """Number of requests rejected since startup."""
         self.acknowledged = Timings()
-        """How long requests waited here until the log had what they brought."""
+        """Histogram of the time from submission to acknowledgement."""
 
     @property
     def waiting(self) -> bool:
-        """Does any producer wait for an answer."""
+        """Whether any producer is waiting for a result."""
         return bool(self._open or self._in_flight)
 
     @property
     def waiting_count(self) -> int:
-        """How many producers wait."""
+        """The number of waiting producers."""
         return self._waiting
 
     @property
     def retry_after_s(self) -> int:
-        """In how many seconds a producer who is refused now is to come back at the earliest.
+        """The minimum Retry-After for a producer rejected now, in seconds.
 
-        0 where none is refused; the longest, where routes differ.
+        It is 0 if nothing is being rejected, and the maximum if routes differ.
         """
         if self.refusal is not None:
             return self.refusal.retry_after_s
@@ -168,11 +166,11 @@ class Proposer:
 
     @property
     def has_session(self) -> bool:
-        """Whether the log has opened this node's session."""
+        """Whether this node's session is open."""
         return self._session is not None
 
     def start(self, ledger: Acceptances) -> None:
-        """Ask for a session: from now on `applied` and `leader_changed` are called."""
+        """Propose a session. The caller must call `applied` and `leader_changed` from now on."""
         self._ledger = ledger
         self._nonce = self._draw()
         self._check()
@@ -180,14 +178,14 @@ class Proposer:
     def accept(
         self, route: RouteId, stored: bytes, digests: bytes = NO_KEY
     ) -> Deferred[Position | Replayed]:
-        """Take a message; the Deferred fires with its position once it is safe (I1).
+        """Submit a message. The Deferred fires with its position once it is committed (I1).
 
-        `digests` are of its idempotency key and of its request, if it has a key. Where that is
-        known, the Deferred fires with `Replayed`, or fails with KeyReusedError: at once, if it
-        would be refused otherwise.
+        `digests` are those of the idempotency key and the request, if there is a key. If the key is
+        already known, the Deferred fires with `Replayed` or fails with KeyReusedError; this is
+        immediate while new messages are being rejected.
 
-        Fails with a RefusedError if it is certainly not stored, with OutcomeUnknownError if
-        it may be. One of all these comes by `acknowledge_within_s`.
+        It fails with RefusedError if the message is definitely not stored, and with
+        OutcomeUnknownError if it may be. It always completes within `acknowledge_within_s`.
         """
         if self.refusal is not None:
             return self._refuse(self.refusal, digests)
@@ -203,15 +201,15 @@ class Proposer:
     def accept_group(
         self, route: RouteId, stored: Sequence[bytes], keys: bytes = NO_KEY
     ) -> Deferred[Grouped]:
-        """Take the messages of one request: all of them are stored in one entry, or none is.
+        """Submit the messages of one request, to be stored atomically in one entry.
 
-        `keys` are their idempotency keys, packed as in `crowd.model.idempotency`; places count from
-        the group's first message. `stored` are 1 to `BATCH_MESSAGES_MAX` and, unless it is one
-        alone, `group_bytes` of them at most `BATCH_BYTES_MAX`.
+        `keys` are key records packed by `crowd.model.idempotency`, with offsets relative to the
+        group. `stored` must hold 1 to `BATCH_MESSAGES_MAX` messages. If it holds more than one,
+        their `group_bytes` must not exceed `BATCH_BYTES_MAX`.
 
-        The Deferred fires with what became of them. It fails as that of `accept` does; with
-        KeyReusedError if a key of theirs came with another request, and with a RefusedError
-        as well if `GROUPS_BYTES_MAX` wait already.
+        The Deferred fires with the group's result, or fails like that of `accept`. It fails with
+        KeyReusedError if any key was used for a different request, and also with RefusedError if
+        the queue would exceed `GROUPS_BYTES_MAX`.
         """
         if self.refusal is not None:
             return self._refuse(self.refusal, keys, len(stored))
@@ -230,10 +228,11 @@ class Proposer:
         return accepted
 
     def accept_many(self, wanted: Iterable[Wanted], waited_s: float = 0.0) -> None:
-        """Take messages and groups as `accept` and `accept_group` do, each with who waits for it.
+        """Submit messages and groups like `accept` and `accept_group`, each with its own waiter.
 
-        They waited for `waited_s` already, which counts. Deadlines of what is open never fall,
-        so one may come later than that by as much as the messages before it may still wait.
+        `waited_s` is the time they have already waited, and is deducted from their deadline.
+        Deadlines in the queue never decrease, so theirs may be extended to that of the preceding
+        message.
         """
         deadline_s = self._clock.seconds() + self._within_s - waited_s
         if self._open:
@@ -260,7 +259,7 @@ class Proposer:
             self._take(came)
 
     def _is_too_much(self, group_size: int) -> bool:
-        """Tell whether another group has to come again later; one alone always gets in."""
+        """Return whether the queue is too full for this group. A single group always fits."""
         return bool(self._groups_bytes) and self._groups_bytes + group_size > GROUPS_BYTES_MAX
 
     def _refuse(self, error: RefusedError, keys: bytes, count: int = 0) -> Deferred[Any]:
@@ -269,9 +268,9 @@ class Proposer:
         return refused
 
     def _decline(self, waiter: Waiter, error: RefusedError, keys: bytes, count: int) -> None:
-        """Refuse a message, or a group of `count`, that is not known to be stored; count that.
+        """Reject a message or group and count the rejection, unless its keys are already known.
 
-        Those who hear it together are to come back one after the other.
+        Retry-After is staggered so that producers rejected together do not retry together.
         """
         if keys and self._ledger is not None:
             left_out = self._ledger.known(keys if count else keyed(0, keys), count or 1)
@@ -291,7 +290,7 @@ class Proposer:
             self._gather()
 
     def applied(self) -> None:
-        """Answer what the ledger now holds, and propose what gathered meanwhile."""
+        """Acknowledge the proposals that the ledger has accepted, and propose queued messages."""
         if self._ledger is None:
             return
         if self._session is None:
@@ -315,21 +314,21 @@ class Proposer:
             self._flush()
 
     def _count(self, batch: Proposal) -> None:
-        """Note how long those waited who are answered now: the first has the earliest deadline."""
+        """Record the latencies of a batch's remaining waiters, which are sorted by deadline."""
         until_s = self._clock.seconds() + self._within_s
         self.acknowledged.note_falling(
             [until_s - deadline_s for _, deadline_s, _ in batch.waiters[batch.heard :]]
         )
 
     def leader_changed(self) -> None:
-        """Offer everything again: what an old leader had may be lost."""
+        """Resend every proposal, because the old leader may have lost it."""
         self._session_offered_s = float("-inf")
         for batch in self._in_flight.values():
             batch.offered_s = float("-inf")
         self._offer_due()
 
     def drain(self) -> Deferred[None]:
-        """Refuse new messages; fire when every producer has been answered."""
+        """Reject new messages. The Deferred fires when no producer is waiting any more."""
         self.refusal = DrainingError("this node is stopping")
         if not self.waiting:
             return succeed(None)
@@ -337,7 +336,7 @@ class Proposer:
         return self._drained
 
     def stop(self) -> None:
-        """Let go of the timers; whoever still waits hears what is known."""
+        """Cancel the timers and fail every waiting producer as not stored or unknown."""
         for timer in (self._flushing, self._checking):
             if timer is not None and timer.active():
                 timer.cancel()
@@ -350,13 +349,14 @@ class Proposer:
             self._give_up(number, float("inf"), "this node is stopping")
 
     def _gather(self) -> None:
-        """Propose now, at the end of this turn, or a moment later; there is room for it.
+        """Propose now, at the end of this reactor turn, or shortly after. Requires a free slot.
 
-        An entry costs three nodes some 0.5 ms of work whatever it holds. While few producers
-        post, a message leaves with its turn if none is under way, and else within `GATHER_S`: what
-        it waits here it would wait at the leader. When many do, they come in waves, as those who
-        were answered together post again together: a batch then waits, for `GATHER_S` at most,
-        until it is as large as the one before, and a second one is under way only if it is large.
+        An entry costs three nodes about 0.5 ms of work regardless of its size. Under light load, a
+        message is proposed at the end of the turn if nothing is in flight, and otherwise within
+        `GATHER_S`; it would wait as long at the leader anyway. Under heavy load, producers arrive
+        in waves, because those acknowledged together post again together. A batch then waits up to
+        `GATHER_S` to reach the size of the previous one, and a second batch is sent concurrently
+        only if it is large.
         """
         count, is_wave = len(self._open), self._expected >= WAVE_MIN
         if count >= SECOND_MIN or self._groups_bytes >= SECOND_BYTES:
@@ -367,7 +367,7 @@ class Proposer:
             self._flush_in(GATHER_S)
 
     def _flush_in(self, delay_s: float) -> None:
-        """Propose after `delay_s` at the latest."""
+        """Schedule a flush within `delay_s`, unless an earlier one is scheduled."""
         flush_s = self._clock.seconds() + delay_s
         if self._flushing is not None:
             if self._flush_s <= flush_s:
@@ -377,7 +377,7 @@ class Proposer:
         self._flushing = self._clock.callLater(delay_s, self._flush)
 
     def _flush(self) -> None:
-        """Propose what gathered, as far as there is room."""
+        """Propose queued messages, up to the limit of proposals in flight."""
         if self._flushing is not None:
             if self._flushing.active():
                 self._flushing.cancel()
@@ -390,7 +390,7 @@ class Proposer:
             drained.callback(None)
 
     def _seal(self, session: SessionId) -> None:
-        """Make one proposal of the oldest messages, within the bounds of an entry."""
+        """Build one proposal from the oldest queued messages, within the limits of an entry."""
         routes: list[RouteId] = []
         messages: list[bytes] = []
         waiters: list[Due] = []
@@ -426,7 +426,7 @@ class Proposer:
         self._in_flight[self._number] = Proposal(accept, waiters)
 
     def _next(self) -> Offered:
-        """Take the oldest out of what gathered."""
+        """Dequeue the oldest message or group."""
         offered = self._open.popleft()
         if offered[6]:
             self._groups_bytes -= offered[5]
@@ -447,7 +447,7 @@ class Proposer:
                 batch.offered_s = now
 
     def _check(self) -> None:
-        """Look at the deadlines, and at what has been silent for too long."""
+        """Fail the waiters whose deadline has passed, and resend timed-out proposals."""
         self._checking = None
         now = self._clock.seconds()
         while self._open and self._open[0][3] <= now:
@@ -462,10 +462,10 @@ class Proposer:
             self._checking = self._clock.callLater(CHECK_S, self._check)
 
     def _give_up(self, number: int, until_s: float, words: str, retry_after_s: int = 1) -> None:
-        """Answer what is known to those whose deadline is at or before `until_s`.
+        """Fail the waiters of a proposal whose deadline is at or before `until_s`.
 
-        A proposal that nobody waits for any more is dropped: its number is never used again,
-        and `low` passes it.
+        A proposal without waiters is dropped. Its number is never reused, and `low` advances past
+        it.
         """
         batch = self._in_flight[number]
         while batch.heard < len(batch.waiters) and batch.waiters[batch.heard][1] <= until_s:
@@ -486,7 +486,7 @@ class Proposer:
             batch.forget_heard()
 
     def _reopen(self) -> None:
-        """Begin anew: another process of this name opened a session, and closed this one."""
+        """Open a new session after another process with this node's name closed the current one."""
         self._log.warn(
             "another process of this node's name wrote to the log, and this one begins anew; after a start "
             "that is the one before (session {session})",

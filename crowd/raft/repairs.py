@@ -1,11 +1,11 @@
-"""Damaged entries, mended from a peer's copy while the node goes on (I8).
+"""Online repair of corrupt log entries from a peer's copy (I8).
 
-Decides who is asked and when again. An entry that was found damaged, on a read or by the scrub,
-is committed, so every member that still has it has the same one: its bytes are asked for, and
-the journal writes them in their place and reads them back. Until then nobody is given it, it is
-not applied, and the node does not stand for election.
+An entry found corrupt, by a read or by the scrub, is committed, so every member that still has it
+has the same bytes. This node requests them from its peers in turn, and the journal writes them in
+place and reads them back. Until then the entry is neither sent nor applied, and the node does not
+campaign.
 
-In the reactor only.
+Reactor thread only.
 """
 
 from __future__ import annotations
@@ -24,37 +24,38 @@ if TYPE_CHECKING:
     from crowd.raft.wire import PeerMessage
 
 ASK_AGAIN_S: Final = 0.5
-"""How long a peer has to answer; then the next one is asked."""
+"""Time to wait for a peer's response before trying the next peer."""
 READ_AGAIN_S: Final = 10.0
-"""Without a peer the entry itself is read again: a disk may fail to read for a moment. Each try may
-hold the reactor for as long as the disk tries."""
+"""Interval between re-reads of an entry while no peer is connected, since read errors can be
+transient. Each read may block the reactor for as long as the disk retries.
+"""
 ASKED_AT_ONCE: Final = 16
-"""Entries asked for together, the lowest first: at most 16 MiB under way."""
+"""Maximum entries requested at once, lowest index first: at most 16 MiB in flight."""
 HOLES_MAX: Final = 100_000
-"""Damaged entries remembered. With more the disk is past mending: see ``crowd repair``."""
+"""Maximum corrupt entries tracked. Beyond this, online repair is futile: see ``crowd repair``."""
 
 
 class MendableLog(Protocol):
-    """What is asked of the journal."""
+    """The journal operations that repair needs."""
 
     first_index: int
     last_index: int
 
     def entry(self, index: int) -> tuple[bytes, int, int]:
-        """Return an entry; raise DamagedEntryError."""
+        """Return an entry. Raises DamagedEntryError if it is corrupt."""
 
     def uncache(self, index: int) -> None:
-        """Have the next `entry` ask the disk, whatever it said before."""
+        """Make the next `entry` call read from disk, ignoring any cached result."""
 
     def term_at(self, index: int) -> int:
         """Return an entry's term."""
 
     def repair(self, entry: tuple[bytes, int, int], done: Callable[[bool], object]) -> None:
-        """Write an entry in its place, durably; `done` hears whether it is whole now."""
+        """Durably overwrite an entry in place. `done` receives whether it is now intact."""
 
 
 class Repairs:
-    """The holes in this node's log."""
+    """Tracks this node's corrupt log entries and fetches replacements from peers."""
 
     _log = Logger()
 
@@ -67,9 +68,10 @@ class Repairs:
         mended: Callable[[int], object],
         whole: Callable[[], object],
     ) -> None:
-        """`peers` returns who is connected; `whole` is called when the last hole is closed.
+        """`peers` returns the names of the connected peers.
 
-        `mended` hears of each entry that now is as a peer has it.
+        `mended` is called with the index of each entry repaired from a peer, and `whole` when no
+        corrupt entries remain.
         """
         self._clock = clock
         self._journal = journal
@@ -83,16 +85,16 @@ class Repairs:
 
     @property
     def holes(self) -> int:
-        """How many entries are known to be damaged."""
+        """The number of entries known to be corrupt."""
         return len(self._asked_s)
 
     @property
     def highest(self) -> int:
-        """The last of them, 0 if there is none."""
+        """The highest index of a corrupt entry, or 0 if there is none."""
         return max(self._asked_s, default=0)
 
     def damaged(self, error: DamagedEntryError) -> None:
-        """Note a damaged entry, and ask for it."""
+        """Record a corrupt entry and request it from a peer."""
         if error.index in self._asked_s or len(self._asked_s) >= HOLES_MAX:
             return
         self._log.error("damaged: {error}; asks its peers for entry {index}",
@@ -101,12 +103,12 @@ class Repairs:
         self.look()
 
     def look(self) -> None:
-        """Ask, or ask another one."""
+        """Request the lowest corrupt entries, moving on to the next peer after a timeout."""
         now_s = self._clock.seconds()
         peers = self._peers()
         for index in sorted(self._asked_s)[:ASKED_AT_ONCE]:
             if not self._journal.first_index <= index <= self._journal.last_index:
-                self._close(index)  # compacted away or cut off meanwhile
+                self._close(index)  # compacted or truncated in the meantime
             elif peers and now_s - self._asked_s[index] >= ASK_AGAIN_S:
                 self._turn += 1
                 if self._send(peers[self._turn % len(peers)], Fetch(index=index)):
@@ -124,9 +126,9 @@ class Repairs:
         self._close(index)
 
     def asked(self, name: str, index: int, commit_index: int) -> None:
-        """Answer a peer's `Fetch`, if this log has the entry and knows that it is committed.
+        """Respond to a peer's `Fetch` if this node has the entry and knows it to be committed.
 
-        The peer may know of more that is committed, and asks again.
+        The peer's commit index may be ahead of this node's, in which case it retries.
         """
         if not self._journal.first_index <= index <= min(commit_index, self._journal.last_index):
             return
@@ -138,7 +140,7 @@ class Repairs:
         self._send(name, Fetched(command=command, index=index, term=term))
 
     def fetched(self, message: Fetched) -> None:
-        """Take a peer's copy of an entry that was asked for; a surprise is ignored."""
+        """Write a peer's copy of a requested entry. Unrequested entries are ignored."""
         index, journal = message.index, self._journal
         if index not in self._asked_s or not journal.first_index <= index <= journal.last_index:
             return

@@ -1,6 +1,6 @@
-"""Replays that end: the leader has a replay go once nothing is left of it, or the disk has no room for it.
+"""Expiry of replays: the leader removes a replay when it is finished or the disk is nearly full.
 
-Decides when that is. Leaves what a replay is to ``crowd/config/replays``, and what its end means to the ledger.
+Replays are defined in ``crowd.config.replays``.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ _log = Logger()
 
 
 def ended_replays(ledger: Ledger, *, tight: bool) -> list[Dismiss]:
-    """Return what a leader should propose now.
+    """Return the commands that the leader should propose to remove replays.
 
-    A replay stays while it has dead letters: its name is where they are found, and replayed to. While
-    the disk is `tight`, what replays alone need has to leave the log, or producers would be refused for it.
+    A finished replay is kept while it has dead letters, because they are listed and redelivered
+    under its name. When the disk is nearly full (`tight`), unfinished replays are dropped, so that
+    the entries they retain do not cause producers to be rejected.
     """
     found = []
     for known in ledger.consumers.values():

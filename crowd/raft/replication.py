@@ -1,11 +1,11 @@
-"""The leader's side of replication: what it knows of each follower, and what it sends next.
+"""Leader side of log replication: follower progress and flow control (L1 to L4, L10).
 
-Decides, for each follower, between probing, sending entries and having a snapshot sent, and
-how much may be under way (L1 to L4, L10). Leaves to ``guard`` what counts as committed, and to
-``snapshots`` how a snapshot is sent. Figure 2 of the Raft paper has the rules for leaders; the
-two states are those of etcd's raft, ``tracker/progress.go``.
+For each follower, the leader probes, streams entries or requests a snapshot. The rules are those
+for leaders in figure 2 of the Raft paper. The probing and replicating states are those of
+``tracker/progress.go`` in etcd's raft. ``crowd.raft.guard`` computes the commit index, and
+``crowd.raft.snapshots`` sends snapshots.
 
-Everything here runs in the reactor's thread.
+Reactor thread only.
 """
 
 from __future__ import annotations
@@ -23,14 +23,16 @@ if TYPE_CHECKING:
     from crowd.raft.wire import NextIndex
 
 BATCH_BYTES_MAX: Final = 1 << 20
-"""Entries in one message, beyond the first: a message stays near 1 MiB."""
+"""Maximum bytes of entries in one message after its first entry, to keep messages near 1 MiB."""
 WINDOW_MESSAGES: Final = 64
 WINDOW_BYTES: Final = 8 << 20
-"""Entries under way to one follower (L3): enough for a slow fsync, little for a dead link."""
+"""Limits on unacknowledged entries per follower (L3): enough to cover a slow fsync, but little to
+lose on a dead connection.
+"""
 
 
 class Window(NamedTuple):
-    """What one message holds beyond its first entry, and what is under way to one follower."""
+    """Flow control limits: bytes per message, and messages and bytes in flight per follower."""
 
     batch_bytes: int = BATCH_BYTES_MAX
     messages: int = WINDOW_MESSAGES
@@ -41,10 +43,10 @@ WINDOW: Final = Window()
 
 
 class Progress:
-    """What a leader knows of one follower.
+    """The leader's view of one follower's log.
 
-    Invariant: acked < next. Probing, nothing but one empty message is under way, and `next`
-    only falls; replicating, `next` only rises (L1).
+    Invariant: acked < next. While probing, only one empty message is in flight and `next` only
+    decreases. While replicating, `next` only increases (L1).
     """
 
     __slots__ = (
@@ -55,7 +57,8 @@ class Progress:
     def __init__(self, next_index: int, had: int = 0) -> None:
         self.next = next_index
         self.had = had
-        """What it acknowledged to this leader before its last link broke."""
+        """The highest index that the follower acknowledged to this leader on earlier connections.
+        """
         self.acked = 0
         self.probing = True
         self.awaiting = False
@@ -66,7 +69,7 @@ class Progress:
         self.under_way: deque[tuple[int, int]] = deque()
 
     def probe(self, next_index: int) -> None:
-        """Ask anew where the follower's log joins this one, from `next_index` downwards."""
+        """Start probing for the last matching entry, from `next_index` downwards."""
         self.next = max(self.acked + 1, next_index)
         self.probing = True
         self.awaiting = False
@@ -74,12 +77,12 @@ class Progress:
 
     @property
     def bytes_under_way(self) -> int:
-        """Entries' bytes sent and not yet acknowledged."""
+        """The bytes of entries that are sent but not yet acknowledged."""
         return sum(size for _, size in self.under_way)
 
 
 class Replication:
-    """All followers of a leader. `now` is the monotonic clock in seconds."""
+    """The leader's replication to all followers. `now` returns monotonic time in seconds."""
 
     def __init__(
         self, log: Log, outbox: Outbox, host: Host, now: Callable[[], float], window: Window
@@ -93,44 +96,45 @@ class Replication:
         self._made: AppendEntries
         self._made_of: tuple[int, ...] = ()
         self.term = 0
-        """The term that is led."""
+        """The term in which this node is leader."""
         self.commit_index = 0
         self.followers: dict[str, Progress] = {}
 
     def begin(self, term: int) -> None:
-        """Lead `term`: nothing is known of anybody yet."""
+        """Start leading in `term`, and reset every follower's progress."""
         self.term = term
         self.followers = {}
         self.follow(self._host.followers())
 
     def follow(self, names: Iterable[str]) -> None:
-        """Replicate to these members, and to no others."""
+        """Set the members to replicate to."""
         known = self.followers
         for name in sorted(known.keys() - set(names)):
-            self._send_to(name, heartbeat=True)  # that it is none any more is committed
+            self._send_to(name, heartbeat=True)  # lets it learn that its removal is committed
         self.followers = {
             name: known.get(name) or Progress(self._log.last_index + 1) for name in sorted(names)
         }
 
     def connected(self, name: str) -> None:
-        """Note a link to a peer (again): nothing sent on the last one may be relied on."""
+        """Record a new connection and reset the peer's progress, as earlier messages may be lost."""
         self._connected.add(name)
         known = self.followers.get(name)
         if known is not None:
             self.followers[name] = Progress(self._log.last_index + 1, max(known.had, known.acked))
 
     def disconnected(self, name: str) -> None:
-        """Note a lost link."""
+        """Record that a peer disconnected."""
         self._connected.discard(name)
 
     def is_connected(self, name: str) -> bool:
-        """Tell whether there is a link to a peer."""
+        """Return whether a peer is connected."""
         return name in self._connected
 
     def answered(self, name: str, message: NextIndex) -> bool:
-        """Take a follower's answer of this term; return whether more of its log may count.
+        """Process a follower's response in this term; return whether the commit index may advance.
 
-        Raises PeerRejectedError if it claims what the log does not have; nothing changed then.
+        Raises PeerRejectedError, changing nothing, if it acknowledges entries beyond the leader's
+        log.
         """
         progress = self.followers.get(name)
         if progress is None:
@@ -147,10 +151,11 @@ class Replication:
             progress.awaiting = False
         if not message.success:
             if message.next_index <= progress.had:
-                # Its log joined this one up to there, and only a newer leader could cut it.
+                # The follower lost entries: its log matched up to `had`, and only a newer leader
+                # could have truncated it.
                 self._host.forgot(name, message.next_index - 1, progress.had)
                 progress.had = 0
-            if message.next_index > progress.acked:  # D10: never below what it acknowledged
+            if message.next_index > progress.acked:  # D10: never go below the acknowledged index
                 progress.probe(min(message.next_index, progress.next))
             return False
         if message.stamp:
@@ -162,17 +167,17 @@ class Replication:
         return True
 
     def has_more_for(self, name: str) -> bool:
-        """Tell whether a follower waits for entries, or for a probe."""
+        """Return whether a follower needs more entries or a probe."""
         progress = self.followers.get(name)
         return progress is not None and (progress.next <= self._log.last_index or progress.probing)
 
     def heartbeat(self) -> None:
-        """Send to all, entries or none."""
+        """Send a heartbeat to every follower, with entries if there are any."""
         for name in self.followers:
             self._send_to(name, heartbeat=True)
 
     def replicate(self) -> None:
-        """Send at once what followers lack: entries, or a commit index that moved (L7)."""
+        """Immediately send followers any new entries or an advanced commit index (L7)."""
         for name in self.followers:
             self._send_to(name, heartbeat=False)
 
@@ -182,8 +187,8 @@ class Replication:
             return
         stamp = int(self._now() * 1e6) if heartbeat else 0
         if progress.next <= self._log.first_index:
-            # What comes next was compacted away. Heartbeats go on from where the log begins;
-            # the follower answers that it is not that far, until it has the snapshot.
+            # The next entry has been compacted. Heartbeats continue from the start of the log, and
+            # the follower rejects them until it has installed the snapshot.
             self._host.wants_snapshot(name)
             if heartbeat:
                 self._append(name, progress, self._log.first_index, stamp)
@@ -204,7 +209,7 @@ class Replication:
             try:
                 self._append(name, progress, progress.next - 1, stamp, self._log.last_index)
             except DamagedEntryError as error:
-                self._host.damaged(error)  # sent once it is mended
+                self._host.damaged(error)  # it will be sent after the repair
                 break
             stamp, sent = 0, True
         if not sent and (
@@ -219,7 +224,7 @@ class Replication:
     def _append(
         self, name: str, progress: Progress, prev_index: int, stamp: int, last_index: int = 0
     ) -> None:
-        """Send the entries behind `prev_index`, up to `last_index` as far as they fit; or none."""
+        """Send one batch of entries after `prev_index`, or an empty message if `last_index` is 0."""
         message = self._message(prev_index, stamp, last_index)
         if self._outbox.send(name, message):
             progress.commit_sent = self.commit_index
@@ -230,9 +235,9 @@ class Replication:
                 progress.under_way.append((progress.next - 1, size))
 
     def _message(self, prev_index: int, stamp: int, last_index: int) -> AppendEntries:
-        """Return the message, the same one to each follower that is sent the same.
+        """Build an AppendEntries message, reusing the previous one if the arguments are the same.
 
-        Within a term a leader's log only grows, and what was made of it stays true.
+        Caching is safe because a leader's log is append-only within a term.
         """
         made_of = (self.term, self.commit_index, prev_index, stamp, last_index)
         if made_of != self._made_of:

@@ -1,9 +1,9 @@
-"""The scrub: what nobody reads is verified all the same, a piece at a time.
+"""Background scrub that incrementally verifies the log and the checkpoints.
 
-Decides whose turn it is, the log's or a checkpoint's. Leaves the reading to ``journal`` and
-``checkpoints``, the pace to whoever calls `step`, and mending to ``repairs``.
+It finds corruption in data that is otherwise never read. The caller of `step` sets the pace, and
+``crowd.raft.repairs`` repairs corrupt entries.
 
-In the reactor only.
+Reactor thread only.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Scrubbing:
-    """Verifies what is stored. `damaged` hears of each entry that is bad."""
+    """Alternates between scrubbing the log and checkpoints. `damaged` receives each corrupt entry."""
 
     def __init__(
         self,
@@ -30,7 +30,7 @@ class Scrubbing:
         *,
         checkpoints_every: int,
     ) -> None:
-        """Verify a checkpoint after each `checkpoints_every` pieces of the log."""
+        """Scrub a checkpoint instead of the log on every `checkpoints_every`-th step."""
         self._journal = journal
         self._store = store
         self._damaged = damaged
@@ -39,9 +39,9 @@ class Scrubbing:
         self._busy = False
 
     def step(self, *, doubtful: bool) -> None:
-        """Verify the next piece, if the last one is done.
+        """Verify the next chunk, unless the previous one is still in progress.
 
-        A checkpoint's, if one is `doubtful`: somebody whom it was sent found it bad.
+        `doubtful` means that a follower rejected a snapshot as corrupt, and selects a checkpoint.
         """
         if self._busy:
             return
@@ -60,4 +60,4 @@ class Scrubbing:
                 self._damaged(DamagedEntryError(words, place=flaw.place, index=index))
 
     def _checked(self, _: object) -> None:
-        self._busy = False  # the store has said what it found, and uses it no more
+        self._busy = False  # the store has logged any corrupt checkpoint and stopped using it

@@ -1,10 +1,11 @@
-"""Snapshots on their way: those that this node sends as a leader, and the one that it receives.
+"""Coordination of snapshot transfers: outgoing as a leader, incoming as a follower.
 
-Decides which checkpoint a follower is sent, and when a transfer ends. Leaves the pieces to
-``transfer``, who needs one to ``replication``, and what is done with a received one to the
-engine. Section 7 of the Raft paper. Mends D10 and D11 (docs/internals/engine-defects.md).
+Selects the checkpoint to send and ends finished or stalled transfers (Raft paper, section 7).
+``crowd.raft.replication`` detects which followers need a snapshot, ``crowd.raft.transfer`` moves
+the chunks, and the engine installs the result. Fixes D10 and D11
+(docs/internals/engine-defects.md).
 
-In the reactor only.
+Reactor thread only.
 """
 
 from __future__ import annotations
@@ -24,13 +25,12 @@ if TYPE_CHECKING:
     from crowd.raft.wire import PeerMessage, SnapshotPiece, SnapshotWanted
 
 INSTALL_S: Final = 10.0
-"""How long a follower that has all of a snapshot may take to answer as one that has it; then it
-is sent again."""
+"""Time a follower has to install and acknowledge a fully received snapshot before it is resent."""
 COMPLAIN_EVERY_S: Final = 10.0
 
 
 class Snapshots:
-    """Transfers to and from this node. `received` is told of one that is whole and durable."""
+    """This node's snapshot transfers. `received` is called when one is complete and durable."""
 
     _log = Logger()
 
@@ -56,17 +56,18 @@ class Snapshots:
         self._complained_s = float("-inf")
         self.sent_bytes = 0
 
-    # --- As a leader ----------------------------------------------------------------------------
+    # --- Leader ---
 
     @property
     def doubtful(self) -> bool:
-        """Whether a follower found that what it was sent is not whole: this copy may be bad."""
+        """Whether a follower rejected a snapshot as corrupt, so that the local copy is suspect."""
         return any(sending.refusals for sending in self._sending.values())
 
     def wanted_by(self, name: str, term: int) -> bool:
-        """Send a follower the floor, if that is not under way; it needs what the log lacks.
+        """Start sending the base checkpoint to a follower, unless a transfer is in progress.
 
-        False if there is no floor: then somebody else has to lead who has one.
+        Returns False, at most once per `COMPLAIN_EVERY_S`, if there is no base checkpoint. A node
+        that has one must then take over as leader.
         """
         now_s = self._clock.seconds()
         sending = self._sending.get(name)
@@ -90,7 +91,7 @@ class Snapshots:
         return True
 
     def wanted(self, name: str, message: SnapshotWanted) -> None:
-        """Go on as a follower asks. Raises PeerRejectedError for an offset that cannot be."""
+        """Continue from the follower's offset. Raises PeerRejectedError if it is out of range."""
         sending = self._sending.get(name)
         if sending is None:
             return
@@ -101,15 +102,16 @@ class Snapshots:
         self._pump(name, sending)
 
     def send_due(self, acked: Callable[[str], int]) -> None:
-        """Send again what seems lost, and give up on who is silent. Ten times a second or so.
+        """Resend lost chunks and abandon unresponsive followers. Call about ten times a second.
 
-        A follower whose acknowledgement, `acked`, has come to the snapshot has it: it is let go.
+        A transfer is finished once the follower's acknowledged index, from `acked`, reaches the
+        snapshot's.
         """
         for name, sending in list(self._sending.items()):
             if acked(name) >= sending.checkpoint.index:
                 self._stop(name)
             elif sending.checkpoint not in self._store.checkpoints:
-                self._stop(name)  # it was found damaged meanwhile
+                self._stop(name)  # the checkpoint has since been found corrupt
             elif sending.given_up(self._clock.seconds()):
                 self._log.warn("{peer} takes no snapshot", peer=name)
                 self._stop(name)
@@ -127,27 +129,27 @@ class Snapshots:
         self._sending.pop(name).stop()
         self._complete_s.pop(name, None)
 
-    # --- As a follower --------------------------------------------------------------------------
+    # --- Follower ---
 
     def piece(self, name: str, message: SnapshotPiece) -> None:
-        """Take a piece from the leader that this node follows."""
+        """Process a chunk from the current leader."""
         self._source = name
         self._receiving.take(message)
 
     def _answer(self, message: SnapshotWanted) -> None:
         self._send(self._source, message)
 
-    # --- Both -----------------------------------------------------------------------------------
+    # --- Both roles ---
 
     def left(self, name: str) -> None:
-        """Forget what was under way with a peer: its link is gone."""
+        """Cancel any transfer with a peer that disconnected."""
         if name in self._sending:
             self._stop(name)
         if name == self._source:
             self._receiving.cancel()
 
     def reset(self) -> None:
-        """Forget everything under way: term, role or leader changed."""
+        """Cancel all transfers after a change of term, role or leader."""
         for name in list(self._sending):
             self._stop(name)
         self._receiving.cancel()

@@ -1,10 +1,9 @@
-"""A node's directory: its journal, its checkpoints and its letters, opened so that they fit together.
+"""Opening of a node's data directory: journal, checkpoints and letters, checked for consistency.
 
-Decides what of the log must be read at start (what lies above the newest whole checkpoint), and
-which checkpoint the ledger is restored from. Leaves their bytes to ``journal`` and
-``checkpoints``. Mends D4 and D5 (docs/internals/engine-defects.md).
+The ledger is restored from the newest intact checkpoint, so only the log above it has to be read at
+startup. Fixes D4 and D5 (docs/internals/engine-defects.md).
 
-The journal's lock is taken first: nothing of a directory is touched that another process uses.
+The journal's lock is acquired first, so a directory in use by another process is never modified.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ _log = Logger()
 
 
 class Storage(NamedTuple):
-    """What a node has on its disk. `restored` is the checkpoint to begin from, if there is one."""
+    """A node's open stores. `restored` is the checkpoint to start from, if any."""
 
     journal: Journal
     store: CheckpointStore
@@ -49,12 +48,14 @@ def open_storage(
     piece_bytes: int = PIECE_BYTES,
     **sizes: object,
 ) -> Storage:
-    """Open a node's directory, made if there is none. Blocks.
+    """Open a node's data directory, creating it if necessary. Blocks.
 
-    `writer` is the log's own thread, `background` does what can wait; `letters` opens the
-    letters. `sizes` go to the journal, `piece_bytes` to the checkpoints. A snapshot that was received whole but not installed when the node ended is
-    installed now. Raises as `open_journal` and `letters`; DamagedError too if the log ends below
-    its own checkpoint, or begins above every one that is whole.
+    `writer` is the log's I/O thread and `background` runs low-priority I/O. `letters` opens the
+    letter store. `sizes` are passed to the journal, and `piece_bytes` to the checkpoint store. A
+    snapshot that was fully received but not installed before the node stopped is installed now.
+
+    Raises the errors of `open_journal` and `letters`. Also raises DamagedError if the log ends
+    before its own checkpoint or starts after every intact one.
     """
     opened: list[tuple[CheckpointStore, tuple[Checkpoint, Loaded] | None]] = []
 
@@ -73,7 +74,7 @@ def open_storage(
     )  # fmt: skip
     ((store, restored),) = opened
     if store.received is not None and (restored is None or restored[0] != store.received):
-        store.discard()  # overtaken: the log went on before it was installed
+        store.discard()  # obsolete: the log advanced before the snapshot was installed
     try:
         _fit(directory, journal, store, restored)
         kept = letters()
@@ -84,7 +85,7 @@ def open_storage(
 
 
 def _newest_whole(store: CheckpointStore) -> tuple[Checkpoint, Loaded] | None:
-    """Return the newest checkpoint whose every byte is good, with what it holds."""
+    """Load and return the newest checkpoint that passes verification."""
     received = () if store.received is None else (store.received,)
     for checkpoint in sorted(
         (*store.checkpoints, *received), key=lambda found: found.index, reverse=True
@@ -102,7 +103,7 @@ def _fit(
     store: CheckpointStore,
     restored: tuple[Checkpoint, Loaded] | None,
 ) -> None:
-    """Have the log hold the checkpoint's entry, or say why that cannot be."""
+    """Ensure that the log contains the checkpoint's entry, or raise DamagedError."""
     if restored is None:
         if journal.first_index > 1:
             raise DamagedError(
@@ -116,7 +117,7 @@ def _fit(
     if within and journal.term_at(index) == term:
         return
     if not checkpoint.installed:
-        # The node ended between the snapshot's last byte and the log's new beginning.
+        # The node stopped after receiving the snapshot but before resetting the log.
         journal.clear()
         journal.add(*loaded.entry)
         return

@@ -1,12 +1,10 @@
-"""Proves peers to each other: mutual TLS 1.3, and the node's name in the certificate.
+"""Peer authentication with mutual TLS 1.3, using the node name in the certificate.
 
-Decides whom to believe; leaves connections to ``links`` and making certificates to
-``certificates``.
-
-Twisted checks a certificate's identity on the connecting side only, so neither side relies
-on it: OpenSSL verifies the chain during the handshake, in both directions. Then `identify`
-matches the name that was called, and `identify_member` finds the caller's (RFC 6125, by
-service-identity), with the same code, before a byte of the peer's data is handed on (I6).
+Twisted verifies a certificate's identity only on the client side, so neither side relies on that
+check. OpenSSL verifies the chain in both directions during the handshake. Then `identify` checks
+the name of a dialed peer, and `identify_member` determines the name of an inbound one. Both use the
+same matching code (RFC 6125, via service-identity) and run before any of the peer's data is
+processed (I6).
 """
 
 from __future__ import annotations
@@ -50,13 +48,11 @@ if TYPE_CHECKING:
 
 
 class MutualTLS:
-    """One node's means of proving itself to its peers, and of checking them.
+    """A node's TLS credentials, and the verification of its peers.
 
-    `certificate` (with any intermediate ones after it), `private_key` and `authority` (one
-    certificate or, while an authority is being replaced, several) are PEM. Only their
-    contents are read; which files they come from is the configuration's. Raises
-    ConfigurationError with every problem found in them. Whatever `renew` takes later is for new
-    connections: those that are there go on with what they began with.
+    All arguments are PEM contents, not paths: `certificate` (followed by any intermediates),
+    `private_key`, and `authority` (one CA certificate, or several during a rotation). Raises
+    ConfigurationError listing every problem in them. `renew` affects only new connections.
     """
 
     def __init__(
@@ -76,14 +72,14 @@ class MutualTLS:
         self._newest: Any = _TellingWhy(lambda: self._context)  # mypy knows no zope.interface
 
     expires: datetime
-    """When this node's certificate ends, in UTC."""
+    """Expiry time of this node's certificate, in UTC."""
 
     def renew(
         self, now: datetime, *, certificate: bytes, private_key: bytes, authority: bytes
     ) -> None:
-        """Prove this node, and check its peers, by others from here on; `now` is in UTC.
+        """Replace the credentials and CAs used for new connections. `now` is in UTC.
 
-        Raises ConfigurationError with every problem, and has changed nothing then.
+        Raises ConfigurationError listing every problem, in which case nothing is changed.
         """
         context, expires = self._read(certificate, private_key, authority, now)
         self._context, self.expires = context, expires
@@ -91,7 +87,7 @@ class MutualTLS:
     def _read(
         self, certificate: bytes, private_key: bytes, authority: bytes, now: datetime | None = None
     ) -> tuple[Any, datetime]:
-        """Return a context, and when its certificate ends; it must hold `now`."""
+        """Return a TLS context and its certificate's expiry. Checks validity at `now`, if given."""
         problems: list[str] = []
         chain = _read("cluster.certificate", read_certificates, certificate, problems)
         key = _read("cluster.private_key", read_key, private_key, problems)
@@ -109,19 +105,18 @@ class MutualTLS:
         return options.getContext(), chain[0].not_valid_after_utc
 
     def accepting(self, factory: Any) -> Any:
-        """Return a factory that does the accepting side of TLS around `factory`'s protocols."""
+        """Wrap `factory` in server-side TLS."""
         return _DirectTLSFactory(self._newest, False, factory, cast("Any", self._clock))
 
     def dialling(self, endpoint: PeerEndpoint) -> PeerEndpoint:
-        """Return an endpoint that does the connecting side of TLS over `endpoint`."""
+        """Wrap `endpoint` in client-side TLS."""
         return _DirectTLSEndpoint(endpoint, self._newest, self._clock)
 
     def identify(self, transport: Any, candidates: Iterable[str]) -> str:
-        """Return which of the nodes named in `candidates` is at the other end of `transport`.
+        """Return which of the nodes in `candidates` is at the other end of `transport`.
 
-        To be called when the handshake is complete. Raises PeerRejectedError, which says
-        what was found and expected, if the certificate proves none of them, or more than
-        one: wildcards prove nobody.
+        Call it after the handshake. Raises PeerRejectedError, with the names found and expected,
+        unless the certificate matches exactly one candidate. Wildcards never match.
         """
         certificate = transport.getPeerCertificate()
         expected = {name: identity_of(self._cluster, name) for name in candidates}
@@ -135,11 +130,11 @@ class MutualTLS:
         return proved[0]
 
     def identify_member(self, transport: Any) -> str:
-        """Return which node of this cluster is at the other end of `transport`, known or not.
+        """Return the node name in the peer's certificate, whether or not it is a known member.
 
-        To be called when the handshake is complete. Raises PeerRejectedError, which says
-        what was found and expected, unless the certificate proves exactly one node name of
-        this cluster: wildcards, names of other clusters and of hosts prove nobody.
+        Call it after the handshake. Raises PeerRejectedError, with the names found and expected,
+        unless the certificate has exactly one node name of this cluster. Wildcards, host names and
+        names in other clusters never match.
         """
         wanted = f"expected one for one node of cluster {self._cluster}"
         certificate = transport.getPeerCertificate()
@@ -154,18 +149,18 @@ class MutualTLS:
     def _is_proved(self, certificate: x509.Certificate, name: str) -> bool:
         try:
             identity = identity_of(self._cluster, name)
-        except ValueError:  # no node may have that name
+        except ValueError:  # not a valid node name
             return False
         return _proves(certificate, identity)
 
 
 class _TellingWhy(NewestContext):
-    """Has who is not believed told of in words: OpenSSL's error only says that somebody is not."""
+    """Connection creator that reports why verification failed, which OpenSSL's error omits."""
 
     def serverConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:  # noqa: N802, N803  Twisted's names
-        """Return what does either side's handshake for `tlsProtocol`."""
+        """Return the OpenSSL connection for `tlsProtocol`, as either client or server."""
         connection = super().serverConnectionForTLS(tlsProtocol)
-        protocol = weakref.ref(tlsProtocol)  # which holds the connection: no cycle
+        protocol = weakref.ref(tlsProtocol)  # the protocol owns the connection; avoid a cycle
 
         def judge(_: Any, found: X509, flaw: int, depth: int, ok: int) -> bool:
             del found
@@ -178,21 +173,21 @@ class _TellingWhy(NewestContext):
         connection.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, judge)
         return connection
 
-    clientConnectionForTLS = serverConnectionForTLS  # noqa: N815  the other side's begins alike
+    clientConnectionForTLS = serverConnectionForTLS  # noqa: N815  same setup for both sides
 
 
 RECORD_BYTES: Final = 1 << 14
-"""What a record of TLS holds at most (RFC 8446, 5.1)."""
+"""Maximum plaintext size of a TLS record (RFC 8446, 5.1)."""
 RECORD_OVERHEAD_BYTES: Final = 256
-"""What a record takes beside what it holds, at most (RFC 8446, 5.2)."""
+"""Maximum overhead of a TLS record (RFC 8446, 5.2)."""
 
 
 class EagerSocket:
-    """A TCP transport that sends at once what the socket takes; in all else the transport.
+    """TCP transport wrapper that writes to the socket immediately.
 
-    Twisted sends in the reactor's next turn. Before that a busy node reads some 60 requests,
-    which takes 2 ms: a proposal, an acknowledgement or a commit index would wait for as long,
-    and each of them costs two calls of epoll_ctl besides.
+    Twisted defers writes to the next reactor turn. A busy node first reads about 60 requests, which
+    would delay each proposal, acknowledgement or commit index by 2 ms. Each deferred write also
+    costs two epoll_ctl calls.
     """
 
     def __init__(self, tcp: Connection) -> None:
@@ -204,15 +199,15 @@ class EagerSocket:
         return getattr(self._tcp, name)
 
     def write(self, data: bytes) -> None:
-        """Send, in order; what the socket does not take now waits in the transport."""
+        """Send `data` in order. The transport buffers whatever the socket does not accept now."""
         tcp: Any = self._tcp
-        queued = tcp.dataBuffer or tcp._tempDataBuffer  # noqa: SLF001  nothing public tells
+        queued = tcp.dataBuffer or tcp._tempDataBuffer  # noqa: SLF001  no public API for this
         if tcp.connected and not tcp.disconnecting and not queued:
             rest = memoryview(data)
             while rest:
-                sent = tcp.writeSomeData(rest)  # Twisted hands on 128 KiB at most
+                sent = tcp.writeSomeData(rest)  # Twisted writes at most 128 KiB per call
                 if not isinstance(sent, int) or not sent:
-                    break  # it is full, or an error, which the reactor meets again and reports
+                    break  # socket full, or an error that the reactor will hit again and report
                 rest = rest[sent:]
             if not rest:
                 return
@@ -221,16 +216,16 @@ class EagerSocket:
 
 
 class _DirectTLS(TLSMemoryBIOProtocol):
-    """TLS without a buffer of its own: a frame is written whole, so there is nothing to gather.
+    """TLS protocol without write aggregation, since frames are always written complete.
 
-    Its records leave together. Twisted hands each one, of 16 KiB, to the system by itself, which
-    for a large frame wakes the peer a dozen times for a piece that it can do nothing with.
+    All records of a frame are sent in one write. Twisted would write each 16 KiB record separately,
+    waking the peer a dozen times for parts of a large frame that it cannot use yet.
     """
 
-    _encrypts = 0  # bytes of a frame, while it is being encrypted
+    _encrypts = 0  # size of the frame being encrypted, otherwise 0
 
     def makeConnection(self, transport: Any) -> None:  # noqa: N802  Twisted's name
-        """Begin TLS over a connection."""
+        """Start TLS on a connection."""
         eager = EagerSocket(transport) if isinstance(transport, Connection) else transport
         super().makeConnection(eager)  # type: ignore[no-untyped-call]  # Twisted's
 
@@ -246,7 +241,7 @@ class _DirectTLS(TLSMemoryBIOProtocol):
             super()._flushSendBIO()  # type: ignore[no-untyped-call]  # Twisted's
 
     def _flush(self, bytes_max: int) -> None:
-        """Write what was encrypted."""
+        """Write the pending ciphertext to the transport."""
         connection: Any = self._tlsConnection
         try:
             encrypted = connection.bio_read(bytes_max)
@@ -261,7 +256,7 @@ class _DirectTLSFactory(TLSMemoryBIOFactory):
 
 
 class _DirectTLSEndpoint:
-    """The connecting side, as Twisted's ``wrapClientTLS`` but with :class:`_DirectTLS`."""
+    """Client endpoint like Twisted's ``wrapClientTLS``, but using :class:`_DirectTLS`."""
 
     def __init__(self, endpoint: PeerEndpoint, options: Any, clock: Clock) -> None:
         self._endpoint = endpoint
@@ -269,7 +264,7 @@ class _DirectTLSEndpoint:
         self._clock = clock
 
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]:  # noqa: N803  Twisted's name
-        """Connect, and return the protocol within TLS."""
+        """Connect, and return the application protocol that TLS wraps."""
         clock = cast("Any", self._clock)
         factory = _DirectTLSFactory(self._newest, True, protocolFactory, clock)
         connecting = self._endpoint.connect(factory)
@@ -277,20 +272,20 @@ class _DirectTLSEndpoint:
 
 
 def _proves(certificate: x509.Certificate, identity: str) -> bool:
-    """Return whether `identity` stands in the certificate's alternative names, literally."""
+    """Return whether `identity` is one of the certificate's alternative names, without wildcards."""
     try:
         verify_service_identity(
             cert_patterns=_literals(certificate),
             obligatory_ids=[DNS_ID(identity)],
             optional_ids=[],
         )
-    except (VerificationError, CertificateError):  # the latter: it has no names
+    except (VerificationError, CertificateError):  # CertificateError: it has no names
         return False
     return True
 
 
 def _literals(certificate: x509.Certificate) -> list[DNSPattern]:
-    """Return the certificate's DNS names, in lower case; none if its names make no sense."""
+    """Return the certificate's non-wildcard DNS names in lowercase, or none if they are malformed."""
     try:
         patterns = extract_patterns(certificate)
     except (CertificateError, ValueError, x509.DuplicateExtension):
@@ -299,13 +294,13 @@ def _literals(certificate: x509.Certificate) -> list[DNSPattern]:
 
 
 def _first_labels(certificate: x509.Certificate) -> set[str]:
-    """Return what might be names of nodes in the certificate."""
+    """Return the first label of each DNS name in the certificate: the candidate node names."""
     labels = (pattern.pattern.partition(b".")[0] for pattern in _literals(certificate))
     return {label.decode("ascii", "replace") for label in labels}
 
 
 def _names(certificate: x509.Certificate) -> str:
-    """Return the names in a certificate, for a log line; never more than 200 characters."""
+    """Format a certificate's DNS names for logging, in at most 200 characters."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
         texts = names.value.get_values_for_type(x509.DNSName)
@@ -325,7 +320,7 @@ def _read(what: str, read: Callable[[bytes], Any], pem: bytes, problems: list[st
 def _misfits(
     identity: str, chain: list[x509.Certificate], key: Any, authorities: list[x509.Certificate]
 ) -> list[str]:
-    """Return what makes these useless together, though each is well-formed."""
+    """Return the mismatches between a well-formed identity, certificate chain, key and CAs."""
     problems: list[str] = []
     own = chain[0]
     if not belongs(key, own):

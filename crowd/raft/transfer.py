@@ -1,15 +1,12 @@
-"""A snapshot's way from a leader to a follower that is behind the leader's log.
+"""Chunked transfer of a snapshot to a follower that is behind the start of the leader's log.
 
-Decides which pieces are under way, when one is sent again, and what a follower makes of
-those that come. Leaves the bytes to ``checkpoints``, the messages to ``wire``, and to the
-engine when a transfer begins, who the leader is, and what becomes of what was received.
+The leader sends the file of its base checkpoint, identified by its digest. Connections preserve
+message order, but may drop messages or close. The receiver may run out of space or find that the
+data does not match the digest. All of these are handled in the same way: the receiver reports the
+offset it needs, and the sender continues from there (Raft paper, section 7, but with the offset
+chosen by the receiver).
 
-What is sent is the file of the leader's floor, known by its digest. Links keep the order of
-messages, but may drop some, and end; a receiver may be out of space, or find that what came
-is not what was announced. All of that is one case: the receiver says which offset it wants,
-and the sender goes on from there (Raft, section 7, with an offset that the receiver names).
-
-Time is passed in, in seconds, by a clock that does not go back. In the reactor only.
+Time is passed in as monotonic seconds. Reactor thread only.
 """
 
 from __future__ import annotations
@@ -28,46 +25,46 @@ if TYPE_CHECKING:
     from crowd.raft.checkpoints import Checkpoint, Incoming
 
 PIECES_UNDER_WAY_MAX: Final = 4
-"""1 MiB: a round trip of 10 ms at 100 MiB/s; and what a receiver keeps in memory."""
+"""Maximum chunks in flight, and in the receiver's memory: 1 MiB covers 10 ms at 100 MiB/s."""
 RESEND_S: Final = 1.0
-"""A piece takes milliseconds; after a second of silence it did not come."""
+"""Retransmission timeout. A chunk normally takes milliseconds."""
 PROBE_S: Final = 5.0
-"""All was sent and the receiver verifies it: this often it is asked whether it still does."""
+"""Interval between liveness probes while the receiver verifies a complete snapshot."""
 GIVE_UP_S: Final = 30.0
-"""A receiver that says nothing for so long is gone, and must not hold the leader's log."""
+"""Timeout for an unresponsive receiver, which must not block the leader's log compaction."""
 
 _Announced = tuple[int, int, int, bytes, int]
 
 
 class CheckpointSource(Protocol):
-    """What a sender asks of the checkpoints' store."""
+    """The checkpoint store, as used by the sender."""
 
     def pin(self, checkpoint: Checkpoint) -> None:
-        """Keep it, and the log above it."""
+        """Prevent removal of a checkpoint and of the log entries after it."""
 
     def unpin(self, checkpoint: Checkpoint) -> None:
-        """Let go of it."""
+        """Undo `pin`."""
 
     def read(self, checkpoint: Checkpoint, offset: int, size_bytes: int) -> bytes:
-        """Return bytes of a pinned one."""
+        """Read a byte range of a pinned checkpoint."""
 
 
 class CheckpointTarget(Protocol):
-    """What a receiver asks of the checkpoints' store."""
+    """The checkpoint store, as used by the receiver."""
 
     def receive(self, digest: bytes, total_bytes: int) -> Incoming:
-        """Begin to receive; raises MalformedError."""
+        """Start receiving a checkpoint. Raises MalformedError."""
 
     def discard(self) -> None:
-        """Remove what was received."""
+        """Delete the received checkpoint."""
 
 
 class Sending:
-    """One checkpoint on its way to one follower, from a leader of `term`.
+    """Sender of one checkpoint to one follower, for the leader of `term`.
 
-    ``offset`` is what the follower said it has. ``refusals`` counts how often it began anew
-    after it had all: it found that what came was not what was announced, so the leader's own
-    copy may be damaged, and deserves a scrub.
+    ``offset`` is the number of bytes that the follower has acknowledged. ``refusals`` counts how
+    often it restarted after receiving everything, which means that verification failed. The
+    leader's own copy may then be corrupt and should be scrubbed.
     """
 
     def __init__(
@@ -91,12 +88,13 @@ class Sending:
 
     @property
     def complete(self) -> bool:
-        """Whether the follower has all of it; it verifies and installs it then."""
+        """Whether the follower has received every byte. It then verifies and installs them."""
         return self.offset == self.checkpoint.size_bytes
 
     def start(self) -> None:
-        """Begin from the first byte: with a new link too, as that forgot what was under way.
+        """Start from the first byte.
 
+        Also call this after a reconnect, which loses chunks in flight.
         Raises StorageFailedError if the checkpoint cannot be read.
         """
         if not self._pinned:
@@ -106,13 +104,13 @@ class Sending:
         self._heard = True
 
     def stop(self) -> None:
-        """Let go of the checkpoint: it came to its end, or the follower or the office went."""
+        """Unpin the checkpoint after completion, a disconnect or loss of leadership."""
         if self._pinned:
             self._pinned = False
             self._source.unpin(self.checkpoint)
 
     def wanted(self, message: SnapshotWanted) -> None:
-        """Take the follower's answer; one about another checkpoint or term is ignored."""
+        """Process the follower's response, ignoring one for another checkpoint or term."""
         checkpoint = self.checkpoint
         if (message.term, message.digest) != (self.term, checkpoint.digest):
             return
@@ -120,16 +118,17 @@ class Sending:
             return
         self._heard = True
         if message.offset < self.offset:
-            # It lost what it had: found it to be wrong, was out of space, or started again.
+            # The follower discarded its data: verification failed, it ran out of space, or it
+            # restarted.
             self.refusals += self.complete
             self._next_offset = message.offset
         self.offset = message.offset
         self._next_offset = max(self._next_offset, self.offset)
 
     def pieces_due(self, now_s: float) -> list[tuple[int, int]]:
-        """Return (offset, size) of the pieces to send now, in their order.
+        """Return (offset, size) of each chunk to send now, in order.
 
-        Call it after `start` and `wanted`, and every tenth of a second or so.
+        Call it after `start` and `wanted`, and about ten times a second.
         """
         if not self._pinned:
             return []
@@ -138,7 +137,8 @@ class Sending:
             self._heard_s = self._sent_s = now_s
         total = self.checkpoint.size_bytes
         if now_s - self._sent_s >= (PROBE_S if self.complete else RESEND_S):
-            # From what it wants; or the last piece again, which it has, to hear of it.
+            # Resend from the follower's offset. If it has everything, resend the last chunk as a
+            # probe.
             self._next_offset = min(
                 self.offset, (total - 1) // self._piece_bytes * self._piece_bytes
             )
@@ -153,7 +153,7 @@ class Sending:
         return due
 
     def piece(self, offset: int, size_bytes: int) -> SnapshotPiece:
-        """Return the message for a piece that is due. Raises StorageFailedError. Reads the disk."""
+        """Read a chunk from disk and return its message. Raises StorageFailedError."""
         checkpoint = self.checkpoint
         return SnapshotPiece(
             self.term, checkpoint.index, checkpoint.term, checkpoint.digest,
@@ -161,17 +161,17 @@ class Sending:
         )  # fmt: skip
 
     def given_up(self, now_s: float) -> bool:
-        """Whether the follower was silent for so long that the transfer should be stopped."""
+        """Return whether the follower has been unresponsive for `GIVE_UP_S`."""
         return not self._heard and now_s - self._heard_s >= GIVE_UP_S
 
 
 class Receiving:
-    """The checkpoint that this node is being sent, if any.
+    """Receiver of one snapshot at a time.
 
-    The engine hands it pieces of the leader that it follows only, and calls `cancel` when
-    that link ends or the leader is another one. `send` sends an answer to that leader;
-    `on_complete` hears of a checkpoint that is verified and durable. In the same term it is
-    not received again.
+    The engine passes it chunks from the current leader only, and calls `cancel` when the connection
+    closes or the leader changes. `send` sends a response to that leader. `on_complete` is called
+    with the checkpoint once it is verified and durable. A completed snapshot is not received again
+    in the same term.
     """
 
     _log = Logger()
@@ -187,27 +187,27 @@ class Receiving:
         self._send = send
         self._on_complete = on_complete
         self._incoming: Incoming | None = None
-        self._first: SnapshotPiece | None = None  # without its data: what is being received
+        self._first: SnapshotPiece | None = None  # current transfer's metadata, without data
         self._finishing = False
         self._completed: _Announced | None = None
 
     @property
     def active(self) -> bool:
-        """Whether a transfer is under way."""
+        """Whether a transfer is in progress."""
         return self._incoming is not None
 
     def cancel(self) -> None:
-        """Forget what came."""
+        """Abort the transfer and discard the data received so far."""
         if self._incoming is not None:
             self._incoming.cancel()
         self._incoming = self._first = None
         self._finishing = False
 
     def take(self, message: SnapshotPiece) -> None:
-        """Take a piece, and answer what is wanted next, at once or when it is written.
+        """Process a chunk and respond with the next offset, immediately or once it is written.
 
-        A piece of another checkpoint or a later term ends what was under way; one of an
-        older term is ignored.
+        A chunk of another checkpoint or a later term aborts the current transfer. A chunk from an
+        earlier term is ignored.
         """
         if self._first is not None:
             if message.term < self._first.term:
@@ -226,7 +226,7 @@ class Receiving:
         incoming = self._incoming
         assert incoming is not None
         if message.offset != incoming.offset:
-            # Not `incoming.offset`: these answers must not be ahead of those in `_written`.
+            # Not `incoming.offset`: this response must not be ahead of those sent by `_written`.
             self._answer(message, incoming.written)
             return
         try:
@@ -249,7 +249,7 @@ class Receiving:
         if incoming is not self._incoming:
             return
         if isinstance(result, NoSpaceError):
-            # Not answered: the sender comes again in a second, and maybe there is room then.
+            # Do not respond: the sender retries in a second, when there may be space again.
             self._log.error("no snapshot: {error}", error=result)
             self.cancel()
             return
@@ -289,5 +289,5 @@ class Receiving:
 
 
 def _announced(message: SnapshotPiece) -> _Announced:
-    """Return what all pieces of a transfer have in common."""
+    """Return the fields that identify a transfer, which all of its chunks share."""
     return message.term, message.index, message.index_term, message.digest, message.total

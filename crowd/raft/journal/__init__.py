@@ -1,11 +1,15 @@
-"""The journal: what makes an acknowledgement true (invariant I1).
+"""Segmented write-ahead log that stores the Raft log, term and vote (invariant I1).
 
-``journal`` is what the engine holds; ``appender`` puts bytes on the disk, ``recovery`` reads
-them back after a crash, ``shape`` says what they are. ``summary`` is what a segment does to
-the log, ``sidecar`` its file; ``upkeep`` has old segments verified (``scrub``) and mended
-(``rewrite``). ``ports`` names what is asked of the
-world, ``filesystem`` and ``writer`` are the world. docs/internals/journal-format.md has the
-format and the crash states; docs/internals/decisions/0001-segmented-journal.md has the reasons.
+- ``crowd.raft.journal.journal`` is the interface that the Raft engine uses.
+- ``crowd.raft.journal.appender`` writes the files, ``crowd.raft.journal.recovery`` reads them at
+  startup, and ``crowd.raft.journal.shape`` defines their format.
+- ``crowd.raft.journal.summary`` describes one segment, and ``crowd.raft.journal.sidecar`` stores
+  that summary in an index file.
+- ``crowd.raft.journal.upkeep`` schedules the scrubbing and repair of sealed segments.
+- ``crowd.raft.journal.ports`` declares the file system and I/O thread interfaces.
+
+See docs/internals/journal-format.md for the format and the crash states, and
+docs/internals/decisions/0001-segmented-journal.md for the rationale.
 """
 
 from crowd.raft.journal.describe import describe

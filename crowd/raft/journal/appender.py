@@ -1,12 +1,11 @@
-"""Writes the log: batches, segments, the memory file. Runs in the journal's one thread.
+"""Write path of the journal: batches, segments and the metadata file.
 
-Decides the order of effects on the disk; the comment at each sync says what rests on it.
-Decides nothing about when to write or who may be told; that is ``journal``.
+Runs in the writer thread. This module orders the writes and syncs, and the comment at each sync
+says what depends on it. ``crowd.raft.journal.journal`` schedules the writes and reports durability.
 
-The log is only ever added to (`repair` writes again what was there). A batch stands after the last one and is durable before the
-next one is begun, so at most the last batch on the disk is torn, whenever the power goes. A
-cut of the log's tail is a record too: it lies before the entries that come after it, so
-they cannot be durable without it.
+The log is append-only, apart from in-place repairs. Each batch is durable before the next one
+starts, so a power failure can tear only the last batch. A truncation is also a record. It precedes
+the entries that replace the truncated ones, so they cannot be durable without it.
 """
 
 from __future__ import annotations
@@ -46,7 +45,10 @@ _log = Logger()
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """What one write puts on the disk: a cut, if any, then entries. Neither: a confirmation."""
+    """The contents of one write: an optional truncation, then entries.
+
+    A batch with neither is a confirmation: it proves that the previous batch was durable.
+    """
 
     cut: Cut | None
     entries: list[Entry]
@@ -54,17 +56,17 @@ class Batch(msgspec.Struct, frozen=True):
 
 
 class Begun(msgspec.Struct, frozen=True):
-    """A segment that was begun."""
+    """The file name and header of a newly created segment."""
 
     name: str
     header: SegmentHeader
 
 
 class Appended(msgspec.Struct, frozen=True):
-    """A batch that is durable: where it starts and ends, and where in it each record is.
+    """The location of a durable batch: its byte range, and each record's offset within it.
 
-    ``begun`` are the segments begun since the last such report; it stands in the last one.
-    ``prepare`` asks for a call of `Appender.prepare` when nothing is more urgent.
+    ``begun`` lists the segments created since the previous result; the batch is in the newest
+    segment. ``prepare`` requests a call to `Appender.prepare` once nothing more urgent is waiting.
     """
 
     begun: tuple[Begun, ...]
@@ -76,7 +78,7 @@ class Appended(msgspec.Struct, frozen=True):
 
 
 class Tail(msgspec.Struct):
-    """Where the log ends: what the next batch continues. ``batch`` is its number."""
+    """The append position in the active segment. ``batch`` is the next batch's number."""
 
     number: int
     salt: int
@@ -86,12 +88,15 @@ class Tail(msgspec.Struct):
 
 
 def segment_name(number: int) -> str:
-    """Return the file name of a segment: names sort as their numbers do."""
+    """Return a segment's file name, zero-padded so that names sort numerically."""
     return f"{number:016d}{SUFFIX}"
 
 
 class Appender:
-    """The end of the log. After any error but NoSpaceError every call fails (I8)."""
+    """Appends batches to the active segment and starts a new segment when it is full.
+
+    After any error other than NoSpaceError, every call fails (invariant I8).
+    """
 
     def __init__(
         self,
@@ -109,22 +114,23 @@ class Appender:
         self._directory = directory
         self._memory_file = memory_file
         self.renewed = 0
-        """How often the newest segment was written again, as its file had lost its name."""
+        """Number of times the active segment was recreated because its file was unlinked or moved.
+        """
         self._tail = tail
         self._file = file
         self._segment_bytes = segment_bytes
         self._seconds = seconds
         self._draw = draw
         self._begun: list[Begun] = []
-        self._is_cut = False  # the last write was undone, which is not durable
+        self._is_cut = False  # a failed write was rolled back, and the rollback is not synced
         self._spare = Spare(filesystem, directory)
         self.failed = False
 
     def append(self, batch: Batch) -> Appended:
-        """Make a batch durable.
+        """Write a batch and sync it.
 
-        Raises NoSpaceError if there is no room: nothing changed, and it may be tried again.
-        Raises StorageFailedError at any other error: what the disk holds is then unknown.
+        Raises NoSpaceError if the disk is full; nothing has changed and the call may be retried.
+        Raises StorageFailedError on any other error, after which the state on disk is unknown.
         """
         self._check()
         began_s = self._seconds()
@@ -135,10 +141,11 @@ class Appender:
             raise self._fail("append to the log", error) from error
 
     def look(self) -> None:
-        """See that the log's files are where they belong: somebody may clean up, or move them, while the node runs.
+        """Check that the journal's files were not deleted or moved while the node is running.
 
-        The newest segment and the memory are written again from what is still open. Raises DamagedError if an older
-        segment is gone or the newest one was cut, and StorageFailedError.
+        The active segment and the metadata file are recreated from the open file and the cached
+        metadata. Raises DamagedError if a sealed segment is missing or the active one was
+        truncated, and StorageFailedError on an I/O error.
         """
         self._check()
         try:
@@ -157,7 +164,7 @@ class Appender:
                 )
 
     def _look_at_open_files(self) -> None:
-        """Put back what has no name any more, and see that the newest segment was not cut."""
+        """Recreate open files that were unlinked, and detect a truncated active segment."""
         path = f"{self._directory}/{MEMORY}"
         if not self._memory_file.is_at(path):
             _log.error("{path} was removed while the node runs: written again", path=path)
@@ -184,10 +191,10 @@ class Appender:
             copy.close()
             if error.errno not in NO_SPACE:
                 raise
-            # What is still open is all that there is: nothing more is acknowledged, and it is tried again.
+            # The open file is the only copy. Acknowledge nothing more until a retry succeeds.
             self._filesystem.remove(path + NEW_SUFFIX)
             raise NoSpaceError(f"no space to write {path} again") from error
-        # As of any segment: the bytes before the name, and the name before anybody is told of more.
+        # Sync the data before the rename, and the directory before any further acknowledgement.
         copy.sync()
         self._filesystem.rename(path + NEW_SUFFIX, path)
         self._filesystem.sync_directory(self._directory)
@@ -196,7 +203,10 @@ class Appender:
         file.close()
 
     def prepare(self, *, wholly: bool = False) -> None:
-        """Make the next segment's file ready, a piece of it or all. Raises StorageFailedError."""
+        """Zero-fill one chunk of the next segment's file, or all of it if `wholly` is set.
+
+        Raises StorageFailedError.
+        """
         self._check()
         try:
             self._spare.reserve(self._segment_bytes)
@@ -209,11 +219,11 @@ class Appender:
 
     @property
     def reserved(self) -> bool:
-        """Whether the disk's room for the next segment is kept. May be read in the reactor."""
+        """Whether disk space is reserved for the next segment. Safe to read from the reactor."""
         return self._spare.reserved
 
     def reserve(self) -> None:
-        """Keep the room for the next segment, if there is any. Raises StorageFailedError."""
+        """Reserve disk space for the next segment, if available. Raises StorageFailedError."""
         self._check()
         try:
             self._spare.reserve(self._segment_bytes)
@@ -221,29 +231,29 @@ class Appender:
             raise self._fail("keep room for a segment", error) from error
 
     def change_memory(self, **changes: object) -> None:
-        """Make changed fields of the node's memory durable. Raises StorageFailedError."""
+        """Durably update fields of the metadata file. Raises StorageFailedError."""
         self._check()
         try:
             self._memory_file.write(msgspec.structs.replace(self._memory_file.memory, **changes))
         except OSError as error:
-            # "No space" is no way out here: both slots were written when the file was made.
+            # ENOSPC is fatal too: both slots were allocated when the file was created.
             raise self._fail("write term and vote", error) from error
 
     def remove_segments(self, numbers: range) -> None:
-        """Remove the oldest segments and give their room back. Raises StorageFailedError."""
-        # Durable before a file goes, as a file that is missing otherwise is damage.
+        """Delete the oldest segments to free their space. Raises StorageFailedError."""
+        # Record the new first segment durably first, or a missing file would count as corruption.
         self.change_memory(first_segment=numbers.stop)
         try:
             for number in numbers:
                 self._filesystem.remove(f"{self._directory}/{segment_name(number)}")
-            # No sync: a file that a crash brings back is removed at the next start.
+            # No sync is needed: a file that reappears after a crash is deleted at startup.
         except OSError as error:
             raise self._fail("remove old segments", error) from error
 
     def rewrite(self, rewrite: Rewrite) -> bool:
-        """Write again what a finished batch held; tell whether the disk has it now.
+        """Overwrite part of an earlier batch in place, and return whether that succeeded.
 
-        Raises StorageFailedError at any error but of space.
+        Raises StorageFailedError on any I/O error other than a full disk.
         """
         self._check()
         try:
@@ -262,13 +272,13 @@ class Appender:
         tail = self._tail
         cut = batch.cut
         if cut is not None and cut.kind is RecordKind.CUT and cut.index >= tail.next_index - 1:
-            cut = None  # what it cuts never reached the disk
+            cut = None  # the truncated entries never reached the disk
         next_index = after_cut(cut, tail.next_index)
         assert not batch.entries or batch.entries[0][1] == next_index, "a gap in the log"
         data, offsets = self._encode(batch, cut)
         if self._file is None or tail.used_bytes + len(data) > self._segment_bytes:
             self._begin_segment(len(data))
-            data, offsets = self._encode(batch, cut)  # again: another salt, other checksums
+            data, offsets = self._encode(batch, cut)  # the new segment has a new salt
         assert self._file is not None
         start = tail.used_bytes
         try:
@@ -276,14 +286,13 @@ class Appender:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
-            # Undone, so that the next try starts clean. No sync is needed as long as the log ends
-            # here: if a crash brings these bytes back they are a torn tail, and nobody was told
-            # of them.
+            # Roll back so that the retry starts clean. No sync is needed while this is the last
+            # segment: if these bytes reappear after a crash, they are an unacknowledged torn tail.
             self._file.truncate(start)
             self._is_cut = True
             raise NoSpaceError(f"no space for a batch of {len(data)} bytes") from error
-        # The promise itself (I1): once this returns, and not before, the batch may be told
-        # of. Its error is final even if it says "no space": the pages may be gone (I8).
+        # The batch may be acknowledged only after this sync returns (invariant I1). Any error is
+        # fatal, even ENOSPC, because the kernel may have dropped the dirty pages (invariant I8).
         self._file.sync()
         self._is_cut = False
         tail.used_bytes = start + len(data)
@@ -291,8 +300,9 @@ class Appender:
         tail.next_index = next_index + len(batch.entries)
         begun, self._begun = tuple(self._begun), []
         took_s = self._seconds() - began_s
-        # The room at once: it is the reserve of a full disk. Its zeros not before this one is
-        # half full, as the batches of a burst would wait for them.
+        # Reserve the next segment's space immediately, in case the disk fills up. Delay
+        # zero-filling until this segment is half full, so that a burst of batches does not wait for
+        # it.
         prepare = self._spare.is_unasked or (
             self._is_zeroing
             and len(data) < BULK_BYTES
@@ -310,8 +320,8 @@ class Appender:
 
     def _begin_segment(self, batch_bytes: int) -> None:
         if self._file is not None and self._is_cut:
-            # The log does not end here any more once the next segment has a name: what a crash
-            # brought back after that would be damage.
+            # Make the rollback durable first. Once a later segment exists, rolled-back bytes that
+            # reappear after a crash would count as corruption.
             self._file.sync()
             self._is_cut = False
         tail = self._tail
@@ -320,18 +330,18 @@ class Appender:
         memory = self._memory_file.memory
         header = SegmentHeader(salt, number, tail.batch, tail.next_index, memory.journal_id)
         path = f"{self._directory}/{segment_name(number)}"
-        # A batch stands in one segment, so a larger one gets a larger segment.
+        # A batch never spans segments, so an oversized batch gets a larger segment.
         size_bytes = max(self._segment_bytes, SEGMENT_HEADER_BYTES + batch_bytes)
         file = self._make_file(path, size_bytes, encode_segment_header(header))
-        # The name, before any batch in it is told of: a crash that forgot the name would
-        # forget them all.
+        # Make the name durable before acknowledging any batch in the segment, or a crash could lose
+        # the whole file.
         self._filesystem.sync_directory(self._directory)
         # Durable before a batch in it is told of, so that its loss would show. A crash in
         # between leaves an empty segment that is not yet expected; it is taken as it is.
         self.change_memory(last_segment=number)
         if self._file is not None:
-            # Its batches are durable. What was kept for more goes back to the disk; a crash
-            # that undoes this leaves zeros, which end a segment as well.
+            # The old segment is synced, so free its unused space. If a crash undoes this, the
+            # trailing zeros also mark the end of the segment.
             self._file.truncate(tail.used_bytes)
             self._file.close()
         self._file = file
@@ -345,8 +355,8 @@ class Appender:
             if error.errno not in NO_SPACE:
                 raise
             raise NoSpaceError(f"no space for a segment of {size_bytes} bytes") from error
-        # The bytes and the length before the name: a file with a segment's name always has
-        # its header, so a bad header is damage and never a crash's doing.
+        # Sync the header and length before the rename. Every named segment then has a header, so a
+        # bad header always means corruption and never a crash.
         file.sync()
         self._filesystem.rename(self._spare.path, path)
         self._spare.taken()
@@ -362,7 +372,7 @@ class Appender:
 
 
 def after_cut(cut: Cut | None, next_index: int) -> int:
-    """Return the next entry's index after a cut."""
+    """Return the index of the next entry after applying an optional truncation or reset."""
     if cut is None:
         return next_index
     return cut.index if cut.kind is RecordKind.RESET else cut.index + 1

@@ -1,7 +1,7 @@
-"""Term, vote and founding record: what they are now, and what of them is on the disk.
+"""Raft hard state: the current term, vote and bootstrap record, and their durable values.
 
-Decides when they are written: at once, and again if they changed meanwhile; never two
-writes at a time. Leaves the writing to ``memory``, and who waits for it to the engine.
+A change starts a write immediately, and another write follows if the state changed in the meantime.
+At most one write is in flight. ``crowd.raft.journal.memory`` implements the file.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ if TYPE_CHECKING:
 
 
 class Ballot:
-    """A node's promises. Invariant: ``stored`` is what both slots on the disk hold.
+    """A node's hard state. ``stored`` is the (term, vote) that both slots on disk hold.
 
-    `change` has fields of the memory file made durable and then makes its call, never from
-    within; it makes none after a failure. `stored_anew` is called after each change.
+    `change(fields, callback)` must persist fields of the metadata file and then invoke the
+    callback, never synchronously and never after a failure. `stored_anew` is called after each
+    completed write.
     """
 
     def __init__(self, memory: Memory, change: Change, stored_anew: Callable[[], object]) -> None:
@@ -36,16 +37,16 @@ class Ballot:
 
     @property
     def pending(self) -> bool:
-        """Whether the newest term and vote are not on the disk yet."""
+        """Whether the latest term and vote are not yet durable."""
         return self.stored != (self.term, self.vote)
 
     def set(self, term: int, vote: str | None) -> None:
-        """Start making this term and vote durable."""
+        """Set the term and vote, and start persisting them."""
         self.term, self.vote = term, vote
         self._store()
 
     def remember(self, founding: bytes, done: Callable[[], object]) -> None:
-        """Start making a founding record durable; then `done` is called."""
+        """Start persisting a bootstrap record, and call `done` once it is durable."""
         assert len(founding) <= FOUNDING_BYTES_MAX
         assert self._wanted is None, "one founding record at a time"
         self._wanted = (founding, done)

@@ -1,7 +1,7 @@
-"""A stopped node's journal, told to a person; `crowd journal` prints it.
+"""Human-readable dump of a stopped node's journal, for `crowd journal`.
 
-Changes nothing: it mends, cuts and locks nothing, so it may be used on a copy of a damaged
-directory, too.
+The dump does not repair, truncate or lock anything, so it also works on a copy of a corrupt
+directory.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
 
 def describe(directory: str, filesystem: FileSystem | None = None) -> Iterator[str]:
-    """Yield lines about the journal in `directory`: whose it is, each batch, and its state.
+    """Yield lines describing the journal in `directory`: its owner, batches and overall state.
 
-    The last line begins with "good" or "damaged". Raises StorageFailedError if a file cannot
-    be read.
+    The last line begins with "good" or "damaged". Raises StorageFailedError if a file cannot be
+    read.
     """
     filesystem = MendableFileSystem(filesystem or DiskFileSystem())
     try:
@@ -103,10 +103,10 @@ def _index(filesystem: FileSystem, directory: str, header: SegmentHeader, *, is_
 def _flaws(
     filesystem: FileSystem, directory: str, name: str, header: SegmentHeader
 ) -> Iterator[str]:
-    """Tell all that is bad in a segment, where its index file says what belongs there."""
+    """Yield a line for each corruption in a segment that has a valid index file."""
     summary = load_index(filesystem, directory, header)
     if summary is None:
-        return  # what is said of the whole log names the first flaw
+        return  # the final status line reports the first corruption
     scrubber = Scrubber(filesystem, directory)
     result = Scrubbed()
     try:

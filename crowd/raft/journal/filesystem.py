@@ -1,12 +1,9 @@
-"""The real file system: the one module of crowd's journal that names ``os``.
+"""The journal's file system interfaces, implemented with Linux system calls.
 
-Decides which system call stands for each word of ``ports``; leaves to others what is
-written and when it must be durable.
-
-Linux is what this is built for. ``fdatasync`` makes a file's bytes durable and as much
-about the file as is needed to read them back, its length included; it leaves out the time
-stamps, which saves a second write. An error of it is never retried: Linux drops the dirty
-pages and reports the error once, so that a second call would lie (I8).
+``fdatasync`` persists a file's data and the metadata needed to read it back, including its length.
+It skips timestamps, which saves a second write. A failed ``fdatasync`` is never retried: Linux
+drops the dirty pages and reports the error only once, so a second call would falsely succeed
+(invariant I8).
 """
 
 from __future__ import annotations
@@ -21,22 +18,22 @@ from typing import Final
 from crowd.model.errors import DirectoryError
 
 _NO_PREALLOCATION: Final = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
-"""What a file system without preallocation answers; then the file grows as it is written."""
+"""Errors from a file system without preallocation. There, a file grows as it is written."""
 
 
 class DiskFile:
-    """A file on the disk."""
+    """A `File` backed by a file descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 
     def read(self, size_bytes: int, offset: int) -> bytes:
-        """Return the bytes at `offset`, fewer than asked only at the end of the file."""
+        """Read `size_bytes` at `offset`. The result is shorter only at the end of the file."""
         data = os.pread(self._descriptor, size_bytes, offset)
         if len(data) == size_bytes or not data:
             return data
         parts = [data]
-        while data:  # a read may come back short at a signal, not only at the end
+        while data:  # a signal can also cause a short read
             size_bytes -= len(data)
             offset += len(data)
             data = os.pread(self._descriptor, size_bytes, offset)
@@ -44,7 +41,7 @@ class DiskFile:
         return b"".join(parts)
 
     def write(self, data: bytes, offset: int) -> None:
-        """Write all of `data`; a short write goes on where it stopped, so ENOSPC shows."""
+        """Write all of `data`, resuming after a short write so that ENOSPC is reported."""
         written = os.pwrite(self._descriptor, data, offset)
         while written < len(data):
             count = os.pwrite(self._descriptor, data[written:], offset + written)
@@ -53,7 +50,7 @@ class DiskFile:
             written += count
 
     def allocate(self, size_bytes: int) -> None:
-        """Reserve room up to this length, so that a write within it finds space."""
+        """Preallocate the file to this length, so that writes within it cannot run out of space."""
         try:
             os.posix_fallocate(self._descriptor, 0, size_bytes)
         except OSError as error:
@@ -61,18 +58,18 @@ class DiskFile:
                 raise
 
     def truncate(self, size_bytes: int) -> None:
-        """Cut the file."""
+        """Truncate the file."""
         os.ftruncate(self._descriptor, size_bytes)
 
     def sync(self) -> None:
-        """Wait until the disk has all of it."""
+        """Make the file's data durable with ``fdatasync``."""
         os.fdatasync(self._descriptor)
 
     def uncache(self) -> None:
-        """Drop the clean pages that the system holds of this file.
+        """Evict this file's clean pages from the page cache.
 
-        After a failed fdatasync Linux keeps the pages, marked clean: another process would
-        read from memory what the disk never got.
+        After a failed fdatasync, Linux keeps the pages and marks them clean, so another process
+        would read data that never reached the disk.
         """
         os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
@@ -81,9 +78,9 @@ class DiskFile:
         return os.fstat(self._descriptor).st_size
 
     def is_at(self, path: str) -> bool:
-        """Compare with what the name leads to now."""
+        """Return whether `path` still refers to this open file."""
         try:
-            return os.path.samestat(os.fstat(self._descriptor), os.stat(path))  # noqa: PTH116  twice a batch
+            return os.path.samestat(os.fstat(self._descriptor), os.stat(path))  # noqa: PTH116  hot path
         except FileNotFoundError:
             return False
 
@@ -93,28 +90,27 @@ class DiskFile:
 
 
 class DiskLock:
-    """An exclusive ``flock``: the system lets go of it when the process ends, however it does."""
+    """An exclusive ``flock``, which the kernel releases however the process exits."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 
     def close(self) -> None:
-        """Let go. The file stays: to remove it would race with one who waits for it."""
+        """Release the lock. The file is kept, since deleting it would race with another locker."""
         os.close(self._descriptor)
 
 
 class DiskFileSystem:
-    """The disk."""
+    """A `FileSystem` backed by the operating system."""
 
     def make_directory(self, path: str) -> None:
-        """Create the directory and its parents, each name durable before this returns."""
+        """Durably create the directory and any missing parents."""
         if Path(path).is_dir():
             return
         parent = str(Path(path).absolute().parent)
         self.make_directory(parent)
         Path(path).mkdir(0o750)
-        # The new directory's name is in its parent: without this a crash forgets it, and
-        # with it all that was ever made durable inside.
+        # Sync the parent, or a crash could lose the new directory with everything in it.
         self.sync_directory(parent)
 
     def names(self, path: str) -> list[str]:
@@ -122,7 +118,7 @@ class DiskFileSystem:
         return sorted(entry.name for entry in Path(path).iterdir())
 
     def open(self, path: str, *, create: bool = False) -> DiskFile:
-        """Open a file; it is not inherited by a process that this one starts."""
+        """Open a file for reading and writing. Child processes do not inherit it."""
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_TRUNC if create else 0)
         return DiskFile(os.open(path, flags, 0o640))
 
@@ -135,7 +131,7 @@ class DiskFileSystem:
         Path(path).unlink()
 
     def sync_directory(self, path: str) -> None:
-        """Make the directory's names durable."""
+        """Make the directory's entries durable."""
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(descriptor)
@@ -143,7 +139,7 @@ class DiskFileSystem:
             os.close(descriptor)
 
     def lock(self, path: str) -> DiskLock:
-        """Take the lock, or say which process has it."""
+        """Acquire the lock file, or raise DirectoryError naming the process that holds it."""
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -154,12 +150,12 @@ class DiskFileSystem:
                 f"{Path(path).parent}: found it in use by process {holder}; "
                 "expected a directory that no other process uses"
             ) from None
-        # Of one length, so that it takes no new room where there is none. It is for people only.
+        # The PID is informational. Its fixed width means that rewriting it needs no new space.
         with suppress(OSError):
             os.pwrite(descriptor, b"%-20d\n" % os.getpid(), 0)
         return DiskLock(descriptor)
 
     def free_bytes(self, path: str) -> int:
-        """Return the free space that an ordinary process may use."""
+        """Return the free space available to an unprivileged process."""
         state = os.statvfs(path)
         return state.f_bavail * state.f_frsize

@@ -1,8 +1,7 @@
-"""What gathers while the disk is busy: the next batches. Pure.
+"""Buffer for log changes that have not been submitted to the writer thread. No I/O.
 
-Decides what of it goes into one write, and how a later cut of the log changes it. A cut
-stands before the entries that come after it; entries that it takes away before they were
-handed to the writer never reach the disk.
+The buffer is drained one batch at a time. A truncation precedes the entries appended after it.
+Entries that are truncated while still buffered never reach the disk.
 """
 
 from __future__ import annotations
@@ -16,11 +15,14 @@ if TYPE_CHECKING:
     from crowd.raft.journal.shape import Entry
 
 BATCH_BYTES_MAX: Final = 8 << 20
-"""One write, beyond its first entry: tens of milliseconds of a disk. The rest comes next."""
+"""Maximum command bytes in a batch of several entries: tens of milliseconds of disk time."""
 
 
 class Gathered:
-    """A cut, if any, and then entries; ``size_bytes`` are the entries' commands."""
+    """An optional pending truncation, followed by pending entries.
+
+    ``size_bytes`` is the total size of the entries' commands.
+    """
 
     __slots__ = ("cut", "entries", "size_bytes")
 
@@ -33,24 +35,24 @@ class Gathered:
         return bool(self.entries) or self.cut is not None
 
     def cut_above(self, last_kept: int) -> None:
-        """Take away the entries above this index, and have what is on the disk cut, too."""
+        """Drop buffered entries above `last_kept`, and queue a truncation record if needed."""
         self._drop_above(last_kept)
         if self.entries or (self.cut is not None and self.cut.kind is RecordKind.RESET):
-            return  # all that went was here
+            return  # all truncated entries were still in the buffer
         if self.cut is None or last_kept < self.cut.index:
             self.cut = Cut(RecordKind.CUT, last_kept)
 
     def clear(self) -> None:
-        """Take everything away, a cut as well."""
+        """Drop all buffered entries and any pending truncation."""
         self.cut, self.entries, self.size_bytes = None, [], 0
 
     def reset_to(self, next_index: int) -> None:
-        """Have the log begin anew with the entry at this index, in its batch (D5)."""
+        """Queue a reset of the log to `next_index`, to be written with that entry (defect D5)."""
         assert not self.entries
         self.cut = Cut(RecordKind.RESET, next_index)
 
     def take(self, commit_index: int) -> Batch:
-        """Return the next batch: all of it, or as much as one write takes."""
+        """Remove and return the next batch: at least one entry, and up to `BATCH_BYTES_MAX`."""
         cut, self.cut = self.cut, None
         entries = self.entries
         if self.size_bytes <= BATCH_BYTES_MAX:
@@ -67,14 +69,14 @@ class Gathered:
         return Batch(cut, entries[:count], commit_index)
 
     def put_back(self, batch: Batch, last_kept: int) -> None:
-        """Take a batch back whose write was undone, without its entries above `last_kept`."""
+        """Requeue a batch whose write was rolled back, without its entries above `last_kept`."""
         if self.cut is not None and self.cut.kind is RecordKind.RESET:
-            return  # nothing before it matters
+            return  # a later reset supersedes the batch
         kept = [entry for entry in batch.entries if entry[1] <= last_kept]
         self.entries[:0] = kept
         self.size_bytes += sum(len(entry[0]) for entry in kept)
         before, after = batch.cut, self.cut
-        # What both took away is taken away by the one that took more.
+        # Keep whichever truncation removes more.
         if after is None or (
             before is not None and (before.kind is RecordKind.RESET or before.index < after.index)
         ):

@@ -1,7 +1,7 @@
-"""The log's entries, wherever they are: in memory, on the disk, or both.
+"""Entry lookup across the in-memory cache and the segment files.
 
-Decides where an entry is read from, and keeps the places of what was written. Leaves to
-``journal`` which entries are in the log at all. In the reactor only.
+This module also records the location of each written batch. ``crowd.raft.journal.journal``
+determines which indices are in the log. Reactor thread only.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Counters(msgspec.Struct):
-    """What was made durable since the start; for metrics. A write includes its fdatasync."""
+    """Write metrics since startup. Write times include the fdatasync."""
 
     batches: int = 0
     entries: int = 0
@@ -35,49 +35,50 @@ class Counters(msgspec.Struct):
 
 
 class Holdings:
-    """Entries by index. `recent` ends with the log's last one; older ones are on the disk."""
+    """Entries by index. `recent` caches the tail of the log; older entries are read from disk."""
 
     def __init__(self, places: Places, reader: Reader, cache_bytes: int) -> None:
         self._places = places
         self._reader = reader
         self.recent = Recent(cache_bytes)
         self.counters = Counters()
-        self._changing: Entry | None = None  # its record may be half written
+        self._changing: Entry | None = None  # being overwritten, so not safe to read from disk
 
     @property
     def first_index(self) -> int:
-        """The first entry on the disk."""
+        """The index of the first entry on disk."""
         return self._places.first_index
 
     @property
     def stored_bytes(self) -> int:
-        """What is written, without the room that is kept for more."""
+        """The bytes written to all segments, excluding preallocated space."""
         return sum(segment.used_bytes for segment in self._places.segments)
 
     def entry(self, index: int) -> Entry:
-        """Return an entry of the log. Raises as `Reader.entries` does."""
+        """Return the entry at `index`. Raises the same errors as `Reader.entries`."""
         if self._changing is not None and self._changing[1] == index:
             return self._changing
         return self.recent.get(index) or self._reader.entries(index, index, 0)[0]
 
     def replacing(self, entry: Entry) -> None:
-        """Have another entry read in the place of one, until `replaced` says whether the disk has it."""
+        """Serve `entry` for its index while its record is overwritten, until `replaced` is called."""
         self._changing = entry
 
     def replaced(self, entry: Entry, *, is_whole: bool) -> None:
-        """Have an entry read as all others are."""
+        """End the override set by `replacing`, and update the cache if the write succeeded."""
         self._changing = None
         if is_whole:
             self.recent.replace(entry)
 
     def uncache(self, index: int) -> None:
-        """Have an old entry read from the disk again, also where that could not be read before."""
+        """Make the next read of this entry go to the disk, retrying any unreadable blocks."""
         self._reader.uncache(index)
 
     def entries(self, from_index: int, last_index: int, bytes_max: int) -> list[Entry]:
-        """Return consecutive entries, at least one, and at most `bytes_max` beyond the first.
+        """Return consecutive entries: at least one, and at most `bytes_max` beyond the first.
 
-        `last_index` is the log's last one. Ends before a damaged one. Raises as `Reader.entries` does.
+        `last_index` is the last index of the log. The result stops before a corrupt entry. Raises
+        the same errors as `Reader.entries`.
         """
         found = [self.entry(from_index)]
         index = from_index + 1
@@ -86,7 +87,7 @@ class Holdings:
             try:
                 more = self._reader.entries(index, recent_index - 1, bytes_max)
             except DamagedEntryError:
-                return found  # who asks for the next one hears of it
+                return found  # the error is raised when the corrupt entry is requested first
             for entry in more:
                 bytes_max -= len(entry[0])
                 if bytes_max < 0:
@@ -103,11 +104,11 @@ class Holdings:
         return found
 
     def stretch(self, index: int, last_index: int, bytes_max: int) -> Stretch:
-        """Return where entries lie on the disk, as `Reader.stretch` does."""
+        """Return the location of consecutive entries on disk. See `Reader.stretch`."""
         return self._reader.stretch(index, last_index, bytes_max)
 
     def take(self, batch: Batch, appended: Appended) -> None:
-        """Note where a durable batch stands: segments, cut and entries in the order written."""
+        """Record a durable batch: its new segments, truncation and entries, in that order."""
         places = self._places
         for begun in appended.begun:
             places.add_segment(
@@ -133,7 +134,7 @@ class Holdings:
         counters.writes.note(appended.took_s)
 
     def drop_below(self, index: int, segments_max: int) -> range:
-        """Forget the oldest segments whose entries are all below `index`; return their numbers."""
+        """Drop the oldest segments whose entries are all below `index`; return their numbers."""
         dropped = self._places.drop_below(index, segments_max)
         if not dropped:
             return range(0)
@@ -142,5 +143,5 @@ class Holdings:
         return range(dropped[0].number, dropped[-1].number + 1)
 
     def close(self) -> None:
-        """Close the files that are read from."""
+        """Close the segment files that are open for reading."""
         self._reader.close()

@@ -1,21 +1,19 @@
-"""The journal: Raft's log, term and vote, behind the interface that pysyncobj asks for.
+"""The Raft log, term and vote, behind pysyncobj's journal interface.
 
-Decides what is in the log, what of it is durable, and when the next write starts. Leaves
-the order of effects on the disk to ``appender``, their bytes to ``shape``.
+This module tracks the log's contents and durability, and schedules writes.
+``crowd.raft.journal.appender`` performs them. Everything here runs in the reactor thread.
 
-Theory of operation. The reactor appends to lists in memory and is done. What gathers in one
-turn of the reactor, and while a write is under way, becomes one batch: one write and one
-fdatasync in the writer's thread (group commit). When that has returned, `durable_index`
-moves and the engine is told. Three marks, and what holds between them at all times:
+An append only adds to lists in memory. Entries appended during one reactor turn, or while a write
+is in flight, form one batch: one write and one fdatasync in the writer thread (group commit). When
+the sync returns, `durable_index` advances and the engine is notified.
 
-- ``durable_index <= last_index``: an entry is durable if the disk has it and it was not cut
-  off since. A write under way at a cut makes durable only what the cut left.
-- The entries above `durable_index` are in memory; so are the newest below it, within
-  ``cache_bytes``; older ones are read from the disk, and verified each time.
-- What is durable was never told before it was: `on_durable` is called from no other place
-  than the report of a write.
+Invariants:
 
-Everything here runs in the reactor's thread.
+- ``durable_index <= last_index``. An entry is durable if it is on disk and has not been truncated
+  since. If the log is truncated during a write, only the surviving entries become durable.
+- All entries above `durable_index` are in memory, as are the newest durable ones, up to
+  ``cache_bytes``. Older entries are read from disk and verified on every read.
+- Durability is never reported early: `on_durable` is called only when a write completes.
 """
 
 from __future__ import annotations
@@ -57,23 +55,24 @@ def _ignore(*_: object) -> None:
 
 
 class Journal:
-    """The log of one node. Made by `open_journal`.
+    """One node's Raft log. Create it with `open_journal`.
 
-    ``first_index``, ``last_index`` and ``last_term`` include what is not durable yet; an
-    empty log has ``last_index == first_index - 1`` and ``last_term == 0``. ``full`` says
-    that the disk has no space: entries gather in memory, `pending_bytes` of them, and none
-    becomes durable until a `retry` succeeds. ``vote_pending`` says that the newest term and
-    vote are not durable yet. ``disk`` is the writer's: it says whether it hangs.
+    ``first_index``, ``last_index`` and ``last_term`` include entries that are not yet durable. An
+    empty log has ``last_index == first_index - 1`` and ``last_term == 0``. ``full`` is true while
+    the disk is full: entries accumulate in memory (see `pending_bytes`) and none becomes durable
+    until a `retry` succeeds. ``vote_pending`` is true until the latest term and vote are durable.
+    ``disk`` reports whether the writer thread is stalled.
 
-    The engine sets two callbacks. `on_durable()`: `durable_index` moved, or a term, a vote
-    or a founding record became durable. `on_fatal(error)`: a write or fsync failed, nothing
-    becomes durable any more and the process must end (I8); called once. Neither is ever
-    called from within another call to the journal.
+    The engine sets two callbacks, neither of which is invoked from within a call to the journal:
+
+    - `on_durable()`: `durable_index` advanced, or a term, vote or bootstrap record became durable.
+    - `on_fatal(error)`: a write or fsync failed. Nothing more becomes durable and the process must
+      exit (invariant I8). Called once.
     """
 
     _log = Logger()
 
-    def __init__(  # noqa: PLR0913  made in one place, from its parts
+    def __init__(  # noqa: PLR0913  constructed only by open_journal
         self,
         found: RecoveredJournal,
         memory: Memory,
@@ -106,10 +105,11 @@ class Journal:
         self.last_term = found.terms.last
         self._first: Entry | None = None
         self._last: Entry | None = None
-        self._gathered = Gathered()  # what the writer was not handed yet
+        self._gathered = Gathered()  # changes not yet submitted to the writer
         self._cleared = False
         self._scheduled = False
-        # What the writer has, and the last index that was not cut off meanwhile.
+        # The batch being written, and the highest index that survived truncations during that
+        # write.
         self._in_flight: Batch | None = None
         self._flight_limit = _NO_LIMIT
         self._commit_index = max(1, found.commit_index)
@@ -127,25 +127,25 @@ class Journal:
 
     @property
     def pending_bytes(self) -> int:
-        """The bytes of commands that were not handed to the writer yet; for back-pressure."""
+        """The size of the commands not yet submitted to the writer, for backpressure."""
         return self._gathered.size_bytes
 
     @property
     def stored_bytes(self) -> int:
-        """What the log takes of the disk, the room kept for its last segment not counted."""
+        """The log's size on disk, excluding preallocated space."""
         return self._holdings.stored_bytes
 
     @property
     def reserved(self) -> bool:
-        """Whether the disk's room for the next segment is kept: a full disk's reserve."""
+        """Whether space is reserved for the next segment, as headroom for a full disk."""
         return self._appender.reserved
 
     @property
     def founding(self) -> bytes:
-        """What `remember` stored last; empty at first."""
+        """The bootstrap record last stored by `remember`; initially empty."""
         return self._ballot.founding
 
-    # --- The log, as pysyncobj reads it ------------------------------------------------------
+    # --- Reading the log ----------------------------------------------------------------------
 
     def __len__(self) -> int:
         return self.last_index - self.first_index + 1
@@ -155,10 +155,10 @@ class Journal:
     @overload
     def __getitem__(self, place: slice) -> EntryView: ...
     def __getitem__(self, place: int | slice) -> Entry | EntryView:
-        """Return the entry at a place counted from the first one, or a lazy view of a slice.
+        """Return the entry at an offset from the first entry, or a lazy view for a slice.
 
-        Raises IndexError if there is none, and what `entry` raises. `[-1]` and `[0]` take
-        0.1 µs: pysyncobj asks for them several times a message.
+        Raises IndexError if the offset is out of range, and the same errors as `entry`. `[-1]` and
+        `[0]` are cached (0.1 µs) because pysyncobj reads them several times per message.
         """
         if place == -1 and self._last is not None:
             return self._last
@@ -191,7 +191,8 @@ class Journal:
     def entries(self, from_index: int, bytes_max: int) -> list[Entry]:
         """Return consecutive entries: at least one, and at most `bytes_max` beyond the first.
 
-        Fewer if a damaged one follows. Raises as `entry` does. An empty list if `from_index` is just above the last one.
+        The result stops before a corrupt entry, and is empty if `from_index` is ``last_index + 1``.
+        Raises the same errors as `entry`.
         """
         if from_index == self.last_index + 1:
             return []
@@ -200,9 +201,10 @@ class Journal:
         return self._holdings.entries(from_index, self.last_index, bytes_max)
 
     def stretch(self, index: int, last_index: int, bytes_max: int) -> Stretch:
-        """Return where durable entries lie on the disk, from `index` on, at least one and `bytes_max` beyond it.
+        """Return the file location of durable entries from `index`, for another process to read.
 
-        For another process to read them; this one reads none. Raises as `entry` does.
+        The range covers at least one entry, and at most `bytes_max` beyond it. No entries are read.
+        Raises the same errors as `entry`.
         """
         return self._holdings.stretch(index, min(last_index, self.durable_index), bytes_max)
 
@@ -212,13 +214,14 @@ class Journal:
             raise IndexError(f"no entry {index} in {self.first_index}..{self.last_index}")
         return self._terms.at(index)
 
-    # --- The log, as it is changed -----------------------------------------------------------
+    # --- Changing the log ---------------------------------------------------------------------
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append an entry; not durable at return. About 1 µs.
+        """Append an entry without waiting for it to become durable. Takes about 1 µs.
 
-        `idx` follows the last index, but in a log that `clear` emptied; `term` does not
-        fall; `command` is at most `COMMAND_BYTES_MAX` long. Raises ValueError otherwise.
+        Raises ValueError if `idx` does not follow the last index (any index is allowed after
+        `clear`), if `term` is lower than the last term, or if `command` exceeds
+        `COMMAND_BYTES_MAX`.
         """
         size_bytes = len(command)
         if (
@@ -245,8 +248,8 @@ class Journal:
     def clear(self) -> None:
         """Empty the log. The next `add` may have any index.
 
-        On the disk this happens in the batch of that next entry, so a crash leaves either
-        the old log or the new one's beginning (D5).
+        The reset is written in the same batch as that next entry, so a crash leaves either the old
+        log or the start of the new one (pysyncobj defect D5).
         """
         self._forget_above(-1)
         self._gathered.clear()
@@ -255,9 +258,9 @@ class Journal:
         self.durable_index = self._flight_limit = 0
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803  pysyncobj's names
-        """Truncate: this entry, counted from the first one as 0, and all after it go.
+        """Truncate the log from the entry at offset `entryFrom` onwards (the first entry is 0).
 
-        At once for who reads; on the disk in front of the entries that come next.
+        Readers see the change immediately. On disk it is recorded ahead of the next entries.
         """
         last_kept = self.first_index + entryFrom - 1
         if last_kept >= self.last_index:
@@ -276,10 +279,10 @@ class Journal:
         *,
         segments_max: int = 1 << 30,
     ) -> None:
-        """Give back the disk of the entries before this one, counted from the first as 0.
+        """Compact the log by deleting entries before offset `entryTo` (the first entry is 0).
 
-        Whole segments only, and at most so many: the log may keep more than asked, and
-        `first_index` says from where. Entries that are not durable always stay.
+        Only whole segments are deleted, at most `segments_max`, so the log may keep more than
+        requested; see `first_index`. Entries that are not yet durable are always kept.
         """
         keep_from = min(self.first_index + entryTo, self.durable_index)
         numbers = self._holdings.drop_below(keep_from, segments_max)
@@ -296,60 +299,59 @@ class Journal:
     # --- Commit index, term and vote ----------------------------------------------------------
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803  pysyncobj's
-        """Note the commit index; it is written with the next batch, at the latest in a second."""
+        """Set the commit index. It is persisted with the next batch, within a second."""
         self._commit_index = raftCommitIndex
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802  pysyncobj's name
-        """Return the commit index. After a start: a lower bound, never above the durable log."""
+        """Return the commit index. After a restart it is a lower bound within the durable log."""
         return self._commit_index
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
-        """Start making term and vote durable; `vote_pending` until they are."""
+        """Start persisting the term and vote. `vote_pending` is true until they are durable."""
         self._ballot.set(term, votedForNodeId)
         self.vote_pending = self._ballot.pending
 
     def getCurrentTerm(self) -> int:  # noqa: N802  pysyncobj's name
-        """Return the newest term, durable or not."""
+        """Return the latest term, even if it is not yet durable."""
         return self._ballot.term
 
     def getVotedForNodeId(self) -> str | None:  # noqa: N802  pysyncobj's name
-        """Return the newest vote, durable or not."""
+        """Return the latest vote, even if it is not yet durable."""
         return self._ballot.vote
 
     def vote_durable(self, term: int, vote: str | None) -> bool:
-        """Tell whether exactly this term and vote are on the disk now."""
+        """Return whether exactly this term and vote are on disk."""
         return self._ballot.stored == (term, vote)
 
     def remember(self, data: bytes, done: Callable[[], object]) -> None:
-        """Store the engine's own record; call `done` when it is durable and is `founding`.
+        """Persist the engine's bootstrap record, then set `founding` and call `done`.
 
-        At most `FOUNDING_BYTES_MAX`, and one at a time.
+        `data` is limited to `FOUNDING_BYTES_MAX`. Only one call may be in flight.
         """
         self._ballot.remember(data, done)
 
-    # --- What was stored long ago --------------------------------------------------------------
+    # --- Scrubbing and repair -----------------------------------------------------------------
 
     def scrub(self, done: Callable[[ScrubResult], object]) -> None:
-        """Verify the next piece of the finished segments; then `done` hears what was found.
+        """Verify the next chunk of the sealed segments and pass the result to `done`.
 
-        About `scrub.PIECE_BYTES`, and at least one record, read from the disk in the
-        background's thread. After the last segment the next round begins. Headers and index
-        files that are bad are written anew by this; `repair` mends entries. One piece at a
-        time; how often is the caller's to choose.
+        The background thread reads about `PIECE_BYTES`, and at least one record. After the last
+        segment, a new pass starts. Corrupt headers and index files are rewritten automatically;
+        corrupt entries need `repair`. Only one call may be in flight, and the caller sets the pace.
         """
         self._upkeep.scrub(done)
 
     def uncache(self, index: int) -> None:
-        """Have the disk asked again for an entry that it could not read."""
+        """Make the next read of an unreadable entry retry the disk."""
         self._holdings.uncache(index)
 
     def repair(self, entry: Entry, done: Callable[[bool], object]) -> None:
-        """Write an entry of this log, had from a peer, again where its record is damaged.
+        """Overwrite a corrupt record with a copy of its entry fetched from a peer.
 
-        `done(True)`: the disk has it, and it reads good. `done(False)`: it is not in the durable
-        log with this term, it does not fit its place, or it stands in the last batch, which
-        another one must follow first (within a second of quiet, one does). Raises
-        StorageFailedError if the segment cannot be read.
+        Calls `done(True)` once the record is durable and reads back correctly. Calls `done(False)`
+        if the entry is not in the durable log with this term, does not fit, or is in the last
+        batch. In the last case, retry later: even an idle log gets another batch within a second.
+        Raises StorageFailedError if the segment cannot be read.
         """
         index = entry[1]
         if not self.first_index <= index <= self.durable_index or self._failed or self._closed:
@@ -358,9 +360,9 @@ class Journal:
         self._upkeep.repair(entry, self._terms.at(index), done)
 
     def replace(self, entry: Entry, done: Callable[[bool], object]) -> None:
-        """Put another entry of the same length into the place of a good one; `done` as `repair` has it.
+        """Overwrite an intact entry with another of the same length.
 
-        Who reads it gets the new one from now on.
+        Readers see the new entry immediately. `done` is called as in `repair`.
         """
         index = entry[1]
         if not self.first_index <= index <= self.durable_index or self._failed or self._closed:
@@ -368,17 +370,17 @@ class Journal:
             return
         self._holdings.replacing(entry)
 
-        def replaced(is_whole: bool) -> None:  # noqa: FBT001  a writer's report
+        def replaced(is_whole: bool) -> None:  # noqa: FBT001  writer callback
             self._first = self._last = None
             self._holdings.replaced(entry, is_whole=is_whole)
             done(is_whole)
 
         self._upkeep.repair(entry, self._terms.at(index), replaced, is_good=True)
 
-    # --- Time and end -------------------------------------------------------------------------
+    # --- Timers and shutdown ------------------------------------------------------------------
 
     def look(self) -> None:
-        """Note that `watch.LOOK_S` passed: see whether the disk's threads get on, and the log's files are there."""
+        """Check for stalled I/O threads and missing log files. Call every `LOOK_S` seconds."""
         self.disk.look()
         self._background.look()
         if not self._looking:
@@ -386,10 +388,10 @@ class Journal:
             self._submit_other(self._appender.look, self._looked)
 
     def flush(self) -> None:
-        """Start the write of what gathered, if none is under way.
+        """Start writing the buffered changes, unless a write is in flight.
 
-        It starts by itself in the reactor's next turn; a caller that knows that nothing more
-        comes now saves that turn.
+        This happens automatically in the next reactor turn. A caller with nothing more to append
+        can call it to save that turn.
         """
         if self._in_flight is not None or self.full or self._failed or self._closed:
             return
@@ -397,19 +399,19 @@ class Journal:
             self._submit(self._gathered.take(self._commit_index))
 
     def retry(self) -> None:
-        """Try again to write what found no space."""
+        """Retry a write that failed because the disk was full."""
         if self.full:
             self.full = False
             self.flush()
 
     def onOneSecondTimer(self) -> None:  # noqa: N802  pysyncobj's name
-        """Once a second: try a full disk again; otherwise confirm the last batch, if idle.
+        """Retry work that ran out of space and, if idle, write a confirmation batch.
 
-        Room that the disk did not have, for the reserve and for index files, is asked for again.
+        The retries cover buffered entries, index files and the next segment's reservation.
 
-        An empty batch after the last one proves that it was durable: a flaw in it is then
-        found as damage, where it would have been taken for a torn write. It also holds the
-        commit index, so that a restart begins there.
+        A confirmation is an empty batch that proves the previous batch was durable, so that
+        corruption there is not mistaken for a torn write. It also persists the commit index for the
+        next restart.
         """
         self.retry()
         self.flush()
@@ -422,19 +424,18 @@ class Journal:
             self._submit(Batch(None, [], self._commit_index))
 
     def close(self) -> None:
-        """Start the write of what gathered, wait for the writer, and let go of the directory.
+        """Flush, wait for the writer thread, and release the directory lock.
 
-        Blocks for a write or two. What gathered behind a write that was under way is not
-        written; nobody was told that it was. No callback comes after this. Raises
-        StorageFailedError if the journal failed and `on_fatal` was not called for it; the
-        directory is let go of all the same.
+        Blocks for one or two writes. Entries buffered behind an in-flight write are dropped; they
+        were never acknowledged. No callback fires afterwards. Raises StorageFailedError if the
+        journal failed without `on_fatal` being called; the lock is released regardless.
         """
         if self._closed:
             return
         self.flush()
         self._closed = True
-        # The commit index speaks of the log in memory. While the disk lacks a part of that, the
-        # entries that it has there instead may be other ones, which never were committed.
+        # The commit index refers to the log in memory. If part of that log is unwritten, the disk
+        # may hold different, uncommitted entries at the same indices.
         is_whole = self._in_flight is None and not self._gathered
         commit_index = self._commit_index if is_whole else self._written_commit_index
         try:
@@ -443,7 +444,7 @@ class Journal:
             if not self._failed:
                 self._appender.append(Batch(None, [], commit_index))
         except NoSpaceError as error:
-            # The log is whole without this confirmation; only less can be proved of it.
+            # The log is valid without the confirmation; its last batch is just unconfirmed.
             self._log.warn("closed without confirming the last batch: {error}", error=error)
         finally:
             self._holdings.close()
@@ -451,13 +452,13 @@ class Journal:
             self._lock.close()
 
     def _destroy(self) -> None:
-        """Close; pysyncobj's name for it."""
+        """Close the journal. pysyncobj calls this name."""
         self.close()
 
-    # --- Within -------------------------------------------------------------------------------
+    # --- Internals ----------------------------------------------------------------------------
 
     def _begin(self, size_bytes: int, index: int, term: int) -> None:
-        """Take the first entry of a cleared log, or say what is wrong with an entry."""
+        """Start a cleared log at `index`, or raise ValueError for an invalid entry."""
         if size_bytes > COMMAND_BYTES_MAX:
             raise ValueError(f"a command of {size_bytes} bytes; expected {COMMAND_BYTES_MAX}")
         if term < self.last_term:
@@ -469,7 +470,7 @@ class Journal:
         self._gathered.reset_to(index)
 
     def _forget_above(self, last_kept: int) -> None:
-        """Forget what memory says of the entries above `last_kept`."""
+        """Drop the cached entries and terms above `last_kept`."""
         self._recent.cut(last_kept)
         self._terms.cut(last_kept)
         self.last_term = self._terms.last
@@ -505,12 +506,12 @@ class Journal:
         self._upkeep.last_start = result.start
         before = self.durable_index
         if batch.entries:
-            # What was cut off while it was written is on the disk, but not in the log.
+            # Entries truncated during the write are on disk but no longer in the log.
             self.durable_index = max(before, min(batch.entries[-1][1], self._flight_limit))
         self._confirmed = batch.cut is None and not batch.entries
         self._written_commit_index = batch.commit_index
         self._recent.evict(self.durable_index)
-        self.flush()  # first: the disk works while the engine hears
+        self.flush()  # first, so that the next write overlaps with the engine's callback
         if result.prepare and not self._preparing:
             self._preparing = True
             self._submit_other(self._appender.prepare, self._prepared)
@@ -524,10 +525,10 @@ class Journal:
         self._read_renewed()
 
     def _read_renewed(self) -> None:
-        """Read from the newest segment's new file, if it was written again: the old one gets no more entries."""
+        """Reopen the segments if the active one was recreated, since the old file is now stale."""
         if self._renewed != self._appender.renewed:
             self._renewed = self._appender.renewed
-            self._holdings.close()  # the next reads open what is there
+            self._holdings.close()  # files are reopened on the next read
 
     def _prepared(self) -> None:
         self._preparing = False
@@ -540,7 +541,7 @@ class Journal:
         self.on_durable()
 
     def _submit_other(self, job: Callable[[], None], then: Callable[[], object]) -> None:
-        """Have the writer do something besides the log, and `then` go on in the reactor."""
+        """Run `job` in the writer thread and, if it succeeds, `then` in the reactor."""
         if self._failed or self._closed:
             return
 

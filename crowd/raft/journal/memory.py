@@ -1,10 +1,9 @@
-"""What a node remembers besides its log: who it is, its term, its vote.
+"""Metadata file that holds the node's identity, term and vote.
 
-Decides how that survives: two slots in one file, each with a checksum, written one after
-the other and each durable before the other is touched. So whenever one slot is bad, torn
-by a crash or damaged later, the other one holds everything that was ever promised: a vote
-counts as durable only when both have it, and a bad slot can never bring back an older vote
-(Raft, figure 2: a server votes at most once in a term; pysyncobj's defect D8).
+The file has two checksummed slots. An update writes and syncs one slot before it touches the other,
+and counts as durable only when both have it. If one slot is torn by a crash or corrupted later, the
+other therefore still holds every acknowledged update, and an older vote can never reappear (Raft,
+figure 2: a server votes at most once per term; pysyncobj defect D8).
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ if TYPE_CHECKING:
 
 FILE_NAME: Final = "memory"
 SLOT_BYTES: Final = 8192
-"""Two pages, so that no write to one slot shares a page with the other."""
+"""Two pages, so that the slots never share a page."""
 FOUNDING_BYTES_MAX: Final = 7 << 10
-"""What others may keep here: the roster, which the ledger keeps below 6 KiB. A slot has room."""
+"""Limit for the bootstrap record. It holds the Raft configuration, which stays below 6 KiB."""
 
 _MAGIC: Final = b"\x89crowdM\n"
 _FORMAT: Final = 1
@@ -33,11 +32,11 @@ _HEADER: Final = struct.Struct("<8sIIQI")  # magic, checksum of what follows, fo
 
 
 class Memory(msgspec.Struct, frozen=True, array_like=True):
-    """All of it. Replaced as a whole.
+    """The contents of the metadata file, always written as a whole.
 
-    ``first_segment`` and ``last_segment`` say which files must be there, so that one that
-    vanished is noticed; a later one than ``last_segment`` may be, made just before a crash.
-    ``founding`` is the engine's own, opaque here.
+    ``first_segment`` and ``last_segment`` give the segments that must exist, so that a missing one
+    is detected. A later segment may also exist if it was created just before a crash. ``founding``
+    is the engine's bootstrap record, which is opaque to the journal.
     """
 
     journal_id: bytes
@@ -74,7 +73,7 @@ def _decode(slot: bytes) -> tuple[int, Memory] | None:
 
 
 class MemoryFile:
-    """The file. Not safe to share between threads: the journal's writer has it to itself."""
+    """The open metadata file. Not thread-safe: only the writer thread uses it."""
 
     def __init__(self, file: File, memory: Memory, sequence: int, newest_slot: int) -> None:
         self._file = file
@@ -83,17 +82,17 @@ class MemoryFile:
         self.memory = memory
 
     def write(self, memory: Memory) -> None:
-        """Make `memory` durable. Raises OSError; what is durable then is either the old or the new."""
+        """Persist `memory`. On OSError, either the old or the new value is durable."""
         self._sequence += 1
         data = _encode(memory, self._sequence)
         for slot in (1 - self._newest_slot, self._newest_slot):
             self._file.write(data, slot * SLOT_BYTES)
-            # Each slot is durable before the other is touched: a crash tears at most one.
+            # Sync each slot before touching the other, so that a crash tears at most one.
             self._file.sync()
         self.memory = memory
 
     def is_at(self, path: str) -> bool:
-        """Tell whether the name still leads to this file."""
+        """Return whether `path` still refers to this open file."""
         return self._file.is_at(path)
 
     def close(self) -> None:
@@ -102,32 +101,33 @@ class MemoryFile:
 
 
 def create_memory(filesystem: FileSystem, directory: str, memory: Memory) -> MemoryFile:
-    """Make the file, durably, with both slots written. Raises OSError."""
+    """Durably create the metadata file with both slots written. Raises OSError."""
     path = f"{directory}/{FILE_NAME}"
     file = filesystem.open(f"{path}.new", create=True)
     file.write(_encode(memory, 1) * 2, 0)
-    # The bytes before the name: a file with this name is always whole.
+    # Sync before the rename, so that a file with the final name is always complete.
     file.sync()
     filesystem.rename(f"{path}.new", path)
-    # The name, before anything rests on this journal's id.
+    # Make the name durable before anything depends on this journal's ID.
     filesystem.sync_directory(directory)
     return MemoryFile(file, memory, 1, 0)
 
 
 def read_slots(file: File) -> list[tuple[int, Memory] | None]:
-    """Return what each slot holds: its sequence and memory, or None where it is bad."""
+    """Return the sequence number and contents of each slot, or None for a corrupt slot."""
     return [_decode(file.read(SLOT_BYTES, slot * SLOT_BYTES)) for slot in (0, 1)]
 
 
 def open_memory(filesystem: FileSystem, directory: str) -> tuple[MemoryFile, bool]:
-    """Return the file and whether a slot was bad or behind and has been written anew.
+    """Open the metadata file; also return whether a corrupt or stale slot was rewritten.
 
-    Raises FileNotFoundError if there is none, DamagedError if neither slot is good, OSError.
+    Raises FileNotFoundError if the file is missing, DamagedError if both slots are corrupt, and
+    OSError.
     """
     path = f"{directory}/{FILE_NAME}"
     file = filesystem.open(path)
-    # What a killed process wrote may stand in the system's memory only: make it durable
-    # before it is believed, and then believe the disk, not the memory.
+    # A killed process may have left writes in the page cache. Sync them, then evict the cache so
+    # that only data that is on disk is trusted.
     file.sync()
     file.uncache()
     slots = read_slots(file)

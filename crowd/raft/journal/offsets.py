@@ -1,7 +1,6 @@
-"""Where in their segments old entries start: read from the index files when asked for.
+"""LRU cache of the record offsets of sealed segments, loaded from index files on demand.
 
-Decides how many segments' offsets are in memory, so that memory does not grow with the
-backlog. In the reactor only.
+The cache is limited so that memory use does not grow with the backlog. Reactor thread only.
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ if TYPE_CHECKING:
     from crowd.raft.journal.ports import FileSystem
 
 LOADED_MAX: Final = 8
-"""As many as files that are read from; 190 000 entries a segment are 6 MB in all."""
+"""Matches the reader's open file limit. At 190,000 entries per segment, this is 6 MB in total."""
 
 
 class Offsets:
-    """A segment's offsets, in memory or from its index file."""
+    """Provides each segment's record offsets, from memory or from its index file."""
 
     _log = Logger()
 
@@ -36,14 +35,14 @@ class Offsets:
         self._directory = directory
         self._loaded: OrderedDict[int, array[int]] = OrderedDict()
         self.on_rebuilt: Callable[[], object] = lambda: None
-        """Called when a segment got a summary again, whose index file is to be written."""
+        """Called after a segment's summary was rebuilt, so that its index file can be rewritten."""
 
     def of(self, segment: Segment, index: int) -> array[int]:
-        """Return where each entry from the segment's first live one starts.
+        """Return the file offset of each entry, starting at the segment's first live entry.
 
-        A bad index file is made good from the segment, all of which is read for it: half a
-        second for one of 64 MiB. Raises DamagedEntryError for `index`, which is asked for, if
-        the segment is bad as well, and StorageFailedError.
+        If the index file is invalid, the whole segment is scanned to rebuild it, which takes half a
+        second for 64 MiB. Raises DamagedEntryError for the requested `index` if the segment is
+        corrupt too, and StorageFailedError on an I/O error.
         """
         if segment.summary is not None:
             assert segment.summary.offsets is not None
@@ -62,14 +61,14 @@ class Offsets:
             ) from error
 
     def keep(self, number: int, offsets: array[int]) -> None:
-        """Take a segment's offsets, which its index file has."""
+        """Cache the offsets of a segment that has an index file."""
         self._loaded[number] = offsets
         self._loaded.move_to_end(number)
         if len(self._loaded) > LOADED_MAX:
             self._loaded.popitem(last=False)
 
     def forget(self, segments: list[Segment]) -> None:
-        """Forget segments that are removed."""
+        """Evict deleted segments."""
         for segment in segments:
             self._loaded.pop(segment.number, None)
 

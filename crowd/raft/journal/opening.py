@@ -1,7 +1,6 @@
-"""Opens a journal: takes the directory, reads it, mends what a crash may leave.
+"""Journal startup: lock the directory, verify the log and clean up after a crash.
 
-Decides what is checked before a node may use its directory, and what is written before the
-first entry. Blocks the reactor: nothing is served before the journal is known to be good.
+This deliberately blocks the reactor, so that nothing is served before the journal is verified.
 """
 
 from __future__ import annotations
@@ -32,18 +31,18 @@ if TYPE_CHECKING:
     from crowd.raft.journal.ports import File, FileSystem, Writer
 
 SEGMENT_BYTES: Final = 64 << 20
-"""A disk writes it in a second; 20 GiB of backlog are 320 files."""
+"""Takes about a second to write. A 20 GiB backlog needs 320 files."""
 CACHE_BYTES: Final = 8 << 20
-"""A second of entries at full load: what followers and consumers that keep up ask for."""
+"""About a second of entries at full load, enough for followers and consumers that keep up."""
 JOURNAL_ID_BYTES: Final = 16
 LOCK_NAME: Final = "lock"
 FIRST_ENTRY: Final = (b"\x01", 1, 0)
-"""What every log begins with: pysyncobj's no-op, as it would add it itself."""
+"""The no-op entry with which pysyncobj starts every log."""
 
 _log = Logger()
 
 
-def open_journal(  # noqa: PLR0913  its ports and sizes, by name
+def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
     directory: str,
     *,
     cluster: str,
@@ -57,20 +56,19 @@ def open_journal(  # noqa: PLR0913  its ports and sizes, by name
     seconds: Callable[[], float] = time.perf_counter,
     draw: Callable[[int], bytes] = secrets.token_bytes,
 ) -> Journal:
-    """Return the journal in `directory`, made if there is none.
+    """Open the journal in `directory`, creating it if necessary. Blocks.
 
-    All of it is verified, but for segments whose entries are all at or below
-    `checkpoint_index` and whose index files are good. It is asked once this process has the
-    directory's lock; 0 says that there is no checkpoint.
-    `background` does what may take long, the scrub and index files; without one the `writer`
-    does it. The journal closes both.
+    Every segment is verified, except those with a valid index file and no entry above
+    `checkpoint_index()`. That function is called once the directory is locked, and returns 0 if
+    there is no checkpoint. Every entry of the returned journal is durable, including any that a
+    killed process left unsynced.
 
-    `seconds` is a clock that does not go back, for the counters; `draw` gives random bytes.
-    Every entry that is returned is durable, also one that a killed process left unsynced.
+    `background` runs slow jobs (scrubbing and index files) and defaults to `writer`. The journal
+    closes both. `seconds` is a monotonic clock for metrics, and `draw` returns random bytes.
 
-    Raises DirectoryError if another process uses the directory or it belongs to another node
-    or cluster; DamagedError with file, offset and index if anything but a torn last batch is
-    bad (the log is left as it is then); StorageFailedError if the disk fails. Blocks.
+    Raises DirectoryError if the directory is in use or belongs to another node or cluster. Raises
+    DamagedError, with the file, offset and index, for any corruption other than a torn last batch;
+    the log is then left unchanged. Raises StorageFailedError on an I/O error.
     """
     filesystem = MendableFileSystem(filesystem)
     try:
@@ -92,8 +90,8 @@ def open_journal(  # noqa: PLR0913  its ports and sizes, by name
         found = recover(filesystem, directory, memory_file.memory, checkpoint_index())
         file = _mend(filesystem, directory, found)
         if found.terms.last > memory_file.memory.term:
-            # An entry of a later term became durable before that term itself did. No vote of
-            # that term was given away, as a vote leaves only when it is durable.
+            # An entry became durable before its term did. No vote was sent in that term, because a
+            # vote is sent only once it is durable.
             later = {"term": found.terms.last, "vote": None}
             memory_file.write(msgspec.structs.replace(memory_file.memory, **later))
         appender = Appender(
@@ -102,7 +100,7 @@ def open_journal(  # noqa: PLR0913  its ports and sizes, by name
         )  # fmt: skip
         if found.tail.batch == 1:
             _begin(found, appender)
-        # The last start's was removed with what a crash may have left.
+        # The previous run's reserve was deleted along with the other temporary files.
         appender.reserve()
     except OSError as error:
         lock.close()
@@ -140,7 +138,7 @@ def _open_memory(
 
 
 def _new_memory(filesystem: FileSystem, directory: str, memory: Memory) -> MemoryFile:
-    """Make the memory of a new journal. It comes first: segments alone are no journal."""
+    """Create the metadata file of a new journal. It must exist before any segment does."""
     if any(name.endswith(SUFFIX) for name in filesystem.names(directory)):
         raise DamagedError(
             "a log without its term and vote", place=f"{directory}/{FILE_NAME}, offset 0"
@@ -149,13 +147,13 @@ def _new_memory(filesystem: FileSystem, directory: str, memory: Memory) -> Memor
 
 
 def _mend(filesystem: MendableFileSystem, directory: str, found: RecoveredJournal) -> File | None:
-    """Remove what a crash left; return the last segment's file, ready to be appended to."""
+    """Clean up after a crash, and return the last segment's file, ready for appending."""
     for name in found.stray:
         filesystem.remove(f"{directory}/{name}")
     for header in found.bad_headers:
         _mend_header(filesystem, directory, header)
-    # The last segment's name: a process that was killed may not have come to this, and
-    # entries in that segment are about to be called durable.
+    # A killed process may not have synced the last segment's name, and that segment's entries are
+    # about to be reported as durable.
     filesystem.sync_directory(directory)
     if not found.places.segments:
         return None
@@ -169,10 +167,10 @@ def _mend(filesystem: MendableFileSystem, directory: str, found: RecoveredJourna
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
-            # Without room kept the next append finds out for itself whether there is some.
+            # Not fatal: the next append detects a full disk itself.
             _log.warn("{name}: no space to keep for it: {error}", name=segment.name, error=error)
-        # The cut is durable before anything is appended after it: with half of the old batch
-        # behind a new one, the next start might find what no crash can leave.
+        # Sync the truncation before appending. Otherwise a crash could leave part of the old batch
+        # after a new one, which recovery might report as corruption.
         file.sync()
         _log.warn(
             "{directory}: cut a torn write of {name} at offset {offset}, after index {index}",
@@ -185,9 +183,9 @@ def _mend(filesystem: MendableFileSystem, directory: str, found: RecoveredJourna
 
 
 def _mend_header(filesystem: MendableFileSystem, directory: str, header: SegmentHeader) -> None:
-    """Write a segment's header again from its index file, durably.
+    """Durably restore a segment's header from the copy in its index file.
 
-    Not into a block that cannot be read: the entries there come from a peer first.
+    An unreadable block is skipped, because its entries must first be fetched from a peer.
     """
     name = segment_name(header.number)
     file = filesystem.open(f"{directory}/{name}")
@@ -202,10 +200,10 @@ def _mend_header(filesystem: MendableFileSystem, directory: str, header: Segment
 
 
 def _begin(found: RecoveredJournal, appender: Appender) -> None:
-    """Write the first entry of a new log, or of one whose making a crash cut short."""
+    """Write the first entry of a new log, or of a log whose creation was interrupted."""
     places = found.places
     if not places.segments:
-        appender.prepare(wholly=True)  # nobody waits yet; later segments are prepared in pieces
+        appender.prepare(wholly=True)  # delays no request yet; later ones are filled in chunks
     appended = appender.append(Batch(None, [FIRST_ENTRY], 1))
     for begun in appended.begun:
         places.add_segment(

@@ -1,11 +1,10 @@
-"""Which segment has which entries, and their terms. Pure.
+"""In-memory tables that map a log index to its segment and its term. No I/O.
 
-Decides how little of an old entry stays in memory: nothing. A segment is a run of indices;
-where in it each entry starts is in its summary, or on the disk in its index file
-(``offsets``). A term is kept once for each run of equal terms.
+Nothing is stored per entry. A segment covers a range of indices, and its record offsets are in its
+summary or index file (see ``crowd.raft.journal.offsets``). Terms are run-length encoded.
 
-The places mirror what is on the disk, batch by batch in the order written; the journal
-itself may be ahead of them by what it has not written yet.
+The segment table mirrors the disk and is updated batch by batch, so it lags the journal by the
+changes that are not yet written.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ if TYPE_CHECKING:
 
 
 class Segment:
-    """One segment's live entries: `count` of them from `base` on.
+    """A segment's range of live entries: `count` entries, starting at index `base`.
 
-    ``summary`` is there until the segment's index file is; without it the offsets are read
-    from that file when they are asked for. The last segment always has it.
+    ``summary`` is kept until the index file is written; after that, offsets are loaded from the
+    file on demand. The active segment always has a summary.
     """
 
     __slots__ = ("base", "count", "header", "name", "number", "salt", "summary", "used_bytes")
@@ -39,12 +38,12 @@ class Segment:
 
     @property
     def last_index(self) -> int:
-        """The last live entry here; `base` - 1 if there is none."""
+        """The index of the last live entry, or ``base - 1`` if there is none."""
         return self.base + self.count - 1
 
 
 class Places:
-    """All segments, oldest first. Invariant: each one's base follows the last index before it."""
+    """All segments, oldest first. Each segment's base follows the previous one's last index."""
 
     def __init__(self) -> None:
         self.segments: list[Segment] = []
@@ -52,47 +51,47 @@ class Places:
 
     @property
     def first_index(self) -> int:
-        """The first entry on the disk; one above `last_index` if there is none."""
+        """The first index on disk, or ``last_index + 1`` if there are no entries."""
         return self._bases[0]
 
     @property
     def last_index(self) -> int:
-        """The last entry on the disk."""
+        """The last index on disk."""
         return self.segments[-1].last_index
 
     def add_segment(self, segment: Segment) -> None:
-        """Take a new segment, which follows the last one."""
+        """Append a segment, which must continue from the last index."""
         assert not self.segments or segment.base == self.last_index + 1
         self.segments.append(segment)
         self._bases.append(segment.base)
 
     def extend(self, count: int, used_bytes: int) -> None:
-        """Take so many entries that were written to the last segment, and where it ends now."""
+        """Record `count` new entries in the active segment, which now ends at `used_bytes`."""
         segment = self.segments[-1]
         segment.count += count
         segment.used_bytes = used_bytes
 
     def cut(self, last_kept: int) -> None:
-        """Forget the entries above this index."""
+        """Drop the entries above `last_kept`."""
         for place in range(len(self.segments) - 1, -1, -1):
             segment = self.segments[place]
             if segment.base <= last_kept + 1:
                 segment.count = min(segment.count, last_kept + 1 - segment.base)
                 return
-            # A run of none keeps its place in the order: the base moves to where the next is.
+            # An emptied segment stays in the table. Move its base to keep the bases sorted.
             segment.base = self._bases[place] = last_kept + 1
             segment.count = 0
 
     def reset(self, next_index: int) -> None:
-        """Forget all entries; the next one has this index."""
+        """Drop all entries and continue at `next_index`."""
         for place, segment in enumerate(self.segments):
             segment.base = self._bases[place] = next_index
             segment.count = 0
 
     def find(self, index: int) -> tuple[Segment, int]:
-        """Return an entry's segment and its place in that segment's run.
+        """Return the segment that holds an entry, and the entry's offset from the segment's base.
 
-        Raises IndexError if the entry is not on the disk.
+        Raises IndexError if the entry is not on disk.
         """
         place = bisect_right(self._bases, index) - 1
         if place >= 0:
@@ -102,9 +101,9 @@ class Places:
         raise IndexError(f"entry {index} is not on the disk")
 
     def drop_below(self, index: int, segments_max: int) -> list[Segment]:
-        """Forget the oldest segments whose entries are all below `index`; return them.
+        """Remove and return the oldest segments whose entries are all below `index`.
 
-        The last segment is written to, so it always stays.
+        The active segment is always kept.
         """
         count = 0
         most = min(segments_max, len(self.segments) - 1)
@@ -116,7 +115,7 @@ class Places:
 
 
 class Terms:
-    """The terms of a run of entries, which never fall with the index (Raft, figure 3)."""
+    """Run-length encoded terms of consecutive entries. Terms never decrease (Raft, figure 3)."""
 
     def __init__(self) -> None:
         self._firsts: list[int] = []
@@ -124,7 +123,7 @@ class Terms:
 
     @property
     def runs(self) -> list[tuple[int, int]]:
-        """Each run's first index and its term."""
+        """The first index and the term of each run."""
         return list(zip(self._firsts, self._terms, strict=True))
 
     @property
@@ -133,21 +132,21 @@ class Terms:
         return self._terms[-1] if self._terms else 0
 
     def add(self, index: int, term: int) -> None:
-        """Take the term of an appended entry."""
+        """Record the term of an appended entry."""
         if not self._terms or self._terms[-1] != term:
             self._firsts.append(index)
             self._terms.append(term)
 
     def cut(self, last_kept: int) -> None:
-        """Forget the entries above this index."""
+        """Drop the entries above `last_kept`."""
         keep = bisect_right(self._firsts, last_kept)
         del self._firsts[keep:], self._terms[keep:]
 
     def drop_below(self, index: int) -> None:
-        """Forget the runs that ended below this index."""
+        """Drop the runs that end below `index`."""
         keep = max(0, bisect_right(self._firsts, index) - 1)
         del self._firsts[:keep], self._terms[:keep]
 
     def at(self, index: int) -> int:
-        """Return the term of an entry, which must be there."""
+        """Return the term of the entry at `index`, which must exist."""
         return self._terms[bisect_right(self._firsts, index) - 1]

@@ -1,12 +1,12 @@
-"""What the journal asks of the world: a file system, and a thread to write in.
+"""Interfaces for the journal's dependencies: a file system and an I/O thread.
 
-Decides the contract that the real ones (``filesystem``, ``writer``) and the tests' fakes
-keep; the same contract tests run on both. Decides nothing about bytes.
+The real implementations (``crowd.raft.journal.filesystem``, ``crowd.raft.journal.writer``) and the
+test fakes pass the same contract tests.
 
-What is durable, in the words used here: bytes written to a file are durable once `sync` of
-that file has returned; a file's name is durable once `sync_directory` of its directory has
-returned. A crash before that may keep any part of what was written, or garble it, but never
-touches bytes outside the range of an unsynced write (SQLite calls this powersafe overwrite).
+Durability model: a file's data is durable once its `sync` returns, and its name once
+`sync_directory` returns for its directory. An earlier crash may keep, lose or garble any part of an
+unsynced write, but never changes bytes outside that write's range (SQLite calls this powersafe
+overwrite).
 """
 
 from __future__ import annotations
@@ -20,91 +20,91 @@ T = TypeVar("T")
 
 
 class Lock(Protocol):
-    """A lock that this process holds."""
+    """A file lock held by this process."""
 
     def close(self) -> None:
-        """Let go of it."""
+        """Release the lock."""
 
 
 class File(Protocol):
     """An open file. Any method may raise OSError. Threads may read while one thread writes."""
 
     def read(self, size_bytes: int, offset: int) -> bytes:
-        """Return the bytes at `offset`: `size_bytes` of them, fewer only at the file's end."""
+        """Read `size_bytes` at `offset`. The result is shorter only at the end of the file."""
 
     def write(self, data: bytes, offset: int) -> None:
-        """Write all of `data` at `offset`; not durable at return. The file grows as needed.
+        """Write all of `data` at `offset`, extending the file as needed. Does not sync.
 
-        After an error any part of `data` may have been written.
+        After an error, any part of `data` may have been written.
         """
 
     def allocate(self, size_bytes: int) -> None:
-        """Make the file at least this long, its new part zeros with room on the disk kept."""
+        """Extend the file with zeros to at least this length, and reserve the disk space."""
 
     def truncate(self, size_bytes: int) -> None:
-        """Cut the file to this length; not durable at return."""
+        """Truncate the file to this length. Does not sync."""
 
     def sync(self) -> None:
-        """Make all that was written to this file durable, and its length."""
+        """Make the file's data and length durable."""
 
     def uncache(self) -> None:
-        """Have the next read come from the disk, where `sync` has returned before."""
+        """Evict synced data from the page cache, so that the next read goes to the disk."""
 
     def size(self) -> int:
         """Return the file's length in bytes."""
 
     def is_at(self, path: str) -> bool:
-        """Tell whether this is the file that a name leads to: it may have been removed or moved since."""
+        """Return whether `path` still refers to this file, which may have been moved or deleted."""
 
     def close(self) -> None:
-        """Close it; makes nothing durable."""
+        """Close the file. Does not sync."""
 
 
 class FileSystem(Protocol):
-    """The journal's directory. Any method may raise OSError. Names are absolute paths."""
+    """File system operations on absolute paths. Any method may raise OSError."""
 
     def make_directory(self, path: str) -> None:
-        """Create the directory and its missing parents, durably; fine if it exists."""
+        """Durably create the directory and any missing parents, unless it already exists."""
 
     def names(self, path: str) -> list[str]:
         """Return the names of a directory's files, sorted."""
 
     def open(self, path: str, *, create: bool = False) -> File:
-        """Open for reading and writing. With `create` the file is new and empty.
+        """Open a file for reading and writing. With `create`, it is created or truncated.
 
-        Raises FileNotFoundError without `create` if there is none.
+        Without `create`, raises FileNotFoundError if the file does not exist.
         """
 
     def rename(self, old: str, new: str) -> None:
-        """Give a file another name, in place of any that has it; not durable at return."""
+        """Rename a file, replacing any existing target. Does not sync."""
 
     def remove(self, path: str) -> None:
-        """Remove a file; not durable at return. Raises FileNotFoundError if there is none."""
+        """Delete a file. Does not sync. Raises FileNotFoundError if it does not exist."""
 
     def sync_directory(self, path: str) -> None:
-        """Make the names in this directory durable."""
+        """Make the directory's entries durable."""
 
     def lock(self, path: str) -> Lock:
-        """Take the lock file at `path` for this process and write its id there.
+        """Lock the file at `path` and write this process's ID to it.
 
-        Raises DirectoryError, which names the process that holds it.
+        If it is already locked, raises DirectoryError naming the process that holds the lock.
         """
 
     def free_bytes(self, path: str) -> int:
-        """Return what this process may still write to the disk that holds `path`."""
+        """Return the space available to this process on the file system that holds `path`."""
 
 
 class Writer(Protocol):
-    """One thread that does jobs in the order of their submission."""
+    """A single thread that runs jobs in submission order."""
 
     def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
-        """Do `job` off the reactor; then, in the reactor, call `done` with what it returned.
+        """Run `job` in the thread, then call `done` in the reactor with its result or exception.
 
-        Or with the exception that it raised. `done` is never called from within `submit`.
+        `done` is never called from within `submit`.
         """
 
     def soon(self, call: Callable[[], object]) -> None:
-        """Call this in the reactor after what runs now, so that a turn's entries gather."""
+        """Schedule `call` after the current reactor turn, so that the turn's entries are batched."""
 
     def close(self) -> None:
-        """Wait for the jobs submitted so far, then end the thread. Jobs after that raise."""
+        """Wait for submitted jobs and stop the thread. Submitting another job raises an error."""

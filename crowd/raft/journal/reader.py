@@ -1,8 +1,8 @@
-"""Reads entries that are no longer in memory, and verifies each one.
+"""Reads and verifies log entries that are no longer cached in memory.
 
-Decides how the reactor reads from the disk: in place, a few files open at a time. These
-reads are of a lagging follower or consumer, mostly from the system's page cache; one read
-is at most what was asked for, so the reactor waits for one seek, not for many.
+Reads are synchronous in the reactor thread, with a few files kept open. They serve lagging
+followers and consumers, mostly from the page cache. Each read is one contiguous range, no larger
+than requested, so the reactor waits for a single seek.
 """
 
 from __future__ import annotations
@@ -25,14 +25,15 @@ if TYPE_CHECKING:
     from crowd.raft.journal.shape import Entry
 
 _OPEN_FILES_MAX: Final = 8
-"""A lagging follower and a few consumers each read in one place."""
+"""Enough for a lagging follower and a few consumers, each reading a different segment."""
 
 
 class Stretch(msgspec.Struct, frozen=True, array_like=True):
-    """Where consecutive entries lie in a file, for another process to read them.
+    """The location of consecutive entries in a segment file, for another process to read.
 
-    ``starts`` are their records' offsets, as an array of type "I" has them; the last one ends at ``end`` at the
-    latest. They are `shape.decode_entry`'s with ``salt``, or the file was removed, or is in use for another segment.
+    ``starts`` holds the record offsets as the bytes of an ``array("I")``. The last record ends at
+    or before ``end``. The records decode with `decode_entry` and ``salt``, unless the file has
+    since been deleted or reused for another segment.
     """
 
     path: str
@@ -43,7 +44,7 @@ class Stretch(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Reader:
-    """Entries on the disk. In the reactor only."""
+    """Reads entries from segment files. Reactor thread only."""
 
     def __init__(
         self, filesystem: FileSystem, directory: str, places: Places, offsets: Offsets
@@ -55,11 +56,11 @@ class Reader:
         self._files: OrderedDict[int, File] = OrderedDict()
 
     def entries(self, index: int, last_index: int, bytes_max: int) -> list[Entry]:
-        """Return consecutive entries from `index` on, of one segment, at least one.
+        """Return at least one consecutive entry from `index` onwards, all from one segment.
 
-        At most to `last_index`, at most `bytes_max` of their records beyond the first, and up
-        to one that does not match its checksum. Raises DamagedEntryError if that is the first
-        one, StorageFailedError, and IndexError if the entry is not on the disk.
+        The result stops at `last_index`, after `bytes_max` of records beyond the first, or before a
+        corrupt entry. Raises DamagedEntryError if the first entry is corrupt, IndexError if it is
+        not on disk, and StorageFailedError on an I/O error.
         """
         segment, place = self._places.find(index)
         offsets = self._offsets.of(segment, index)
@@ -89,9 +90,10 @@ class Reader:
         return found
 
     def stretch(self, index: int, last_index: int, bytes_max: int) -> Stretch:
-        """Return where consecutive entries of one segment lie, from `index` on; none of them is read.
+        """Locate consecutive entries of one segment from `index` onwards, without reading them.
 
-        At most to `last_index`, and at most `bytes_max` beyond the first. Raises as `entries` does.
+        The range stops at `last_index`, or after `bytes_max` beyond the first entry. Raises the
+        same errors as `entries`.
         """
         segment, place = self._places.find(index)
         offsets = self._offsets.of(segment, index)
@@ -105,11 +107,10 @@ class Reader:
         )  # fmt: skip
 
     def place(self, index: int) -> tuple[Segment, int, int]:
-        """Return an entry's segment, where its record starts, and where the next one does.
+        """Return an entry's segment, its record's offset, and the next entry's offset.
 
-        Where the segment's batches end, if there is no next one.
-
-        Raises as `entries` does.
+        For a segment's last entry, the third value is the end of the segment's batches. Raises the
+        same errors as `entries`.
         """
         segment, place = self._places.find(index)
         offsets = self._offsets.of(segment, index)
@@ -117,11 +118,11 @@ class Reader:
         return segment, offsets[place], following
 
     def uncache(self, index: int) -> None:
-        """Have the next read of an entry, and of all beside it, come from the disk."""
+        """Make the next reads from this entry's segment go to the disk."""
         self._open(self._places.find(index)[0]).uncache()
 
     def forget(self, segments: list[Segment]) -> None:
-        """Close the files of segments that are removed."""
+        """Close the files and evict the offsets of deleted segments."""
         self._offsets.forget(segments)
         for segment in segments:
             file = self._files.pop(segment.number, None)
@@ -134,11 +135,11 @@ class Reader:
             self._files.popitem()[1].close()
 
     def _end(self, segment: Segment, offsets: array[int], place: int) -> int:
-        """Return where a record ends at the latest; the next batch's header may follow it."""
+        """Return an upper bound for a record's end. It may include the next batch's header."""
         if place + 1 < len(offsets):
             return offsets[place + 1]
-        # The last one of the run says itself how long it is: what follows it may be megabytes
-        # that were cut off. The length is not verified yet, so it is bounded.
+        # Use the length in the last record's own header, because megabytes of truncated entries may
+        # follow it. That length is not verified yet, so clamp it.
         start = offsets[place]
         size_bytes = record_bytes(self._read(segment, start, RECORD_HEADER_BYTES))
         return min(start + size_bytes, segment.used_bytes)

@@ -1,7 +1,7 @@
-"""The newest entries, in memory within a bound.
+"""Size-limited cache of the newest log entries.
 
-Decides which entries a reader gets without the disk. Invariant: the entries are
-consecutive, they end with the log's last one, and those that are not durable are among them.
+Invariant: the cached entries are consecutive, end at the log's last entry, and include every entry
+that is not yet durable.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from crowd.raft.journal.shape import Entry
 
 ENTRY_OVERHEAD_BYTES: Final = 200
-"""What an entry takes besides its command: a tuple, a bytes object, two integers, a place."""
+"""Memory per entry besides its command: a tuple, a bytes object, two integers and a list slot."""
 
 
 class Recent:
-    """Entries in a list: to append is cheap, and any of them is found by its index."""
+    """The tail of the log in a list, for cheap appends and constant-time lookup by index."""
 
     __slots__ = ("_bytes_max", "entries", "size_bytes")
 
@@ -26,11 +26,11 @@ class Recent:
         self.size_bytes = 0
 
     def first_index(self, otherwise: int) -> int:
-        """Return the oldest one's index, or `otherwise` if there is none."""
+        """Return the oldest cached index, or `otherwise` if the cache is empty."""
         return self.entries[0][1] if self.entries else otherwise
 
     def get(self, index: int) -> Entry | None:
-        """Return the entry, or None if it is not here."""
+        """Return the entry at `index`, or None if it is not cached."""
         entries = self.entries
         if entries:
             place = index - entries[0][1]
@@ -39,27 +39,27 @@ class Recent:
         return None
 
     def replace(self, entry: Entry) -> None:
-        """Put an entry into the place of another one of the same length, if that is here."""
+        """Replace the entry at the same index, if it is cached. Both must have the same length."""
         if self.get(entry[1]) is not None:
             self.entries[entry[1] - self.entries[0][1]] = entry
 
     def cut(self, last_kept: int) -> None:
-        """Forget the entries above this index."""
+        """Drop the entries above `last_kept`."""
         keep = max(0, last_kept + 1 - self.first_index(last_kept + 1))
         self._take(self.entries[keep:])
         del self.entries[keep:]
 
     def drop_below(self, index: int) -> None:
-        """Forget the entries below this index."""
+        """Drop the entries below `index`."""
         count = max(0, index - self.first_index(index))
         self._take(self.entries[:count])
         del self.entries[:count]
 
     def evict(self, durable_index: int) -> None:
-        """Let go of the oldest durable entries, if all together are over the bound.
+        """Evict the oldest durable entries if the cache exceeds its limit.
 
-        Down to seven eighths of it, so that moving the list's rest to its front, 10 µs for
-        40 000 entries, happens once in thousands of entries.
+        The cache shrinks to seven eighths of the limit, so that shifting the list (10 µs for 40,000
+        entries) happens only once per several thousand entries.
         """
         if self.size_bytes <= self._bytes_max:
             return

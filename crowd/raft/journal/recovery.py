@@ -1,16 +1,16 @@
-"""Reads a journal from the disk and decides what of it is good.
+"""Crash recovery: reads the journal and distinguishes a torn tail from corruption.
 
-Decides what is a torn tail and what is damage; changes nothing on the disk.
+This module does not modify any file.
 
-A batch is begun only when the one before it is durable. So at most one batch can be torn,
-the last; it was told to nobody, and it is cut. A bad batch with the header of a later one
-after it was durable once: that is damage, whatever the cause, and the journal is not used.
-So is all else that a crash cannot leave: a bad header of a segment, a missing segment, an
-index or a batch number out of order. (Alagappan et al., "Protocol-Aware Recovery for
-Consensus-Based Storage", FAST '18, tells why the two must be told apart.)
+A batch is started only after the previous one is durable. So only the last batch can be torn, and
+it can be truncated because it was never acknowledged. An invalid batch that is followed by a later
+batch's header was once durable: it is corrupt, and the journal is rejected. The same applies to
+anything else that a crash cannot cause: an invalid segment header, a missing segment, or an index
+or batch number out of sequence. Alagappan et al., "Protocol-Aware Recovery for Consensus-Based
+Storage", FAST '18, explains why the distinction matters.
 
-A flaw in the very last batch cannot be told from a tear. That is why the journal adds an
-empty batch within a second (`Journal.onOneSecondTimer`): then it is not the last any more.
+Corruption in the last batch is indistinguishable from a torn write. For that reason,
+`Journal.onOneSecondTimer` appends an empty batch within a second.
 """
 
 from __future__ import annotations
@@ -53,18 +53,18 @@ if TYPE_CHECKING:
     from crowd.raft.journal.ports import File, FileSystem
 
 _CHUNK_BYTES: Final = 1 << 20
-"""The rest of a segment is looked through in pieces of this size."""
+"""Chunk size for scanning the part of a segment after its last valid batch."""
 _SEGMENT_NAME: Final = re.compile(r"[0-9]{16}" + re.escape(SUFFIX))
 _INDEX_NAME: Final = re.compile(r"[0-9]{16}" + re.escape(INDEX_SUFFIX))
 _ZEROS: Final = bytes(_CHUNK_BYTES)
 
 
 class RecoveredJournal(msgspec.Struct):
-    """What a journal's files hold.
+    """The state recovered from a journal's files.
 
-    ``torn_bytes``: the last segment's, to be cut away. ``bad_headers``: those of segments
-    whose first bytes are bad and known from the index file, to be written anew.
-    ``last_start``: where the last segment's last batch starts.
+    ``torn_bytes`` is the length of the last segment's torn tail, which must be truncated.
+    ``bad_headers`` holds the index files' copies of corrupt segment headers, which must be written
+    back. ``last_start`` is the offset of the last segment's last batch.
     """
 
     places: Places
@@ -80,7 +80,7 @@ class RecoveredJournal(msgspec.Struct):
 
 
 class FoundBatch(msgspec.Struct, frozen=True):
-    """A good batch: from `start` to `end`, with each record's kind, index, term and start."""
+    """A verified batch: its byte range, and the (kind, index, term, offset) of each record."""
 
     start: int
     end: int
@@ -91,13 +91,12 @@ class FoundBatch(msgspec.Struct, frozen=True):
 def recover(
     filesystem: FileSystem, directory: str, memory: Memory, checkpoint_index: int = 0
 ) -> RecoveredJournal:
-    """Read and verify every segment, but those that a checkpoint and an index file vouch for.
+    """Read and verify the segments, and return the recovered state.
 
-    A segment is not read if its entries are all at or below `checkpoint_index` and its index
-    file is good: a start needs none of them, the scrub verifies them later, and so does every
-    read.
+    A segment is skipped if it has a valid index file and no entry above `checkpoint_index`. Startup
+    does not need those entries; the scrubber verifies them later, as does every read.
 
-    Raises DamagedError, which names the file, the offset and the index, and OSError.
+    Raises DamagedError, with the file, offset and index, and OSError.
     """
     names, stray = segments_expected(filesystem, directory, memory)
     found = RecoveredJournal(Places(), Terms(), Tail(0, 0, 0, 1, 1), stray=stray)
@@ -106,9 +105,9 @@ def recover(
         file = filesystem.open(reading.path)
         try:
             if reading.is_last:
-                # What a killed process wrote may stand in the system's memory only: it must
-                # be durable before it is believed. And what a failed sync left there, marked
-                # clean, must not be believed at all: read what the disk has.
+                # A killed process may have left writes in the page cache, so sync them first. A
+                # failed sync may have left pages that are marked clean but never reached the disk,
+                # so evict the cache before reading.
                 file.sync()
                 file.uncache()
             reading.read(file, checkpoint_index)
@@ -121,13 +120,13 @@ def recover(
 def segments_expected(
     filesystem: FileSystem, directory: str, memory: Memory
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the names of the segments to read, and of the files that a crash left behind.
+    """Return the names of the log's segments, and of stray files left by a crash.
 
-    Raises DamagedError if one is missing.
+    Raises DamagedError if a segment is missing.
     """
     names = filesystem.names(directory)
     present = {int(name[:16]) for name in names if _SEGMENT_NAME.fullmatch(name)}
-    # One more than expected may be there, made just before a crash.
+    # One unrecorded segment may exist if it was created just before a crash.
     expected = range(memory.first_segment, max(memory.last_segment, *present, 0) + 1)
     for number in expected:
         if number not in present:
@@ -139,14 +138,14 @@ def segments_expected(
         name
         for name in names
         if name.endswith(NEW_SUFFIX)
-        # The last segment has no index file either: it is still written to.
+        # The active segment must not have an index file, since it is still growing.
         or (_INDEX_NAME.fullmatch(name) and int(name[:16]) not in expected[:-1])
     ]
     return tuple(segment_name(number) for number in expected), tuple(stray)
 
 
 class _Reading:
-    """One segment, read into what was found before it."""
+    """Recovers one segment and merges it into the state recovered from earlier segments."""
 
     def __init__(
         self,
@@ -168,7 +167,7 @@ class _Reading:
         self._found = found
 
     def read(self, file: File, checkpoint_index: int) -> None:
-        """Read what must be read of it. Raises DamagedError."""
+        """Recover the segment, from its index file alone if allowed. Raises DamagedError."""
         head = None if self.is_last else self._head()
         header = self._header(file, head)
         if head is not None and head.header == header and head.last_index <= checkpoint_index:
@@ -193,14 +192,14 @@ class _Reading:
             file.close()
 
     def _is_indexed(self, summary: Summary) -> bool:
-        """Tell whether the segment's index file says what was read."""
+        """Return whether the segment's index file matches the summary from the scan."""
         found = load_index(self._filesystem, self._directory, summary.header)
         return found is not None and encode_index(found) == encode_index(summary)
 
     def _header(self, file: File, head: Summary | None) -> SegmentHeader:
         header = decode_segment_header(file.read(SEGMENT_HEADER_BYTES, 0))
         if isinstance(header, str):
-            # The index file has a second copy of it, under a checksum of its own.
+            # The index file has a copy of the header, with its own checksum.
             if head is None:
                 raise self._damaged(header)
             header = head.header
@@ -218,7 +217,7 @@ class _Reading:
         return header
 
     def _apply(self, summary: Summary, kept: Summary | None) -> None:
-        """Take a segment's entries, and what it takes away of those before it."""
+        """Add a segment's entries, and apply its truncations to earlier segments."""
         found, tail, header = self._found, self._found.tail, summary.header
         places, terms = found.places, found.terms
         places.add_segment(Segment(header, segment_name(self._number), kept))
@@ -244,10 +243,10 @@ class _Reading:
 
 
 class Scan:
-    """Reads a segment's batches into its ``summary``, each verified.
+    """Verifies a segment's batches and builds its ``summary``.
 
-    ``confirmed`` says that the last one has no records, so that the one before it was
-    durable; ``last_start`` is where it starts.
+    ``confirmed`` is true if the last batch is empty, which proves that the previous one was
+    durable. ``last_start`` is the offset of the last batch.
     """
 
     def __init__(self, path: str, header: SegmentHeader) -> None:
@@ -258,7 +257,7 @@ class Scan:
         self.last_start = 0
 
     def read(self, file: File, *, is_last: bool) -> int:
-        """Read all of it; return how many bytes of a torn batch follow. Raises DamagedError."""
+        """Scan the segment and return the length of its torn tail. Raises DamagedError."""
         summary = self.summary
         salt = summary.header.salt
         for batch in batches(file, salt, summary.end_batch):
@@ -287,7 +286,7 @@ class Scan:
         offsets = array("I")
         next_index, last_term = after_cut(cut, summary.last_index + 1), summary.terms.last
         if cut is not None:
-            last_term = 0  # what is left before it is known when all is put together
+            last_term = 0  # the preceding term is only known once the summaries are merged
         for kind, index, term, start in records:
             if kind != RecordKind.ENTRY:
                 raise self._damaged(f"a record of kind {kind} is misplaced")
@@ -310,7 +309,7 @@ class Scan:
 
 
 def scan_segment(filesystem: FileSystem, directory: str, header: SegmentHeader) -> Summary:
-    """Return a finished segment's summary, read from all of it. Raises DamagedError, OSError."""
+    """Scan a sealed segment and return its summary. Raises DamagedError and OSError."""
     path = f"{directory}/{segment_name(header.number)}"
     scan = Scan(path, header)
     file = filesystem.open(path)
@@ -322,7 +321,7 @@ def scan_segment(filesystem: FileSystem, directory: str, header: SegmentHeader) 
 
 
 def batches(file: File, salt: int, number: int) -> Iterator[FoundBatch]:
-    """Yield a segment's good batches, counted from `number`, up to the first that is not."""
+    """Yield a segment's batches, numbered from `number`, and stop at the first invalid one."""
     start = SEGMENT_HEADER_BYTES
     while True:
         data = file.read(BATCH_HEADER_BYTES, start)
@@ -342,7 +341,7 @@ def batches(file: File, salt: int, number: int) -> Iterator[FoundBatch]:
 def _records(
     body: bytes, header: BatchHeader, salt: int, body_start: int
 ) -> list[tuple[int, int, int, int]] | None:
-    """Return a batch's records, or None if they are not all good, or not all there is."""
+    """Return a batch's records, or None if any is corrupt or they do not fill the body exactly."""
     records = []
     end = 0
     for _ in range(header.records):
@@ -356,13 +355,13 @@ def _records(
 
 
 def rest(file: File, salt: int, start: int, number: int) -> int | None:
-    """Look through a segment after its good batches, from `start` to its end.
+    """Classify the bytes from `start`, the end of the valid batches, to the end of the segment.
 
-    Returns 0 if there are only zeros; the number of bytes to its end if there is something
-    else, a torn batch; None if there is the header of a batch after the one that is bad,
-    whose number is `number`: nothing was written after a batch that was not durable.
+    `number` is the batch number expected at `start`. Returns 0 if all bytes are zero, and None if
+    they contain the header of a later batch, which proves that batch `number` was durable and is
+    corrupt. Otherwise the bytes are a torn tail, and their length is returned.
     """
-    overlap = BATCH_HEADER_BYTES - 1  # so that a header across two pieces is seen
+    overlap = BATCH_HEADER_BYTES - 1  # to find a header that spans two chunks
     blank = True
     offset = start
     while chunk := file.read(_CHUNK_BYTES, offset):

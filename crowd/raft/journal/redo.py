@@ -1,11 +1,12 @@
-"""What is about to be written over good bytes, noted beside the log first. So a crash can't tear it.
+"""Redo file that makes overwriting an intact record crash-safe.
 
-Decides how the note looks, and when it counts. An entry that is mended was bad before; one that is erased was
-good, and a record that is half the one and half the other would be lost, on a node of its own for ever. A start
-therefore finishes what the note says, before it reads the log.
+A repair overwrites a record that is already corrupt, but erasure overwrites an intact one. A torn
+overwrite would destroy that record, permanently in a single-node cluster. So the new bytes are
+saved in the redo file first, and startup replays that file before it reads the log.
 
-Order of effects: note, sync, rename, sync of the directory; the bytes in their place, sync; the note's removal. A
-note that a crash brings back has the same bytes written again, which changes nothing: its segment was only added to.
+The order is: write and sync the redo file, rename it, sync the directory, overwrite and sync the
+segment, delete the redo file. If the file reappears after a crash, replaying it is harmless because
+the segment has only been appended to since.
 """
 
 from __future__ import annotations
@@ -22,14 +23,17 @@ if TYPE_CHECKING:
 
 FILE_NAME: Final = "redo"
 _MAGIC: Final = b"\x89crowdR\n"
-_HEAD: Final = struct.Struct("<8sIHQ")  # magic, checksum of the rest, the name's length, offset
+_HEAD: Final = struct.Struct("<8sIHQ")  # magic, checksum of the rest, name length, offset
 _CRC_END: Final = 12
 
 
 def note(
     filesystem: MendableFileSystem, directory: str, name: str, start: int, data: bytes
 ) -> bool:
-    """Keep `data` for its place in a segment, durably. False if there is no space. Raises OSError."""
+    """Durably record that `data` is about to be written at offset `start` of segment `name`.
+
+    Returns False if the disk is full. Raises OSError.
+    """
     path = f"{directory}/{FILE_NAME}"
     encoded = name.encode()
     rest = _HEAD.pack(_MAGIC, 0, len(encoded), start)[_CRC_END:] + encoded + data
@@ -50,12 +54,15 @@ def note(
 
 
 def forget(filesystem: MendableFileSystem, directory: str) -> None:
-    """Remove the note: its bytes are durable in their place."""
+    """Delete the redo file once the overwrite is durable."""
     filesystem.remove(f"{directory}/{FILE_NAME}")
 
 
 def finish(filesystem: MendableFileSystem, directory: str) -> str | None:
-    """Do what a note says, if there is one; return the segment's name. Raises OSError."""
+    """Replay and delete any redo file; return the name of the segment written, or None.
+
+    Raises OSError.
+    """
     if FILE_NAME not in filesystem.names(directory):
         return None
     file = filesystem.open(f"{directory}/{FILE_NAME}")

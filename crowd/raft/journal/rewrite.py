@@ -1,17 +1,16 @@
-"""Writes again, at its place, what a finished batch held. Runs in the writer's thread.
+"""In-place overwrite of a record or header, for repair and erasure. Runs in the writer thread.
 
-Decides whether bytes belong at a place. What is mended is what once stood there:
-an entry's record is a function of the entry and the segment's salt, a header of what its
-neighbours say. So a mended segment is byte for byte what it was (but for the commit index
-in a mended batch header, a lower bound anyway). An entry that is erased is replaced by one of
-the same length, while its record is good: a note of that (``redo``) is durable first.
+A repair restores the original bytes. A record is determined by its entry and the segment's salt,
+and a header by the surrounding data. The only exception is the commit index of a repaired batch
+header, which is a lower bound anyway. Erasure replaces an intact entry with one of the same length,
+after saving the new bytes in a redo file (``crowd.raft.journal.redo``).
 
-Order of effects: write, fdatasync, drop from the system's cache, read back. A crash at any
-step leaves in that range some mixture of the old bytes, which were bad, and the right ones:
-bad or good, never another entry, as the checksum covers all of it; what is noted, the next
-start finishes. No byte outside the range
-is touched, and the last batch of the log never is: a tear there would look like a torn
-write, and be cut.
+The order is: write, fdatasync, evict from the page cache, read back. A crash during a repair leaves
+a mixture of corrupt and correct bytes. The checksum covers the whole record, so the result is
+either corrupt or correct, never a different entry. An interrupted erasure is completed at startup.
+
+Bytes outside the range are not changed. The log's last batch is never overwritten, because a tear
+there would look like a torn append and be truncated.
 """
 
 from __future__ import annotations
@@ -35,17 +34,17 @@ if TYPE_CHECKING:
 
 
 class Rewrite(msgspec.Struct, frozen=True):
-    """Bytes and their place in a segment's file.
+    """Bytes to write at an offset of a segment file.
 
-    ``next_start`` is where the next known record starts, `used_bytes` if there is none. The
-    bytes fit if they end there, or if what begins at their end is whole (a batch, or an entry
-    that was cut off), or if just a batch's header has room between: one that is bad as well,
-    as both lay in one sector.
+    ``next_start`` is the offset of the next known record, or the segment's `used_bytes` if there is
+    none. The data fits if it ends there, if it is followed by a valid batch header or record (of a
+    truncated entry), or if the gap is the size of a batch header. That header may be corrupt too,
+    since both can share a sector.
 
-    `is_copied`: a peer has the entry, and so all that is beside it. Else nothing else is given up for
-    these bytes in a block that cannot be read: it may be read again.
-
-    `is_noted`: what stands there is good, and a crash is not to tear it.
+    `is_copied` means that a peer has this entry, and therefore its neighbours, so an unreadable
+    block may be overwritten entirely. Otherwise such a block is left alone, as it may become
+    readable again. `is_noted` means that the existing record is intact and needs a redo file to
+    protect it from tearing.
     """
 
     name: str
@@ -57,15 +56,16 @@ class Rewrite(msgspec.Struct, frozen=True):
     is_noted: bool = False
 
     def do(self, filesystem: MendableFileSystem, directory: str) -> bool:
-        """Write the bytes durably if they fit; tell whether the disk has them. Raises OSError."""
+        """Durably write the data if it fits; return whether it reads back. Raises OSError."""
         try:
             file = filesystem.open(f"{directory}/{self.name}")
         except FileNotFoundError:
-            return False  # removed meanwhile: there is nothing left to mend
+            return False  # the segment was deleted in the meantime
         try:
             if not self._fits(file):
                 return False
-            # Without space for the note it is done all the same: what is erased may be what fills the disk.
+            # Proceed even without space for the redo file: the erased data may be what fills the
+            # disk.
             is_noted = self.is_noted and redo.note(
                 filesystem, directory, self.name, self.start, self.data
             )
@@ -90,7 +90,7 @@ class Rewrite(msgspec.Struct, frozen=True):
         return check_record(file.read(size_bytes, end), self.salt, 0) is not None
 
     def _write(self, file: MendableFile) -> bool:
-        file.uncache()  # the flaw may be the disk's, while memory still shows the right bytes
+        file.uncache()  # the page cache may hide corruption on disk
         if file.read(len(self.data), self.start) == self.data:
             return True
         if not (self.is_copied or file.is_readable(len(self.data), self.start)):
@@ -98,10 +98,10 @@ class Rewrite(msgspec.Struct, frozen=True):
         try:
             file.overwrite(self.data, self.start)
         except OSError as error:
-            if error.errno not in NO_SPACE:  # a file system that writes every block anew
+            if error.errno not in NO_SPACE:  # ENOSPC is possible with copy-on-write
                 raise
             return False
-        # Durable before anyone is told that the entry is good again.
+        # Sync before reporting the entry as repaired.
         file.sync()
         file.uncache()
         return file.read(len(self.data), self.start) == self.data

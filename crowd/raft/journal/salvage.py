@@ -1,9 +1,9 @@
-"""Reads what is intact of a damaged log, for a node that has no peer to mend it from.
+"""Salvages the intact entries of a corrupt log, for a node with no peer to repair it from.
 
-There is one rule: an entry is there if its record's checksum is good, wherever in its segment that stands. The indices
-that are missing between such entries are lost. Nothing is read out of bytes whose checksum is bad.
+An entry is recovered if its record has a valid checksum, wherever it is in the segment. Indices
+missing between recovered entries are lost. Data with an invalid checksum is never used.
 
-Leaves what takes a lost entry's place to ``crowd/raft/losses``. Changes nothing but in `rewrite`.
+``crowd.raft.losses`` chooses the replacements for lost entries. Only `rewrite` modifies files.
 """
 
 from __future__ import annotations
@@ -41,13 +41,16 @@ if TYPE_CHECKING:
     from crowd.raft.journal.shape import Entry
 
 LOST: Final = b""
-"""Stands for the command of a lost entry: every other one has at least a byte."""
+"""Placeholder command of a lost entry. A real command has at least one byte."""
 _RECORD: Final = re.compile(rb".{13}\0{3}.{4}\0{4}[\1-\3]", re.DOTALL)
-"""What may be a record's header: an index below 2^40, a term below 2^32, and one of three kinds."""
+"""Matches a possible record header: an index below 2^40, a term below 2^32 and a valid kind."""
 
 
 class Salvaged(msgspec.Struct, frozen=True):
-    """A segment with its entries, the `LOST` ones among them. ``end_batch`` is the next segment's first."""
+    """A segment's salvaged entries, with `LOST` placeholders for the missing ones.
+
+    ``end_batch`` is the number of the next segment's first batch.
+    """
 
     header: SegmentHeader
     end_batch: int
@@ -58,9 +61,10 @@ class Salvaged(msgspec.Struct, frozen=True):
 def read_log(
     filesystem: FileSystem, directory: str, memory: Memory, last_index: int
 ) -> Iterator[Salvaged]:
-    """Yield the segments in their order. The log surely had entries up to `last_index`.
+    """Salvage and yield each segment in order. The log is known to have reached `last_index`.
 
-    Raises DamagedError if a segment is missing, if nothing says how one begins, or if the log was cut; OSError.
+    Raises DamagedError if a segment is missing, if both copies of its header are corrupt, or if the
+    log contains a truncation. Raises OSError on an I/O error.
     """
     names, _ = segments_expected(filesystem, directory, memory)
     headers = [_header(filesystem, directory, int(name[:16])) for name in names]
@@ -71,13 +75,13 @@ def read_log(
             data = file.read(file.size(), 0)
             try:
                 scan.read(file, is_last=is_last)
-                data = data[: scan.summary.used_bytes]  # without a torn write
+                data = data[: scan.summary.used_bytes]  # drop any torn tail
             except DamagedError:
                 is_damaged = True
         end_index = last_index + 1 if is_last else following.next_index
         entries, has_more = _entries(path, data, header, end_index, is_first=header is headers[0])
         first_index = entries[0][1] if entries else header.next_index
-        if is_last and has_more:  # one entry or more: nothing behind them says how many
+        if is_last and has_more:  # an unknown number of trailing entries is lost
             entries.append((LOST, first_index + len(entries), 0))
         yield Salvaged(
             msgspec.structs.replace(header, next_index=first_index),
@@ -88,7 +92,7 @@ def read_log(
 
 
 def _header(filesystem: FileSystem, directory: str, number: int) -> SegmentHeader:
-    """Return a segment's header, or else the copy of it in the index file."""
+    """Return a segment's header, falling back to the copy in its index file."""
     path = f"{directory}/{segment_name(number)}"
     with closing(filesystem.open(path)) as file:
         header = decode_segment_header(file.read(SEGMENT_HEADER_BYTES, 0))
@@ -104,10 +108,10 @@ def _header(filesystem: FileSystem, directory: str, number: int) -> SegmentHeade
 def _entries(
     path: str, data: bytes, header: SegmentHeader, end_index: int, *, is_first: bool
 ) -> tuple[list[Entry], bool]:
-    """Return a segment's entries up to `end_index`, the lost ones among them, and whether more may be lost."""
+    """Return a segment's entries, padded with `LOST` to `end_index`, and whether more may be lost."""
     entries: list[Entry] = []
     next_index, at, end = header.next_index, SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES
-    used = len(data.rstrip(b"\0"))  # a record's header ends with its kind, which is no zero
+    used = len(data.rstrip(b"\0"))  # a record header ends with its non-zero kind
     while found := _RECORD.search(data, at, used):
         start = found.start()
         record = check_record(data, header.salt, start)
@@ -116,7 +120,7 @@ def _entries(
             continue
         kind, index, term, end = record
         at = end
-        if kind == RecordKind.RESET and is_first:  # so the log of a node begins that was restored
+        if kind == RecordKind.RESET and is_first:  # a restored node's log starts this way
             entries, next_index = [], index
             continue
         if kind != RecordKind.ENTRY or not next_index <= index <= next_index + len(data):
@@ -136,9 +140,9 @@ def _entries(
 def rewrite(
     filesystem: FileSystem, directory: str, segment: Salvaged, keep: Callable[[str, bytes], None]
 ) -> None:
-    """Put a segment, its entries in one batch, in the place of its file. Raises OSError.
+    """Atomically replace a segment's file with one that holds its entries in a single batch.
 
-    `keep` gets the old file's name and bytes first. A crash leaves the old file or the new one.
+    `keep` is first called with the old file's name and contents. Raises OSError.
     """
     header, entries = segment.header, segment.entries
     name = segment_name(header.number)
@@ -146,16 +150,16 @@ def rewrite(
         old = file.read(file.size(), 0)
     keep(name, old)
     data = bytearray(encode_segment_header(header))
-    # The next segment's header says how many batches there are: those behind the first are empty. The last segment has
-    # one such, too, so that a flaw before it can't pass for a torn write.
+    # Pad with empty batches up to the batch number in the next segment's header. The last segment
+    # also gets an empty batch, so that corruption is not mistaken for a torn write.
     for number in range(header.first_batch, segment.end_batch):
         data += encode_batch(header.salt, number, header.next_index - 1, None, entries)[0]
         entries = []
     with closing(filesystem.open(f"{directory}/{name}{NEW_SUFFIX}", create=True)) as file:
         file.write(bytes(data), 0)
-        file.allocate(max(len(old), len(data)))  # the last one is written to
+        file.allocate(max(len(old), len(data)))  # the last segment needs space for appends
         file.sync()
-    # Its index file tells of the old one, and a start would believe it.
+    # Delete the stale index file first, or startup would trust it.
     remove_if_there(filesystem, f"{directory}/{index_name(header.number)}")
     filesystem.sync_directory(directory)
     filesystem.rename(f"{directory}/{name}{NEW_SUFFIX}", f"{directory}/{name}")

@@ -1,12 +1,11 @@
-"""Verifies finished segments, a piece at a time. Runs in the background's thread.
+"""Scrubber that verifies sealed segments chunk by chunk. Runs in the background thread.
 
-Decides what is bad in a segment and how far the flaw reaches. A segment's batches are walked
-from its header to its end, each checksum is checked, and a walk goes on behind a flaw: the
-offsets say where the next record is, a batch's header where the next batch is. Of the two
-only one is expected to be bad at a place; where both are, more than the flaw is reported.
+The scrubber checks every checksum from a segment's header to its end. It resumes after a corruption
+by using the index file's offsets to find the next record, or the batch header to find the next
+batch. If both are corrupt at the same location, it reports a wider range than was affected.
 
-Headers are a function of what stands around them, so they need no peer: the walk itself
-finds what a bad one said. Entries need one.
+A corrupt header is reconstructed from the surrounding data. A corrupt entry must be fetched from a
+peer.
 """
 
 from __future__ import annotations
@@ -42,13 +41,13 @@ if TYPE_CHECKING:
     from crowd.raft.journal.summary import Summary
 
 PIECE_BYTES: Final = 512 << 10
-"""One read. About 4 ms of a thread that shares the interpreter with the reactor."""
+"""Size of one read. Verifying it takes about 4 ms, competing with the reactor for the GIL."""
 
 
 class Flaw(msgspec.Struct, frozen=True):
-    """A bad place: the entries that lie there, `first_index` to `last_index`.
+    """A corrupt location and the entries stored there, `first_index` to `last_index`.
 
-    None, ``last_index == first_index - 1``, if it hit a record that no entry is read from.
+    The range is empty (``last_index == first_index - 1``) if no live entry is known to be affected.
     """
 
     place: str
@@ -57,7 +56,7 @@ class Flaw(msgspec.Struct, frozen=True):
 
 
 class ScrubTarget(msgspec.Struct, frozen=True):
-    """A finished segment, and its summary if that is in memory."""
+    """A sealed segment to scrub, with its summary if that is in memory."""
 
     name: str
     header: SegmentHeader
@@ -65,7 +64,7 @@ class ScrubTarget(msgspec.Struct, frozen=True):
 
 
 class Scrubbed(msgspec.Struct):
-    """What one piece showed. ``finished``: the segment's last one."""
+    """The findings for one chunk. ``finished`` is true for a segment's last chunk."""
 
     read_bytes: int = 0
     flaws: list[Flaw] = []
@@ -75,7 +74,7 @@ class Scrubbed(msgspec.Struct):
 
 
 class Scrubber:
-    """One walk. `step` takes it a piece further."""
+    """Scrubs one segment at a time, advancing by one chunk per `step`."""
 
     def __init__(self, filesystem: FileSystem, directory: str) -> None:
         self._filesystem = filesystem
@@ -83,9 +82,9 @@ class Scrubber:
         self._walk: _Walk | None = None
 
     def step(self, target: ScrubTarget) -> Scrubbed:
-        """Verify the next piece of a segment, or the first one of it. Raises OSError.
+        """Verify the next chunk of `target`, from the start if it is a new target.
 
-        A segment that is gone is finished, and nothing is wrong with it.
+        A segment that no longer exists is reported as finished and intact. Raises OSError.
         """
         result = Scrubbed()
         walk = self._walk
@@ -105,7 +104,7 @@ class Scrubber:
         return result
 
     def forget(self, numbers: range) -> None:
-        """Let go of a segment that was removed: as long as it is open, it takes its room."""
+        """Close the current segment if it was deleted, since an open file still occupies space."""
         if self._walk is not None and self._walk.header.number in numbers:
             self.close()
 
@@ -120,7 +119,7 @@ class Scrubber:
         summary = target.summary
         file = self._filesystem.open(path)
         try:
-            # The disk is to be read, not what the system's memory still holds of it.
+            # Verify the disk, not the page cache.
             file.uncache()
             if summary is None:
                 summary = self._index(target, result)
@@ -133,7 +132,7 @@ class Scrubber:
         return _Walk(file, path, target.name, summary)
 
     def _index(self, target: ScrubTarget, result: Scrubbed) -> Summary | None:
-        """Return what the index file says; make it anew if it is bad."""
+        """Load the summary from the index file, rebuilding the file if it is invalid."""
         summary = load_index(self._filesystem, self._directory, target.header, uncached=True)
         if summary is not None:
             return summary
@@ -142,18 +141,18 @@ class Scrubber:
             write_index(self._filesystem, self._directory, summary)
             result.index_mended = True
         except NoSpaceError:
-            pass  # the next round finds it bad again
+            pass  # the next pass retries
         except DamagedError as error:
-            # Both the segment and its index file: which entries are hit cannot be told here.
+            # The segment and its index file are both corrupt, so the affected entries are unknown.
             first = target.header.next_index
             result.flaws.append(Flaw(error.place, first, first - 1))
         return summary
 
 
 class _Walk:
-    """A place in a segment.
+    """The scrubber's cursor within one segment.
 
-    ``_body_end`` is None behind a bad header: that batch ends where the next one's header is.
+    ``_body_end`` is None after a corrupt batch header. That batch ends at the next header found.
     """
 
     def __init__(self, file: File, path: str, name: str, summary: Summary) -> None:
@@ -168,8 +167,8 @@ class _Walk:
         self._at = SEGMENT_HEADER_BYTES
         self._batch = summary.header.first_batch
         self._body_end: int | None = SEGMENT_HEADER_BYTES
-        # Of a batch whose header is bad: where it starts, and its records so far. Of all such
-        # batches in a row: what their headers said, and whether their records are good.
+        # State for corrupt batch headers: the current batch's offset and record count, the headers
+        # reconstructed for a run of such batches, and whether their records are intact.
         self._bad_start = 0
         self._records = 0
         self._guessed: list[Rewrite] = []
@@ -177,7 +176,7 @@ class _Walk:
         self._checked_header = False
 
     def step(self, result: Scrubbed) -> None:
-        """Walk through the next piece."""
+        """Verify the next chunk and add the findings to `result`."""
         used_bytes = self._summary.used_bytes
         if not self._checked_header:
             self._check_segment_header(result)
@@ -189,7 +188,7 @@ class _Walk:
             if missing_bytes:
                 if self._at > start:
                     break
-                # One record is longer than a piece.
+                # The record is larger than a chunk.
                 data = self._read(start, len(data) + missing_bytes)
         result.read_bytes += len(data)
         if self._at >= used_bytes:
@@ -197,7 +196,7 @@ class _Walk:
             result.finished = True
 
     def _read(self, start: int, size_bytes: int) -> bytes:
-        # A file that lost its end reads as zeros there, which are no record and no header.
+        # Pad a truncated file with zeros, which never decode as a record or header.
         return self.file.read(size_bytes, start).ljust(size_bytes, b"\0")
 
     def _check_segment_header(self, result: Scrubbed) -> None:
@@ -207,7 +206,7 @@ class _Walk:
             result.rewrites.append(self._rewrite(0, data))
 
     def _look(self, data: bytes, base: int, result: Scrubbed) -> int:
-        """Verify what is next. Returns how many more bytes that takes than `data` has, if it does."""
+        """Verify the next header or record. Return the number of bytes missing from `data`, or 0."""
         at = self._at
         here = at - base
         if self._body_end is None or at == self._body_end:
@@ -223,7 +222,7 @@ class _Walk:
                 self._body_end = self._at + header.body_bytes
                 return 0
             if self._body_end is not None:
-                self._clean = True  # whatever was bad in batches with good headers
+                self._clean = True  # earlier batches do not affect this reconstruction
                 self._begin_bad_batch(at)
                 return 0
         return self._look_at_record(data, base, result)
@@ -232,7 +231,7 @@ class _Walk:
         if at + BATCH_HEADER_BYTES + header.body_bytes > self._summary.used_bytes:
             return False
         if self._body_end is None:
-            return header.number >= self._batch  # more than one flaw: go on where it can
+            return header.number >= self._batch  # tolerate gaps after multiple corruptions
         return header.number == self._batch
 
     def _look_at_record(self, data: bytes, base: int, result: Scrubbed) -> int:
@@ -256,7 +255,7 @@ class _Walk:
                 self._records += 1
                 return 0
         if not known and self._clean and self._body_end is None and self._is_gap(limit - at):
-            # As long as headers without a record between are: another bad header.
+            # The gap is exactly the size of empty batches, so assume another corrupt header.
             self._end_bad_batch(at)
             self._begin_bad_batch(at)
             return 0
@@ -268,16 +267,16 @@ class _Walk:
         return 0
 
     def _is_gap(self, gap_bytes: int) -> bool:
-        """Tell whether headers, the last one perhaps with a cut, make up a gap."""
+        """Return whether a gap is the size of some batch headers, plus at most one truncation."""
         return gap_bytes >= BATCH_HEADER_BYTES and gap_bytes % BATCH_HEADER_BYTES in (
             0,
             RECORD_HEADER_BYTES,
         )
 
     def _after_flaw(self, data: bytes, base: int, limit: int) -> int:
-        """Return where to go on: the next known record, or the end of the batch.
+        """Return the offset at which to resume: the next known record, or the end of the batch.
 
-        Where that is not known, the next thing that looks like a batch's header is as good.
+        If the end of the batch is unknown, search for the next valid batch header.
         """
         if self._body_end is not None:
             return limit
@@ -295,9 +294,9 @@ class _Walk:
         self._at = at + BATCH_HEADER_BYTES
 
     def _end_bad_batch(self, end: int) -> None:
-        """Note what a bad header said, now that all is known of its batch."""
+        """Reconstruct the corrupt header of the batch that ends at `end`."""
         body_bytes = end - self._bad_start - BATCH_HEADER_BYTES
-        if body_bytes < 0:  # something else stood there
+        if body_bytes < 0:  # too short to have been a batch
             self._clean = False
             return
         header = BatchHeader(self._batch - 1, 0, body_bytes, self._records)
@@ -305,7 +304,7 @@ class _Walk:
         self._guessed.append(self._rewrite(self._bad_start, data))
 
     def _end_bad_batches(self, end: int, next_batch: int, result: Scrubbed) -> None:
-        """Have bad headers written again, if their numbers lead to that of the next batch."""
+        """Queue the reconstructed headers for writing if their numbers lead up to `next_batch`."""
         if self._body_end is not None:
             return
         self._end_bad_batch(end)

@@ -1,12 +1,12 @@
-"""Sectors that the disk cannot read, taken for what they are: damage at a place.
+"""File system wrapper that presents unreadable sectors as ordinary corruption.
 
-Decides what is read there: bytes that match no checksum. So whatever finds and mends a flipped bit
-(another copy, the scrub, a peer) finds and mends these as well, and nothing else need know of them.
-To write them again has the disk put another sector in their place.
+An unreadable block reads as filler bytes that fail every checksum. The mechanisms that handle a
+flipped bit (redundant copies, scrubbing, repair from a peer) therefore handle bad sectors too.
+Rewriting a bad sector makes the disk remap it.
 
-Linux reads whole blocks, also to write a part of one. So `MendableFile.overwrite` writes all of a block
-that cannot be read, and what else was there is given up. That is for who has a peer's copy of it: a
-cable, a controller or a network may have failed for a moment only.
+Linux reads a whole block even to write part of it, so `MendableFile.overwrite` replaces an
+unreadable block entirely and discards its other contents. Use it only when a peer has a copy: the
+error may have been a transient failure of a cable, controller or network.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
     from crowd.raft.journal.ports import File, FileSystem, Lock
 
 UNREADABLE: Final = (errno.EIO, errno.ENODATA, errno.EBADMSG)
-"""What Linux says of a bad sector, and file systems with checksums of a bad block."""
+"""Errors that Linux returns for a bad sector, and checksumming file systems for a bad block."""
 BLOCK_BYTES: Final = 4096
 BLOCKS_MAX: Final = 10_000
-"""Known at a time, 40 MiB of them: a disk with more is past mending, and its error ends the node."""
+"""Maximum unreadable blocks tracked (40 MiB). Beyond that, a read error stops the node."""
 _FILLER: Final = b"\xee"
 
 
 class MendableFileSystem:
-    """A `FileSystem` whose files can be read though sectors of them cannot."""
+    """A `FileSystem` whose files remain readable despite bad sectors."""
 
     _log = Logger()
 
@@ -41,24 +41,24 @@ class MendableFileSystem:
         self.free_bytes = filesystem.free_bytes
 
     def open(self, path: str, *, create: bool = False) -> MendableFile:
-        """Open a file, as `FileSystem.open` says."""
+        """Open a file. See `FileSystem.open`."""
         if create:
             self._bad.pop(path, None)
         return MendableFile(self, self._filesystem.open(path, create=create), path)
 
     def rename(self, old: str, new: str) -> None:
-        """Give a file another name."""
+        """Rename a file and clear the bad blocks recorded for both names."""
         self._filesystem.rename(old, new)
         self.forget(old)
         self.forget(new)
 
     def remove(self, path: str) -> None:
-        """Remove a file."""
+        """Delete a file and clear its recorded bad blocks."""
         self._filesystem.remove(path)
         self.forget(path)
 
     def lock(self, path: str) -> Lock:
-        """Take a lock."""
+        """Acquire a lock file. See `FileSystem.lock`."""
         return self._filesystem.lock(path)
 
     def bad(self, path: str) -> frozenset[int]:
@@ -66,9 +66,9 @@ class MendableFileSystem:
         return frozenset(self._bad.get(path, ()))
 
     def note(self, path: str, block: int, error: OSError) -> None:
-        """Remember an unreadable block: each try may hold a thread for seconds.
+        """Record an unreadable block, because each further attempt could block for seconds.
 
-        Raises the error if there are too many.
+        Raises `error` if `BLOCKS_MAX` blocks are already recorded.
         """
         blocks = self._bad.setdefault(path, set())
         if block in blocks:
@@ -82,12 +82,12 @@ class MendableFileSystem:
         )  # fmt: skip
 
     def forget(self, path: str) -> None:
-        """Have the disk asked again."""
+        """Clear a file's recorded bad blocks, so that the next read retries them."""
         self._bad.pop(path, None)
 
 
 class MendableFile:
-    """One open file of it."""
+    """A `File` that returns filler bytes for unreadable blocks."""
 
     def __init__(self, system: MendableFileSystem, file: File, path: str) -> None:
         self._system, self._file, self._path = system, file, path
@@ -96,7 +96,7 @@ class MendableFile:
         self.is_at = file.is_at
 
     def read(self, size_bytes: int, offset: int) -> bytes:
-        """Return the bytes at `offset`, others in place of those that cannot be read."""
+        """Read at `offset`, substituting filler bytes for unreadable blocks."""
         if not self._system.bad(self._path):
             try:
                 return self._file.read(size_bytes, offset)
@@ -106,12 +106,12 @@ class MendableFile:
         return self._read_blocks(size_bytes, offset)
 
     def is_readable(self, size_bytes: int, offset: int) -> bool:
-        """Tell whether none of these bytes is known to be unreadable."""
+        """Return whether the range is free of known bad blocks."""
         blocks = range(offset // BLOCK_BYTES, -(-(offset + size_bytes) // BLOCK_BYTES))
         return self._system.bad(self._path).isdisjoint(blocks)
 
     def overwrite(self, data: bytes, offset: int) -> None:
-        """Write all of `data` at `offset`, and garbage in the rest of a block that cannot be read."""
+        """Write `data` at `offset`, padded with filler to cover any unreadable block entirely."""
         start, end = offset - offset % BLOCK_BYTES, offset + len(data)
         before = self._read_blocks(offset - start, start)
         after = self._read_blocks(-end % BLOCK_BYTES, end)
@@ -122,7 +122,7 @@ class MendableFile:
         self._file.write(data, offset)
 
     def uncache(self) -> None:
-        """Have the next read come from the disk, also of what it could not read before."""
+        """Make the next read go to the disk, and retry any unreadable blocks."""
         self._system.forget(self._path)
         self._file.uncache()
 

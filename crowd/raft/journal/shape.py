@@ -1,13 +1,13 @@
-"""The journal's bytes: segments, batches and records. Pure.
+"""On-disk format of the journal: segments, batches and records. No I/O.
 
-Decides how they are laid out and what makes them valid; ``docs/internals/journal-format.md``
-draws them. Leaves to others which file they stand in and when they are durable.
+See ``docs/internals/journal-format.md`` for diagrams.
 
-A segment is a header and then batches, back to back, up to its first zero byte. A batch is
-what one write put there: a header and its records. A record is an entry, or says that the
-log was cut. All integers are little-endian. Every checksum is CRC-32C (RFC 3720, B.4)
-started with the segment's salt: bytes of an older file, or a batch that a producer forged
-in a message's body, check as false even where they lie at the right place.
+A segment is a header, then contiguous batches, then zeros. A batch is the data of one write: a
+header and its records. A record holds an entry or a truncation. All integers are little-endian.
+
+Checksums are CRC-32C (RFC 3720, B.4). Those of batches and records are seeded with the segment's
+salt, so stale data from an older file, or a batch forged in a message body, fails verification even
+at the right offset.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 Entry = tuple[bytes, int, int]
-"""(command, index, term), as pysyncobj has it."""
+"""(command, index, term), as in pysyncobj."""
 
 SEGMENT_MAGIC: Final = b"\x89crowdJ\n"
-"""Not text, and changed by a transfer that believes it is (the idea is PNG's)."""
+"""Like PNG's signature, this is not valid text and detects a text-mode transfer."""
 BATCH_MAGIC: Final = b"\xb1BAT"
 FORMAT: Final = 1
 
@@ -40,37 +40,37 @@ _BATCH_PREFIX_BYTES: Final = 8  # magic and checksum
 BATCH_HEADER_BYTES: Final = _BATCH_PREFIX_BYTES + _BATCH.size
 
 _RECORD: Final = struct.Struct("<IQQB")  # payload bytes, index, term, kind
-_RECORD_ALL: Final = struct.Struct("<IIQQB")  # the same after its checksum
+_RECORD_ALL: Final = struct.Struct("<IIQQB")  # the same, preceded by the checksum
 RECORD_HEADER_BYTES: Final = _RECORD_ALL.size
 
 COMMAND_BYTES_MAX: Final = 1 << 26
-"""The longest command, 64 MiB: four times the largest message, and a bound for a reader."""
+"""Maximum command size, 64 MiB: four times the largest message. This also limits reads."""
 
 
 class RecordKind(enum.IntEnum):
-    """What a record says. Zero is none, so that a run of zeros is no record."""
+    """The type of a record. Zero is unused, so that a run of zeros is never a valid record."""
 
     ENTRY = 1
     """The payload is the command of the entry at this index."""
     CUT = 2
-    """Entries above this index are gone; the next one has the index after it."""
+    """Truncates the entries above this index."""
     RESET = 3
-    """All entries are gone; the next one has this index."""
+    """Discards all entries. The next entry has this index."""
 
 
 class Cut(msgspec.Struct, frozen=True, gc=False):
-    """A batch's first record, where it is no entry."""
+    """A truncation or reset of the log, which can only be the first record of a batch."""
 
     kind: RecordKind
     index: int
 
 
 class SegmentHeader(msgspec.Struct, frozen=True, gc=False):
-    """What a segment's first bytes say.
+    """The header of a segment file.
 
-    ``number`` counts the journal's segments from 1. ``first_batch`` and ``next_index`` are
-    what its first batch's number and its first entry's index will be, unless that batch
-    begins with a cut; so a missing or shortened segment before this one shows.
+    ``number`` counts segments from 1. ``first_batch`` is the number of the segment's first batch,
+    and ``next_index`` is the index of its first entry, unless that batch starts with a truncation.
+    Together they reveal a missing or shortened predecessor.
     """
 
     salt: int
@@ -81,7 +81,7 @@ class SegmentHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 class BatchHeader(msgspec.Struct, frozen=True, gc=False):
-    """What a batch's first bytes say. Batches are numbered from 1 through all segments."""
+    """The header of a batch. Batches are numbered from 1 across all segments."""
 
     number: int
     commit_index: int
@@ -90,7 +90,7 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 def encode_segment_header(header: SegmentHeader) -> bytes:
-    """Return the first `SEGMENT_HEADER_BYTES` of a segment."""
+    """Encode a segment header as `SEGMENT_HEADER_BYTES` bytes."""
     data = _SEGMENT.pack(
         SEGMENT_MAGIC, FORMAT, header.salt, header.number, header.first_batch,
         header.next_index, header.journal_id,
@@ -99,7 +99,7 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 
 
 def decode_segment_header(data: bytes) -> SegmentHeader | str:
-    """Return the header that `data` begins with, or what is wrong with it."""
+    """Decode the segment header at the start of `data`, or return an error message."""
     if len(data) < SEGMENT_HEADER_BYTES:
         return f"a segment of {len(data)} bytes; expected at least {SEGMENT_HEADER_BYTES}"
     magic, version, salt, number, batch, index, journal_id = _SEGMENT.unpack_from(data)
@@ -115,10 +115,10 @@ def decode_segment_header(data: bytes) -> SegmentHeader | str:
 def encode_batch(
     salt: int, number: int, commit_index: int, cut: Cut | None, entries: Sequence[Entry]
 ) -> tuple[bytes, array[int]]:
-    """Return a batch's bytes, and where in them each entry's record starts.
+    """Encode a batch, and return it with the offset of each entry's record.
 
-    About 1.5 µs an entry and 0.05 µs a KiB: this runs in the writer's thread, but takes the
-    interpreter's lock from the reactor.
+    Takes about 1.5 µs per entry plus 0.05 µs per KiB. It runs in the writer thread but competes
+    with the reactor for the GIL.
     """
     parts: list[bytes] = [b""]
     offset = BATCH_HEADER_BYTES
@@ -141,20 +141,20 @@ def encode_batch(
 
 
 def encode_batch_header(salt: int, header: BatchHeader) -> bytes:
-    """Return a batch's first `BATCH_HEADER_BYTES`."""
+    """Encode a batch header as `BATCH_HEADER_BYTES` bytes."""
     head = _BATCH.pack(header.number, header.commit_index, header.body_bytes, header.records)
     return BATCH_MAGIC + _CRC.pack(crc32c(salt, head)) + head
 
 
 def encode_record(salt: int, entry: Entry) -> bytes:
-    """Return an entry's record: the same bytes wherever it stands in a segment of this salt."""
+    """Encode an entry's record. The bytes depend on the salt but not on the record's offset."""
     command, index, term = entry
     head = _RECORD.pack(len(command), index, term, RecordKind.ENTRY)
     return _CRC.pack(crc32c(crc32c(salt, head), command)) + head + command
 
 
 def decode_batch_header(data: bytes, salt: int, start: int = 0) -> BatchHeader | None:
-    """Return the header at `start` of `data`; None if there is none or its checksum is false."""
+    """Decode the batch header at `start`, or return None if it is absent or corrupt."""
     end = start + BATCH_HEADER_BYTES
     if data[start : start + 4] != BATCH_MAGIC or len(data) < end:
         return None
@@ -165,9 +165,9 @@ def decode_batch_header(data: bytes, salt: int, start: int = 0) -> BatchHeader |
 
 
 def check_record(data: bytes, salt: int, start: int) -> tuple[int, int, int, int] | None:
-    """Return (kind, index, term, end) of the record at `start` of `data`.
+    """Verify the record at `start` and return its (kind, index, term, end offset).
 
-    None if it is cut short or its checksum is false.
+    Returns None if the record is incomplete or fails its checksum.
     """
     body = start + RECORD_HEADER_BYTES
     if len(data) < body:
@@ -180,7 +180,7 @@ def check_record(data: bytes, salt: int, start: int) -> tuple[int, int, int, int
 
 
 def decode_entry(data: bytes, salt: int, start: int) -> tuple[Entry, int] | None:
-    """Return the entry whose record is at `start` of `data`, and where it ends; None as above."""
+    """Return the entry at `start` and its end offset, or None if no valid entry is there."""
     found = check_record(data, salt, start)
     if found is None or found[0] != RecordKind.ENTRY:
         return None
@@ -189,7 +189,7 @@ def decode_entry(data: bytes, salt: int, start: int) -> tuple[Entry, int] | None
 
 
 def record_bytes(header: bytes) -> int:
-    """Return the length that a record's header claims, the header's own included. Not verified."""
+    """Return the unverified size that a record's header declares, including the header."""
     if len(header) < RECORD_HEADER_BYTES:
         return RECORD_HEADER_BYTES
     return RECORD_HEADER_BYTES + int(_RECORD_ALL.unpack(header)[1])

@@ -1,11 +1,10 @@
-"""A finished segment's index file: its summary, so that a start need not read the segment.
+"""Index file of a sealed segment, which lets startup skip scanning that segment.
 
-Decides its bytes, how it comes to the disk, and what makes it usable. It is never needed:
-without a good one the segment is read, and the file is written anew. So it may be lost at any
-moment, and no sync of its directory waits for its name.
+The file stores the segment's summary and is only a cache. If it is missing or invalid, the segment
+is scanned and the file is rewritten, so its name needs no directory sync.
 
-Two checksums cover all of it. The head's is checked at every start, the one of the offsets,
-which are nearly all of the file, when they are first asked for.
+Two checksums cover the file. The header's is verified at every startup. The checksum of the
+offsets, which make up most of the file, is verified when they are loaded.
 """
 
 from __future__ import annotations
@@ -31,8 +30,8 @@ _MAGIC: Final = b"\x89crowdI\n"
 _FORMAT: Final = 1
 _PREFIX: Final = struct.Struct("<8sI")  # magic, checksum of the rest of the head
 _HEAD: Final = struct.Struct("<IIQQQ16sQQQQIIII")
-# format, salt, number, first batch, next index, journal (these five as in the segment), end
-# batch, used bytes, base, commit index, reset, count, runs, checksum of the offsets
+# format, salt, number, first batch, next index, journal ID (the last five as in the segment
+# header), end batch, used bytes, base, commit index, reset, count, runs, checksum of the offsets
 _RUN: Final = struct.Struct("<QQ")  # first index, term
 HEAD_BYTES: Final = _PREFIX.size + _HEAD.size
 _OFFSET_BYTES: Final = 4
@@ -44,7 +43,7 @@ def index_name(number: int) -> str:
 
 
 def encode_index(summary: Summary) -> bytes:
-    """Return an index file's bytes. About 0.2 ms for 190 000 entries."""
+    """Encode a summary as an index file. Takes about 0.2 ms for 190,000 entries."""
     assert summary.offsets is not None
     assert len(summary.offsets) == summary.count
     header, runs = summary.header, summary.terms.runs
@@ -58,13 +57,13 @@ def encode_index(summary: Summary) -> bytes:
 
 
 def read_head(file: File) -> Summary | None:
-    """Return what an index file says, without the offsets; None if it is not good."""
+    """Read an index file's summary without the offsets. Return None if it is invalid."""
     found = _read_head(file)
     return found[0] if found is not None else None
 
 
 def read_index(file: File) -> Summary | None:
-    """Return what an index file says, offsets included; None if it is not good."""
+    """Read an index file's summary with the offsets. Return None if it is invalid."""
     found = _read_head(file)
     if found is None:
         return None
@@ -79,7 +78,7 @@ def read_index(file: File) -> Summary | None:
 
 
 def open_index(filesystem: FileSystem, directory: str, number: int) -> File | None:
-    """Open a segment's index file; None if there is none."""
+    """Open a segment's index file, or return None if it does not exist."""
     try:
         return filesystem.open(f"{directory}/{index_name(number)}")
     except FileNotFoundError:
@@ -89,9 +88,10 @@ def open_index(filesystem: FileSystem, directory: str, number: int) -> File | No
 def load_index(
     filesystem: FileSystem, directory: str, header: SegmentHeader, *, uncached: bool = False
 ) -> Summary | None:
-    """Return the whole of a segment's index file; None if it is missing, bad or another's.
+    """Load a segment's full summary from its index file.
 
-    `uncached` has it read from the disk, where the system's memory may still show it whole.
+    Returns None if the file is missing, is corrupt or belongs to another segment. `uncached`
+    bypasses the page cache, which could hide corruption on disk.
     """
     file = open_index(filesystem, directory, header.number)
     if file is None:
@@ -106,9 +106,9 @@ def load_index(
 
 
 def write_index(filesystem: FileSystem, directory: str, summary: Summary) -> None:
-    """Make a segment's index file, in place of any that is there.
+    """Write a segment's index file, replacing any existing one.
 
-    Raises NoSpaceError if there is no room (nothing changed), OSError.
+    Raises NoSpaceError, with nothing changed, if the disk is full, and OSError otherwise.
     """
     path = f"{directory}/{index_name(summary.header.number)}"
     try:
@@ -125,9 +125,9 @@ def write_index(filesystem: FileSystem, directory: str, summary: Summary) -> Non
                 raise
             remove_if_there(filesystem, path + NEW_SUFFIX)
             raise NoSpaceError(f"no space for {path}") from error
-        # The bytes before the name: a file with an index file's name was whole once. Its
-        # name is not waited for: if a crash forgets it the segment is read. An error of it
-        # is final even if it says "no space" (I8).
+        # Sync before the rename, so that a named index file was complete when written. The
+        # directory is not synced: if a crash loses the name, the segment is scanned. A sync error
+        # is fatal, even ENOSPC (invariant I8).
         file.sync()
     finally:
         file.close()
@@ -135,7 +135,7 @@ def write_index(filesystem: FileSystem, directory: str, summary: Summary) -> Non
 
 
 def remove_if_there(filesystem: FileSystem, path: str) -> None:
-    """Remove a file that may not be there."""
+    """Delete a file if it exists."""
     with suppress(FileNotFoundError):
         filesystem.remove(path)
 
@@ -151,7 +151,7 @@ def _read_head(file: File) -> tuple[Summary, int, int] | None:
         commit_index, reset, count, runs, offsets_crc,
     ) = _HEAD.unpack_from(data, _PREFIX.size)  # fmt: skip
     start = HEAD_BYTES + _RUN.size * runs
-    # The size first: it bounds what a bad count could have us read.
+    # Check the file size first, so that a corrupt count cannot cause a huge read.
     if magic != _MAGIC or file.size() != start + _OFFSET_BYTES * count:
         return None
     data += file.read(start - HEAD_BYTES, HEAD_BYTES)

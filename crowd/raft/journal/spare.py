@@ -1,15 +1,14 @@
-"""The next segment's file, made ready before it is needed. Runs in the writer's thread.
+"""Preallocation of the next segment's file. Runs in the writer thread.
 
-Decides how a segment comes by its blocks. A write to blocks that were reserved but never
-written must also change the file system's own records before it is durable; on ext4 that
-makes a batch's fdatasync half as long again, or worse where other nodes share the disk
-(``tests/unit/raft/journal/measure.py``). So zeros are written there ahead, a piece after a
-batch: a few batches wait about a millisecond, and none waits for all of it. Behind a large
-batch nothing is: it hardly notices the blocks, and zeros are as much again for the disk to
-write.
+Writing to blocks that were allocated but never written also updates file system metadata. On ext4
+that makes a batch's fdatasync 50% slower, or worse if other nodes share the disk
+(``tests/unit/raft/journal/measure.py``). So the file is zero-filled in advance, one chunk after
+each batch: a few batches wait about a millisecond, and none waits for the whole file. Nothing is
+zero-filled after a large batch, where the metadata cost is negligible and the zeros would double
+the bytes written.
 
-Its room is kept from the start, long before the zeros: that is the reserve from which a
-node on a full disk still writes what lets room be made.
+The space is reserved long before it is zero-filled. On a full disk, this reserve lets the node
+write the entries that allow space to be freed.
 """
 
 from __future__ import annotations
@@ -22,19 +21,19 @@ if TYPE_CHECKING:
 
 NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 NEW_SUFFIX: Final = ".new"
-"""A file that has no final name yet: what a crash leaves of it is removed at the next start."""
+"""Suffix of temporary files. Any that a crash leaves behind are deleted at startup."""
 PIECE_BYTES: Final = 512 << 10
-"""About a millisecond of a disk."""
+"""Chunk size for zero-filling: about a millisecond of disk time."""
 _ZEROS: Final = bytes(PIECE_BYTES)
 BULK_BYTES: Final = 256 << 10
-"""From here on a batch is a large one: as many zeros cost more than they save it."""
+"""After a batch of at least this size, zero-filling costs more than it saves."""
 
 
 class Spare:
-    """At most one file, under a name of its own until it is taken.
+    """The next segment's preallocated file, which has a temporary name until it is used.
 
-    Errors are OSError. One that says that there is no space leaves no file behind, unless
-    room was kept before.
+    Methods raise OSError. Running out of space deletes the file, unless its space was already
+    reserved.
     """
 
     def __init__(self, filesystem: FileSystem, directory: str) -> None:
@@ -47,22 +46,22 @@ class Spare:
 
     @property
     def reserved(self) -> bool:
-        """Whether room is kept for the next file."""
+        """Whether disk space is reserved for the next segment."""
         return self._reserved_bytes > 0
 
     @property
     def is_unasked(self) -> bool:
-        """Whether room was not asked for since the last file was taken."""
+        """Whether no reservation has been attempted since the last file was used."""
         return not (self.reserved or self._refused)
 
     def is_wanted(self, size_bytes: int) -> bool:
-        """Tell whether there are zeros left to write for a file of this size."""
+        """Return whether more zero-filling is due for a file of this size."""
         return self._written_bytes < size_bytes and not self._refused
 
     def reserve(self, size_bytes: int) -> None:
-        """Keep room for a file of this size, if the disk has it; nothing of it is durable.
+        """Reserve `size_bytes` of disk space, if available.
 
-        It need not be: the reserve is for a disk that fills while this process runs.
+        The reservation is not synced, because it only matters while this process runs.
         """
         if self.reserved:
             return
@@ -77,7 +76,7 @@ class Spare:
         self._reserved_bytes, self._refused = size_bytes, False
 
     def prepare(self, size_bytes: int) -> None:
-        """Write the next piece of zeros, durably. Without space this waits for `take`."""
+        """Write and sync the next chunk of zeros. On a full disk, stop zero-filling this file."""
         if not self.is_wanted(size_bytes):
             return
         try:
@@ -92,14 +91,13 @@ class Spare:
             self._refused = True
             return
         self._written_bytes += piece_bytes
-        # Piece by piece, not at the end: one sync of it all would hold up the batch behind it.
+        # Sync each chunk, because one large sync at the end would delay the next batch.
         file.sync()
 
     def take(self, size_bytes: int, header: bytes) -> File:
-        """Return the file, at least this long, ready or not, with `header` in front.
+        """Return the file, zero-filled or not, extended to `size_bytes` and with `header` written.
 
-        Nothing of it is durable yet, and it has the spare's name until the caller gives it
-        its own and calls `taken`.
+        The file is not synced. The caller must rename it and then call `taken`.
         """
         try:
             file = self._open()
@@ -107,14 +105,14 @@ class Spare:
                 file.allocate(size_bytes)
             file.write(header, 0)
         except OSError as error:
-            # What is kept stays kept, be it too small for this file.
+            # Keep an existing reservation, even if it is too small for this segment.
             if error.errno in NO_SPACE and not self.reserved:
                 self.discard()
             raise
         return file
 
     def taken(self) -> None:
-        """Forget the file: it has another name now."""
+        """Reset the state after the caller has renamed the file."""
         self._file, self._written_bytes, self._reserved_bytes = None, 0, 0
         self._refused = False
 
@@ -127,7 +125,7 @@ class Spare:
             self._filesystem.remove(self.path)
 
     def close(self) -> None:
-        """Close the file; the next start removes it."""
+        """Close the file. The next startup deletes it."""
         if self._file is not None:
             self._file.close()
             self._file = None

@@ -1,10 +1,9 @@
-"""What one segment does to the log, all its batches together. Pure.
+"""Summary of one segment's net effect on the log. No I/O.
 
-Decides what of a segment must be known without reading it: where its batches end, which
-entries it leaves and where each starts, their terms, and what it takes away of the segments
-before it. A summary tells only of its own segment's file; a later segment's cut is in that
-one's summary. So summaries applied in the order of their segments give the same log as all
-batches read in their order.
+A summary holds what must be known without reading the segment: where its batches end, the offsets
+and terms of its surviving entries, and how it truncates earlier segments. It describes only its own
+file, so a later truncation appears in the later segment's summary. Applying the summaries in order
+gives the same log as replaying every batch.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ if TYPE_CHECKING:
 
 
 class Summary:
-    """A segment's batches, up to `end_batch` (the next one's number) and `used_bytes`.
+    """The net effect of a segment's batches before batch `end_batch` and offset `used_bytes`.
 
-    Everything at or above `base` in earlier segments is gone, or everything at all if
-    `reset`; then `count` entries follow from `base` on. ``offsets`` says where each one's
-    record starts; None while only the index file's head was read.
+    The segment truncates earlier segments from index `base`, or entirely if `reset` is set. It then
+    adds `count` entries starting at `base`. ``offsets`` holds their record offsets, or is None if
+    only the index file's header was read.
     """
 
     __slots__ = (
@@ -47,7 +46,7 @@ class Summary:
 
     @property
     def last_index(self) -> int:
-        """The last entry that the segment leaves; `base` - 1 if there is none."""
+        """The index of the last surviving entry, or ``base - 1`` if there is none."""
         return self.base + self.count - 1
 
     def take(
@@ -59,7 +58,10 @@ class Summary:
         offsets: Sequence[int],
         terms: Sequence[tuple[object, int, int]],
     ) -> None:
-        """Take the next batch, with its entries' offsets in it and (anything, index, term)."""
+        """Apply the next batch.
+
+        `offsets` are relative to `start`. `terms` holds one (ignored, index, term) per entry.
+        """
         assert self.offsets is not None
         if cut is not None:
             self._cut(cut)
@@ -88,6 +90,6 @@ class Summary:
     def _take_terms(self, terms: Sequence[tuple[object, int, int]]) -> None:
         first, last = terms[0], terms[-1]
         self.terms.add(first[1], first[2])
-        if first[2] != last[2]:  # terms do not fall, so all between two equal ones are equal
+        if first[2] != last[2]:  # terms never decrease, so equal ends mean a single run
             for _, index, term in terms:
                 self.terms.add(index, term)

@@ -1,7 +1,7 @@
-"""Keeps finished segments in order: their index files, the scrub, mending in place.
+"""Scheduling of segment maintenance: index files, scrubbing and in-place repair.
 
-Decides what is done when, in the reactor; ``sidecar`` and ``scrub`` do it in the
-background's thread, ``rewrite`` in the writer's, which alone changes segments.
+This module runs in the reactor. Index files and scrubbing use the background thread. Repairs use
+the writer thread, the only thread that modifies segments.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ if TYPE_CHECKING:
 
 
 class ScrubResult(msgspec.Struct, frozen=True):
-    """What one piece of the scrub found. ``flaws`` are what only a peer can mend."""
+    """The result of scrubbing one chunk. ``flaws`` lists corruption not repairable locally."""
 
     read_bytes: int
     flaws: tuple[Flaw, ...]
 
 
 class UpkeepCounters(msgspec.Struct):
-    """Since the start, for metrics. A pass is once through all finished segments.
+    """Maintenance metrics since startup. A pass covers every sealed segment once.
 
-    ``mended`` are entries, headers and index files that were bad and are good again.
+    ``mended`` counts repaired entries, headers and index files.
     """
 
     scrubbed_bytes: int = 0
@@ -49,11 +49,11 @@ class UpkeepCounters(msgspec.Struct):
 
 
 class Upkeep:
-    """In the reactor only. `fail` is told of what ends the journal (I8)."""
+    """Schedules maintenance jobs and passes fatal errors to `fail`. Reactor thread only."""
 
     _log = Logger()
 
-    def __init__(  # noqa: PLR0913, PLR0917  the parts that it keeps in order
+    def __init__(  # noqa: PLR0913, PLR0917  one argument per collaborator
         self,
         filesystem: FileSystem,
         directory: str,
@@ -76,16 +76,16 @@ class Upkeep:
         self._refused = False
         self._closed = False
         self.last_start = 0
-        """Where the log's last batch starts: from there on nothing is ever written again."""
+        """Offset of the log's last batch. Nothing at or after it may be overwritten."""
         self.counters = UpkeepCounters()
         offsets.on_rebuilt = self.write_indexes
 
     # --- Index files --------------------------------------------------------------------------
 
     def write_indexes(self, *, again: bool = False) -> None:
-        """Start writing the index files that are missing, one after the other.
+        """Start writing the missing index files, one at a time.
 
-        After one found no space, not before `again`.
+        After the disk was found full, this does nothing until it is called with `again`.
         """
         self._refused = self._refused and not again
         if self._indexing or self._refused or self._closed:
@@ -98,9 +98,9 @@ class Upkeep:
                 return
 
     def dropped(self, numbers: range) -> None:
-        """Have the index files of removed segments removed, and nothing of them open.
+        """Delete the index files of deleted segments, and stop scrubbing those segments.
 
-        In the background's thread, where one that is just being written is done by then.
+        This runs in the background thread, so it is ordered after any index write in flight.
         """
         if not self._closed:
             self._background.submit(partial(self._remove, numbers), self._removed)
@@ -128,10 +128,10 @@ class Upkeep:
             self._offsets.keep(segment.number, summary.offsets)
         self.write_indexes()
 
-    # --- The scrub ----------------------------------------------------------------------------
+    # --- Scrubbing ----------------------------------------------------------------------------
 
     def scrub(self, done: Callable[[ScrubResult], object]) -> None:
-        """Verify the next piece; `done` hears of it, from the reactor, never from within."""
+        """Verify the next chunk, then call `done` in the reactor, never synchronously."""
         finished = self._places.segments[:-1]
         assert not self._scrubbing, "one piece at a time"
         if not finished or self._closed:
@@ -183,7 +183,7 @@ class Upkeep:
             self._rewrite(rewrite, partial(self._header_mended, done if is_last else None, told))
 
     def _alive(self, segment: Segment, flaw: Flaw) -> Flaw:
-        """Leave out the entries that are no longer in the log, or are in a later segment."""
+        """Restrict a corrupt range to the entries that are still live in this segment."""
         first = max(flaw.first_index, segment.base)
         last = max(first - 1, min(flaw.last_index, segment.last_index))
         return Flaw(flaw.place, first, last)
@@ -199,12 +199,16 @@ class Upkeep:
         if done is not None:
             done(told)
 
-    # --- Mending ------------------------------------------------------------------------------
+    # --- Repair -------------------------------------------------------------------------------
 
     def repair(
         self, entry: Entry, term: int, done: Callable[[bool], object], *, is_good: bool = False
     ) -> None:
-        """Write an entry of the log, whose term is `term`, again at its place; what stands there may be good."""
+        """Overwrite an entry's record in place, and call `done` with whether that succeeded.
+
+        `term` is the log's term at that index, which the entry must match. `is_good` means that the
+        existing record is intact and needs a redo file.
+        """
         index = entry[1]
         try:
             segment, start, next_start = self._reader.place(index)
@@ -221,7 +225,7 @@ class Upkeep:
         self._rewrite(rewrite, done)
 
     def _rewrite(self, rewrite: Rewrite, done: Callable[[bool], object]) -> None:
-        def written(result: bool | BaseException) -> None:  # noqa: FBT001  a writer's report
+        def written(result: bool | BaseException) -> None:  # noqa: FBT001  writer callback
             if self._closed:
                 return
             if isinstance(result, BaseException):
@@ -237,11 +241,11 @@ class Upkeep:
         self._writer.submit(partial(self._appender.rewrite, rewrite), written)
 
     def stop(self) -> None:
-        """Begin nothing more, and report nothing: the journal failed (I8)."""
+        """Start no more jobs and report no more results, as after a failure (invariant I8)."""
         self._closed = True
 
     def close(self) -> None:
-        """Wait for the background's thread. Nothing is reported after this."""
+        """Stop and wait for the background thread. No results are reported afterwards."""
         self.stop()
         self._background.close()
         self._scrubber.close()

@@ -1,7 +1,7 @@
-"""A slice of the log that is read when it is looked at.
+"""Lazy slice of the log.
 
-A follower or consumer that is far behind asks for a million entries; the view costs three
-numbers, and each entry is read as it is taken (pysyncobj's L10).
+A lagging follower or consumer can request a million entries. The slice takes constant memory and
+reads each entry on access (pysyncobj defect L10).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class EntryView:
-    """Consecutive entries. It shows the log as it is when read, so use it at once."""
+    """A live view of consecutive entries. It reflects later changes, so use it immediately."""
 
     __slots__ = ("_count", "_entry", "_first_index")
 

@@ -1,11 +1,11 @@
-"""Watches one thread of the disk: one that hangs, and reports that cannot be used.
+"""Stall detector and error guard for one disk I/O thread. Reactor thread only.
 
-Decides when a job has lasted too long, and says so in the log; what follows from that is others' to
-decide. Counts looks and not seconds: a process that was stopped and woken gets one look, and not
-all that it missed. An error in what the reactor makes of a report is the end (I8): nobody else would
-hear of it, and the node would live on without its disk.
+A stalled job is logged and exposed through `Watch.hangs`; the owner decides how to react. The
+detector counts polls rather than seconds, so suspending and resuming the process adds only one
+poll.
 
-In the reactor only.
+An exception in a completion callback is fatal (invariant I8). Nothing else would notice it, and the
+node would keep running without working storage.
 """
 
 from __future__ import annotations
@@ -25,16 +25,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LOOK_S: Final = 0.5
-"""How often whoever owns this looks."""
+"""Interval at which the owner must call `Watch.look`."""
 LOOKS_MAX: Final = 3
-"""A job that is there at the third look has lasted for more than a second: most take milliseconds,
-and the largest write (8 MiB) as long only where the disk is worn out."""
+"""Polls after which a job counts as stalled, having run for over a second. Most jobs take
+milliseconds, and even the largest write (8 MiB) is that slow only on a failing disk.
+"""
 
 
 class Watch:
-    """A `Writer` that knows whether its thread gets on; `work` says in the log whose it is.
+    """A `Writer` wrapper that detects stalls. `work` names the thread in log messages.
 
-    `fail` is told of a report that could not be used.
+    `fail` is called if a completion callback raises an exception.
     """
 
     _log = Logger()
@@ -48,16 +49,16 @@ class Watch:
 
     @property
     def hangs(self) -> bool:
-        """Whether one job has lasted for more than a second."""
+        """Whether the current job has been running for more than a second."""
         return self._looks >= LOOKS_MAX
 
     @property
     def words(self) -> str:
-        """How long the disk has not answered, for `/readyz`; empty if it does."""
+        """A description of the stall for `/readyz`, or an empty string if there is none."""
         return f"the disk has not answered for {self._looks * LOOK_S:.0f} s" if self.hangs else ""
 
     def look(self) -> None:
-        """Note that `LOOK_S` passed."""
+        """Count one `LOOK_S` interval, and log an error when a job becomes stalled."""
         if not self._under_way:
             return
         self._looks += 1
@@ -68,18 +69,18 @@ class Watch:
             )  # fmt: skip
 
     def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
-        """Do `job` off the reactor, as `Writer.submit` says."""
+        """Run `job` in the I/O thread. See `Writer.submit`."""
         self._under_way += 1
         self._writer.submit(job, partial(self._done, done))
 
     def soon(self, call: Callable[[], object]) -> None:
-        """Call this in the reactor after what runs now."""
+        """Schedule `call` after the current reactor turn."""
         self._writer.soon(partial(self._use, call))
 
     def close(self) -> None:
-        """Wait for the jobs submitted so far, then end the thread.
+        """Wait for submitted jobs and stop the thread.
 
-        Raises StorageFailedError if the disk hangs: to wait for it might take for ever.
+        Raises StorageFailedError if the thread is stalled, since the wait might never end.
         """
         if self.hangs:
             raise StorageFailedError(f"{self.words}; the node ends without waiting for it")
@@ -97,7 +98,7 @@ class Watch:
             call()
         except FatalError as error:
             self._fail(error)
-        except Exception as error:  # noqa: BLE001  whatever it is, what follows is not to be trusted
+        except Exception as error:  # noqa: BLE001  any error leaves the state unreliable
             self._log.failure("what the disk reported of {work} could not be used", work=self._work)
             self._fail(
                 FatalError(f"what the disk reported of {self._work} could not be used: {error!r}")

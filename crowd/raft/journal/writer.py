@@ -1,8 +1,7 @@
-"""A thread that does one job after the other: the journal's writer, and the background.
+"""I/O thread that runs jobs in order and returns their results to the reactor.
 
-Decides how a job leaves the reactor and how its result comes back. One thread and one
-queue: jobs are done in the order in which they were submitted, which is what makes a
-truncation durable before the entries that come after it.
+Both the writer thread and the background thread use this class. Running jobs in submission order
+guarantees that a truncation is durable before the entries that follow it.
 """
 
 from __future__ import annotations
@@ -18,25 +17,25 @@ T = TypeVar("T")
 
 
 class Reactor(Protocol):
-    """What this needs of Twisted's reactor, by Twisted's names."""
+    """The subset of Twisted's reactor that `ThreadWriter` uses."""
 
     def callLater(self, delay: float, call: Callable[..., Any], /, *args: object) -> object:  # noqa: N802
-        """Call it in the reactor after `delay` seconds."""
+        """Schedule `call` in the reactor after `delay` seconds."""
 
     def callFromThread(self, call: Callable[..., Any], /, *args: object) -> object:  # noqa: N802
-        """Call it in the reactor; may be called from any thread."""
+        """Schedule `call` in the reactor. Safe to call from any thread."""
 
 
 class ThreadWriter:
-    """A `ports.Writer` with a thread of its own, started at the first job.
+    """A `Writer` with a dedicated thread, which starts with the first job.
 
-    Not before: ``twistd`` forks between making a service and starting it, and a thread does
-    not survive a fork. The queue has no bound of its own; the journal has at most one append,
-    one change of its memory and one removal under way.
+    The start is deferred because ``twistd`` forks between creating and starting a service, and
+    threads do not survive a fork. The queue needs no limit: the journal has at most one append, one
+    metadata update and one deletion in flight.
     """
 
     def __init__(self, reactor: Reactor, name: str = "crowd-journal") -> None:
-        """Make a writer; `name` is its thread's."""
+        """Create a writer whose thread is called `name`."""
         self._reactor = reactor
         self._name = name
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]
@@ -45,21 +44,21 @@ class ThreadWriter:
         self._closed = False
 
     def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
-        """Do `job` in the thread, then call `done` in the reactor with its result or error."""
+        """Run `job` in the thread, then call `done` in the reactor with its result or exception."""
         if self._closed:
             raise RuntimeError("a job for a closed writer")
         if self._thread is None:
-            # A daemon: a process that must end at once (I8) does not wait for a stuck disk.
+            # A daemon thread, so that a stalled disk cannot delay a fatal exit (invariant I8).
             self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
             self._thread.start()
         self._jobs.put((job, done))
 
     def soon(self, call: Callable[[], object]) -> None:
-        """Call this in the reactor's next turn."""
+        """Schedule `call` for the next reactor turn."""
         self._reactor.callLater(0, call)
 
     def close(self) -> None:
-        """Wait for the jobs submitted so far; what they report may still reach the reactor."""
+        """Wait for submitted jobs and stop the thread. Their callbacks may still run later."""
         self._closed = True
         if self._thread is not None:
             self._jobs.put(None)
@@ -72,7 +71,7 @@ class ThreadWriter:
             result: Any
             try:
                 result = job()
-            except BaseException as error:  # noqa: BLE001  it is handed on: nothing may end this thread unseen
+            except BaseException as error:  # noqa: BLE001  passed to `done`, so it is never lost
                 result = error
             self._reactor.callFromThread(done, result)
-            del work, job, done, result  # hold no batch while waiting for the next
+            del work, job, done, result  # do not keep a batch alive while idle

@@ -1,8 +1,8 @@
-"""The `crowd` command: what an operator, or someone trying crowd out, types.
+"""Entry point of the `crowd` command.
 
-Decides which commands there are, and the exit status (0 done, 1 not, 2 wrong arguments, 130 Ctrl-C). Leaves
-each command's arguments to the module of its name in ``crowd/commands``, and what it does to
-``crowd/tools``. A node itself is started with ``twistd crowd``.
+Exit status: 0 on success, 1 on failure, 2 for invalid arguments, 130 after Ctrl-C. Each subcommand
+declares its arguments in ``crowd/commands`` and is implemented in ``crowd/tools``. A node itself is
+started with ``twistd crowd``.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ COMMANDS: Final = {
     "load": "send requests and measure the answers",
     "completion": "let a shell complete commands, options and names",
 }
-"""Each is a module in ``crowd/commands``, which says how to add one."""
+"""Subcommands and their help. Each is a module of ``crowd.commands``; see there to add one."""
 
 INTERRUPTED: Final = 130
-"""What shells make of a program that Ctrl-C has ended."""
+"""The shell's conventional exit status after SIGINT."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -58,7 +58,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     try:
         status: int = options.run(options)
-    except (UsageError, ValueError) as error:  # a value of an argument's, both
+    except (UsageError, ValueError) as error:  # both mean an invalid argument
         complain(str(error))
         return 2
     except ConfigurationError as error:
@@ -66,7 +66,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             complain(problem)
         return 1
     except BrokenPipeError:
-        # Whoever read our lines has had enough (`| head`); nothing else may be written there.
+        # The reader closed the pipe (`| head`). Redirect stdout so that the flush at exit succeeds.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except (CrowdError, OSError) as error:
@@ -78,9 +78,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def parser(typed: str | None = None) -> argparse.ArgumentParser:
-    """Return the parser of all commands; docs/reference/commands.md describes them.
+    """Return the argument parser, which docs/reference/commands.md documents.
 
-    Only the command that was `typed` knows its arguments then: the others need not be loaded.
+    If `typed` is given, only that subcommand's module is imported and has its arguments added.
     """
     top = argparse.ArgumentParser(
         prog="crowd",
@@ -97,7 +97,7 @@ def parser(typed: str | None = None) -> argparse.ArgumentParser:
 
 
 def _complete() -> None:
-    """Answer a shell that completes a line, and end the process."""
+    """Handle a shell completion request and exit."""
     completion = import_module("crowd.commands.completion")
     completion.complete(parser(completion.typed_command()))
 

@@ -1,1 +1,1 @@
-"""The admin port: what operators see and ask for, and how it reaches the log."""
+"""The admin HTTP API: status, inspection, and the changes that operators propose to the log."""

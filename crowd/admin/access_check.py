@@ -1,10 +1,9 @@
-"""The access check of the admin port: who may change something there, and what a body must be.
+"""Authentication, request body decoding and error responses for the admin port.
 
-Decides what a request must show before anything is asked of the cluster. A web page reaches
-loopback, too, so a token is needed that no page can know, in a header that no page can send
-elsewhere without being allowed to; and an Origin that is not the port's own is refused
-whatever it shows. The same token is asked of who reads what producers sent. Leaves to each
-page what its body means.
+Changing anything, or reading what producers sent, requires the node's bearer token. Binding to
+loopback is not enough, because a web page can send requests there too. A page cannot know the
+token, and cannot send ``Authorization`` cross-origin without CORS permission. A request with a
+foreign ``Origin`` is rejected even if its token is valid.
 """
 
 from __future__ import annotations
@@ -52,10 +51,10 @@ _HEADERS: Final = (
     (b"Cache-Control", b"no-store"),
 )
 HIDDEN: Final = "… (shown with the token)"
-"""In place of what may be a secret, or have one in it."""
+"""Placeholder for a value that may contain a secret."""
 
 _SHOWN_MAX: Final = 80
-"""Characters of what came from outside that an answer repeats: it stays one line."""
+"""Maximum characters of untrusted input echoed in a response, so that it fits on one line."""
 
 
 _OF_ERRORS: Final[tuple[tuple[type[ChangeRefusedError], Problem], ...]] = (
@@ -66,11 +65,11 @@ _OF_ERRORS: Final[tuple[tuple[type[ChangeRefusedError], Problem], ...]] = (
     (BacklogLeftError, BACKLOG_LEFT),
     (ChangeRefusedError, CHANGE_REFUSED),
 )
-"""The first class that fits decides."""
+"""Maps errors to problem types. The first matching class wins."""
 
 
 class AskedWrongError(Exception):
-    """A request that cannot be taken, with the answer to it."""
+    """A rejected admin request. `reply` is the error response to send."""
 
     def __init__(self, reply: Reply) -> None:
         super().__init__(reply.status)
@@ -78,27 +77,27 @@ class AskedWrongError(Exception):
 
 
 class AccessCheck:
-    """Lets requests pass that show `token`. Without a token nobody passes."""
+    """Bearer token check for admin requests. An empty `token` rejects every request."""
 
     def __init__(self, token: str) -> None:
         self._token = token
 
     def renew(self, token: str) -> bool:
-        """Let requests pass that show this one from now on, and no other; return whether it is new."""
+        """Replace the accepted token; return whether it changed."""
         before, self._token = self._token, token
         return before != token
 
     def check(self, request: Any) -> None:
-        """Let a request pass; raise AskedWrongError with the answer to one that may not."""
+        """Raise AskedWrongError unless the request's origin and token are acceptable."""
         origins = request.requestHeaders.getRawHeaders(b"Origin", [])
         host = (request.getHeader(b"Host") or b"").lower()
-        own = (b"http://" + host, b"https://" + host)  # a proxy before this port may end TLS
+        own = (b"http://" + host, b"https://" + host)  # a reverse proxy may terminate TLS
         for origin in origins:
             if origin.lower() not in own:
                 raise wrong(FOREIGN_ORIGIN, f"found Origin {shown(origin)}")
         given = request.requestHeaders.getRawHeaders(b"Authorization", [])
         scheme, _, token = given[0].partition(b" ") if len(given) == 1 else (b"", b"", b"")
-        # In constant time: how long it takes must not tell how much of a guess is right.
+        # Compare in constant time, so that timing does not reveal how much of a guess is right.
         known = hmac.compare_digest(token.strip(), self._token.encode("ascii"))
         if not self._token or scheme.lower() != b"bearer" or not known:
             found = "another one" if given else "none"
@@ -109,7 +108,7 @@ class AccessCheck:
             )
 
     def knows(self, request: Any) -> bool:
-        """Return whether a request that anybody may make shows the token, too."""
+        """Return whether the request is authenticated, for endpoints where that is optional."""
         try:
             self.check(request)
         except AskedWrongError:
@@ -117,16 +116,15 @@ class AccessCheck:
         return True
 
     def body(self, request: Any, kind: type[T], example: str) -> T:
-        """Return what the JSON body of a request that may pass means.
+        """Authenticate the request and decode its JSON body as `kind`.
 
-        Raises AskedWrongError with the answer to one that may not pass, or has another body
-        than `kind` describes; `example` shows a good one.
+        Raises AskedWrongError if either step fails. `example` is a valid body for the error text.
         """
         self.check(request)
         return _decoded(request, request.content.read(), kind, example)
 
     def words(self, request: Any, kind: type[T]) -> T:
-        """Return what `body` does; a request without a body, of any type, means ``{}``."""
+        """Act like `body`, but treat an empty body as ``{}``, whatever its content type."""
         self.check(request)
         text = request.content.read()
         if not text:
@@ -135,7 +133,10 @@ class AccessCheck:
 
 
 def openly(consumer: dict[str, Any]) -> dict[str, Any]:
-    """Return what who shows no token sees of a consumer: of its `url` the host, no path, user or search text."""
+    """Redact a consumer's description for an unauthenticated client.
+
+    The URL is reduced to its origin. The path, the user name and a replay's search text are hidden.
+    """
     seen = dict(consumer)
     if "url" in seen:
         seen["url"] = origin_of(seen["url"])
@@ -149,12 +150,15 @@ def openly(consumer: dict[str, Any]) -> dict[str, Any]:
 
 
 def wrong(problem: Problem, detail: str, **facts: int) -> AskedWrongError:
-    """Return what to raise for a request whose answer is `problem`."""
+    """Return an exception that carries the error response for `problem`."""
     return AskedWrongError(problem_reply(problem, detail, facts=tuple(facts.items())))
 
 
 def answered(make: Callable[[], Reply], problem: Problem = BAD_CHANGE) -> Reply:
-    """Return what `make` answers, or what is against it; `problem` is a wrong value's."""
+    """Return `make`'s response, or an error response if it raises a known error.
+
+    `problem` is the problem type used for invalid values.
+    """
     try:
         return make()
     except AskedWrongError as error:
@@ -170,12 +174,12 @@ def answered(make: Callable[[], Reply], problem: Problem = BAD_CHANGE) -> Reply:
 
 
 def told(status: int, value: Any) -> Reply:
-    """Return the answer that says `value`."""
+    """Return a response with `value` as its JSON body."""
     return make_reply(status, _HEADERS, json.dumps(value).encode("ascii") + b"\n")
 
 
 def shown(value: str | bytes) -> str:
-    """Return a value that came from outside as a line may hold it."""
+    """Quote, escape and truncate untrusted input for use in a one-line message."""
     text = value.decode("utf-8", "replace") if isinstance(value, bytes) else value
     return ascii(text if len(text) <= _SHOWN_MAX else text[:_SHOWN_MAX] + "…")
 

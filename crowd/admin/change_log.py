@@ -1,8 +1,8 @@
-"""Who asked for a change over the admin port, and from where: a line of the node's log for each.
+"""Audit log for the admin port: one line in the node's log for each requested change.
 
-Decides what such a line says, and how much of it may be text from outside. Who asks says it in
-``Crowd-Operator``, and proves no more than to have the token. A request that is refused for its token
-has a line, too, but only some each minute: anybody can send many. Leaves all else to the pages.
+The operator's name comes from the ``Crowd-Operator`` header and is not verified: a request proves
+only that its sender has the token. Authentication failures are logged too, but rate-limited,
+because anybody can cause them. Untrusted text is escaped and truncated.
 """
 
 from __future__ import annotations
@@ -20,24 +20,28 @@ if TYPE_CHECKING:
 
 REFUSED_A_MINUTE: Final = 10
 TEXT_MAX: Final = 200
-"""Characters of each text from outside."""
+"""Maximum characters logged of each untrusted value."""
 
 _MEANT: Final = ("letters", "consumer", "all", "reason", "state", "since", "until", "to", "rate")
-"""What a body says of which letters are meant. What else one says may be secret, or stands in the answer."""
+"""Request body keys that are logged: those that select letters. Other keys may be secret, or appear
+in the response anyway.
+"""
 
 _HUSHED: Final = {"text", "again", "warnings"}
-"""Of answers: what somebody looks for in messages is as secret as they are. ``again`` repeats it."""
+"""Response keys that are not logged. A search text is as sensitive as the messages, and ``again``
+repeats it.
+"""
 
 _READS: Final = {b"GET", b"HEAD"}
 _OF_PROBLEMS: Final = {"type", "title", "status"}
-"""Of RFC 9457; ``detail`` says it all."""
+"""RFC 9457 keys that are not logged, because ``detail`` is enough."""
 
 _REFUSALS: Final = {401, 403}
-"""For a token that is missing or wrong, and for a page from elsewhere."""
+"""Statuses for a missing or wrong token, and for a foreign origin."""
 
 
 class ChangeLog:
-    """Writes what operators change into the log. In the reactor only."""
+    """Logs operators' changes and authentication failures. Reactor thread only."""
 
     _log = Logger()
 
@@ -47,7 +51,10 @@ class ChangeLog:
         self._refused = 0
 
     def noting(self, page: Callable[..., Any]) -> Callable[..., Any]:
-        """Return `page`, which answers a request with a body, now or later, with a line for what it changed."""
+        """Wrap a handler so that its requests are audited.
+
+        The handler returns a response body, or a Deferred of one.
+        """
 
         @wraps(page)
         def show(request: Any, **values: Any) -> Any:
@@ -59,7 +66,7 @@ class ChangeLog:
         return show
 
     def _note(self, body: bytes | None, request: Any) -> bytes | None:
-        """Write the line for an answer, if it needs one; return its body."""
+        """Log the request if it was a change or failed authentication; return `body`."""
         if request.code in _REFUSALS:
             if self._may_tell():
                 self._write("is refused", _facts(body), request)
@@ -72,7 +79,7 @@ class ChangeLog:
 
     def _write(self, verb: str, facts: dict[str, Any], request: Any) -> None:
         fields = request.requestHeaders
-        # Only a browser's page sends an Origin, and no page but this port's own may change something.
+        # Only browsers send Origin, and the dashboard is the only page allowed to make changes.
         unnamed = b"dashboard" if fields.hasHeader(b"Origin") else b"somebody"
         client = str(getattr(request.getClientAddress(), "host", "")).encode()
         if claimed := request.getHeader(b"X-Forwarded-For"):
@@ -93,7 +100,7 @@ class ChangeLog:
         )
 
     def _may_tell(self) -> bool:
-        """Return whether one more refusal is told; the last one of a minute's says that it is the last."""
+        """Count an authentication failure; return whether this minute's limit allows logging it."""
         minute = int(self._seconds() / 60)
         if minute != self._minute:
             self._minute, self._refused = minute, 0
@@ -106,12 +113,12 @@ class ChangeLog:
 
 
 def _plain(text: bytes) -> str:
-    """Return text from outside as one bounded line of printable ASCII."""
+    """Return untrusted text as one line of printable ASCII, at most `TEXT_MAX` long."""
     return ascii(text[:TEXT_MAX].decode("utf-8", "replace"))[1:-1][:TEXT_MAX]
 
 
 def _facts(body: bytes | None) -> dict[str, Any]:
-    """Return what a body of JSON says, nothing for another one."""
+    """Parse a body as a JSON object; return an empty dict if it is anything else."""
     try:
         value = json.loads(body or b"{}")
     except (ValueError, RecursionError):

@@ -1,7 +1,4 @@
-"""The whole cluster, for the dashboard: ``/api/cluster`` and ``/api/history``.
-
-Decides who sees what of it. Leaves what there is to see to ``overview``.
-"""
+"""Handlers for the dashboard's data: ``/api/cluster`` and ``/api/history``."""
 
 from __future__ import annotations
 
@@ -24,14 +21,14 @@ _HEADERS: Final = ((b"Content-Type", JSON), (b"Cache-Control", b"no-store"))
 
 
 class ClusterPages:
-    """Answers anybody, but of consumers' urls only who shows the token sees more than the host."""
+    """Serves the cluster overview. No token is needed, but without one URLs are redacted."""
 
     def __init__(self, overview: Overview, access_check: AccessCheck) -> None:
         self._overview = overview
         self._access_check = access_check
 
     def show(self, request: Any) -> Deferred[Reply]:
-        """Answer ``GET /api/cluster``."""
+        """Handle ``GET /api/cluster``."""
         return self._overview.heard().addCallback(self._shown, request)
 
     def _shown(self, _heard: None, request: Any) -> Reply:
@@ -41,10 +38,13 @@ class ClusterPages:
         return _told(found)
 
     def history(self, _request: Any) -> Reply:
-        """Answer ``GET /api/history``."""
+        """Handle ``GET /api/history``."""
         return _told(self._overview.plots())
 
 
 def _told(found: dict[str, Any]) -> Reply:
-    """Return an answer with `found`, encoded in a millisecond for the most consumers: it is asked for each second."""
+    """Return `found` as a JSON response.
+
+    The dashboard polls every second; msgspec takes 1 ms for the maximum number of consumers.
+    """
     return make_reply(200, _HEADERS, msgspec.json.encode(found))

@@ -1,8 +1,7 @@
-"""Consumers over the admin port: shown, added or changed, paused, skipped, removed.
+"""Handlers for ``/api/consumers``: list, add or change, pause, resume, skip and remove.
 
-Decides which body asks for which change, and how it is answered. Leaves who may ask to
-``access_check``, to `EngineConsumers` whether a change can be, and to the log whether it is. What a consumer's
-table means is read as from a file (`crowd.config.file`).
+A consumer's definition is parsed exactly as in a configuration file (`crowd.config.file`). A 202
+response means that the change was proposed, not that it was committed.
 """
 
 from __future__ import annotations
@@ -39,11 +38,11 @@ class Removal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Nothing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of a change that needs no words."""
+    """The body of a request that takes no parameters."""
 
 
 class ConsumerPages:
-    """Answers ``/api/consumers``. Who changes something must pass the `access_check`."""
+    """Handlers for ``/api/consumers``. Changes require the token."""
 
     def __init__(self, consumers: EngineConsumers, access_check: AccessCheck) -> None:
         self._consumers = consumers
@@ -56,18 +55,18 @@ class ConsumerPages:
         }
 
     def show(self, request: Any) -> Reply:
-        """Answer ``GET /api/consumers``: all of it to who shows the token."""
+        """Handle ``GET /api/consumers``. Without the token, possible secrets are redacted."""
         consumers = self._consumers.describe()
         if not self._access_check.knows(request):
             consumers = [openly(consumer) for consumer in consumers]
         return told(200, {"consumers": consumers})
 
     def apply(self, request: Any) -> Reply:
-        """Answer ``POST /api/consumers``."""
+        """Handle ``POST /api/consumers``."""
         return self._answer("apply", lambda: self._apply(request))
 
     def change(self, request: Any, name: str, change: str) -> Reply:
-        """Answer ``POST /api/consumers/NAME/CHANGE``."""
+        """Handle ``POST /api/consumers/NAME/CHANGE``."""
         make = self._changes.get(change)
         if make is None:
             known = ", ".join(self._changes)
@@ -98,7 +97,7 @@ class ConsumerPages:
         return {} if wanted.backlog is None else {"backlog": wanted.backlog}
 
     def _answer(self, change: str, make: Callable[[], dict[str, Any]]) -> Reply:
-        """Ask for a change and say that it was, or what is against it."""
+        """Call `make` to propose a change; return 202, or the error response."""
 
         def ask() -> Reply:
             return told(202, {"asked": change, **make()})

@@ -1,8 +1,4 @@
-"""Consumers, as operators see and change them: what stands between the admin port's pages and the log.
-
-Decides which changes are refused before the log is asked, and what is shown of a consumer.
-Leaves what a change does to the ledger, and deliveries to the dispatcher.
-"""
+"""Operator actions on consumers: describe them, and validate and propose changes."""
 
 from __future__ import annotations
 
@@ -24,15 +20,15 @@ if TYPE_CHECKING:
     from crowd.ledger import Consumer, Ledger
 
 SOURCE: Final = "the body"
-"""What a problem in a table names as its place, in a file's stead."""
+"""Used in place of a file name in the errors of a posted consumer table."""
 
 
 class EngineConsumers:
-    """Shows and changes the consumers of a node's log. In the reactor only.
+    """Describes consumers and proposes changes to them. Reactor thread only.
 
-    The changes return once they are asked for, which promises nothing: whether one is made
-    shows in `describe`. All raise ChangeRefusedError for one that cannot be as things are, and
-    UnknownConsumerError for a consumer that is none.
+    Methods return as soon as the change is proposed; `describe` shows whether it took effect. They
+    raise ChangeRefusedError if the current state rules the change out, and UnknownConsumerError if
+    the consumer does not exist.
     """
 
     def __init__(
@@ -42,9 +38,10 @@ class EngineConsumers:
         progress: Callable[[], Iterable[DeliveryProgress]],
         own_routes: Callable[[], Iterable[str]],
     ) -> None:
-        """Ask through `operator_commands` for the `node` of this name, whose file has `own_routes`.
+        """Propose changes on behalf of the node named `node`.
 
-        `progress` is the dispatcher's.
+        `progress` returns the delivery progress, and `own_routes` the routes in this node's
+        configuration file.
         """
         self._own_routes = own_routes
         self._operator_commands = operator_commands
@@ -52,7 +49,7 @@ class EngineConsumers:
         self._progress = progress
 
     def describe(self) -> list[dict[str, Any]]:
-        """Return every consumer, ready for JSON."""
+        """Return a JSON-ready description of every consumer."""
         delivering = {progress.consumer: progress for progress in self._progress()}
         ledger = self._operator_commands.ledger
         return [
@@ -62,14 +59,13 @@ class EngineConsumers:
         ]
 
     def apply(self, table: dict[str, Any]) -> dict[str, Any]:
-        """Add a consumer or change one, as a ``[[consumer]]`` table says.
+        """Propose adding or changing a consumer, given as a ``[[consumer]]`` table.
 
-        Return its ``name``, and ``left_behind`` for one that is new: how many messages came before
-        it that no other consumer has had. ``unserved`` are those of its routes that this node's file does not have.
-
-        Raises ConfigurationError with every problem in the table.
+        Returns its ``name``. For a new consumer, ``left_behind`` counts the earlier messages that
+        no other consumer has received. ``unserved`` lists its routes that are missing from this
+        node's configuration file. Raises ConfigurationError with every problem in the table.
         """
-        _ = self._operator_commands.consumers  # there are none before the cluster is born
+        _ = self._operator_commands.consumers  # raises until the cluster is bootstrapped
         definition = read_consumer(table, SOURCE, self._operator_commands.ledger.routes)
         name, ledger = definition.name, self._operator_commands.ledger
         asked: dict[str, Any] = {"name": name}
@@ -82,12 +78,12 @@ class EngineConsumers:
         return asked
 
     def control(self, name: str, action: Literal["pause", "resume"]) -> None:
-        """Have attempts stop, or go on."""
+        """Propose pausing or resuming delivery to a consumer."""
         consumer = self._consumer(name).id
         self._operator_commands.ask(f"control of {name}", Control(consumer=consumer, action=action))
 
     def skip(self, name: str, through: int | None) -> int:
-        """Give up its messages up to a position, by default all there are; return it."""
+        """Propose skipping messages through a position (default: the last); return it."""
         consumer = self._consumer(name)
         tip = self._operator_commands.ledger.tip
         last = tip if through is None else through
@@ -103,7 +99,10 @@ class EngineConsumers:
         return last
 
     def remove(self, name: str, *, drop: bool) -> None:
-        """Have a consumer go. Raises BacklogLeftError if it has messages left, unless `drop`."""
+        """Propose removing a consumer.
+
+        Raises BacklogLeftError if it has a backlog and `drop` is false.
+        """
         consumer = self._consumer(name)
         if not drop and consumer.backlog:
             raise BacklogLeftError(
@@ -111,7 +110,7 @@ class EngineConsumers:
                 'none, or "backlog": "drop"',
                 backlog=consumer.backlog,
             )
-        # What comes meanwhile is no less the operator's to decide about: `refuse` looks again.
+        # Messages may arrive before this commits, so "refuse" makes the ledger check again.
         command = Dismiss(consumer=consumer.id, backlog="drop" if drop else "refuse")
         self._operator_commands.ask(f"removal of {name}", command)
 
@@ -121,7 +120,7 @@ class EngineConsumers:
 
 
 def consumer_of(ledger: Ledger, name: str) -> ConsumerId:
-    """Return the id of the consumer called `name`; raise UnknownConsumerError if none is."""
+    """Return the id of the named consumer; raise UnknownConsumerError if it does not exist."""
     found = ledger.consumer_id(name)
     if found is None:
         names = ", ".join(consumer.definition.name for consumer in ledger.consumers.values())
@@ -134,7 +133,7 @@ def consumer_of(ledger: Ledger, name: str) -> ConsumerId:
 def shown_consumer(
     ledger: Ledger, consumer: Consumer, progress: DeliveryProgress | None
 ) -> dict[str, Any]:
-    """Return how a consumer is, ready for JSON; `progress` is what is known of deliveries."""
+    """Return a consumer's state and delivery progress as a JSON-ready dict."""
     return {
         "name": consumer.definition.name,
         "url": consumer.definition.url,
@@ -148,10 +147,10 @@ def shown_consumer(
 
 
 def letter_figures(ledger: Ledger, consumer: Consumer) -> dict[str, int]:
-    """Return what became of a consumer's messages that were not delivered, by names.
+    """Return the counts of a consumer's undelivered messages, by category.
 
-    ``dead``, ``parked`` and ``replay`` are letters that are there now, ``bytes`` theirs;
-    ``purged``, ``expired`` and ``skipped`` count since the consumer began.
+    ``dead``, ``parked`` and ``replay`` count current letters, and ``bytes`` is their size.
+    ``purged``, ``expired`` and ``skipped`` are totals since the consumer was created.
     """
     counts, tally = ledger.letter_counts(consumer.id), ledger.letter_tally(consumer.id)
     return {
@@ -166,7 +165,7 @@ def letter_figures(ledger: Ledger, consumer: Consumer) -> dict[str, int]:
 
 
 def plain(value: Any) -> Any:
-    """Return a definition with its fields by their names, ready for JSON; its options if it has any."""
+    """Convert a definition to JSON-ready dicts and lists, omitting ``options`` if empty."""
     if isinstance(value, msgspec.Struct):
         fields = msgspec.structs.asdict(value)
         if options := fields.pop("options", None):

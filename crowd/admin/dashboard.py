@@ -1,8 +1,8 @@
-"""The dashboard's files: ``/`` and ``/page/…``.
+"""Static file handlers for the dashboard: ``/`` and ``/page/…``.
 
-Decides how the page is served: as it lies in ``page/``, with nothing from elsewhere, and no script but its own. A
-browser keeps its files and asks whether they changed. Text that producers or consumers sent can never become markup
-there: the policy refuses scripts that would write any. Leaves what is shown to ``cluster_pages``.
+Files are served unchanged from ``page/``, and browsers revalidate them by ETag. The Content
+Security Policy allows only same-origin resources. It also enforces Trusted Types with no policy, so
+text from producers or consumers can never be inserted as markup.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ POLICY: Final = (
 
 
 def front(request: Any) -> Reply:
-    """Answer ``GET /``."""
+    """Handle ``GET /``."""
     return file(request, "index.html")
 
 
 def file(request: Any, name: str) -> Reply:
-    """Answer ``GET /page/NAME`` with the file, or that the browser has it already."""
+    """Handle ``GET /page/NAME``; respond with 304 if the browser's copy is current."""
     if name not in FILES:
         return problem_reply(NOT_FOUND)
     kind, text = FILES[name]

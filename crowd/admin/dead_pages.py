@@ -1,8 +1,7 @@
-"""Dead letters over the admin port: listed, shown with their bytes, replayed, purged.
+"""Handlers for ``/api/dead``: list, show, replay and purge dead letters.
 
-Decides which query or body asks for which letters, and how a letter is shown. Leaves who may
-ask to ``access_check`` (a letter holds what a producer sent and what a consumer answered, so reading
-needs the token, too), and to `EngineLetters` which letters there are and how they are worked through.
+Reading requires the token too, because a letter contains a producer's request and a consumer's
+response.
 """
 
 from __future__ import annotations
@@ -36,21 +35,21 @@ if TYPE_CHECKING:
     from crowd.http.server.reply import Reply
 
 PAGE_MAX: Final = 1_000
-"""Letters in one answer: half a megabyte of JSON at most, made in a few milliseconds."""
+"""Maximum letters per response: at most 0.5 MB of JSON, encoded in a few milliseconds."""
 PAGE_DEFAULT: Final = 100
 BODY_SHOWN_MAX: Final = 1 << 20
-"""Bytes of a body that are shown. A whole one has up to 16 MiB, and more than twice that as JSON."""
+"""Maximum body bytes shown. A body can have 16 MiB, and more than twice that as JSON."""
 RATE_MAX: Final = 1_000_000.0
-"""Letters a second; faster than any log takes them, so there is no need to say more."""
+"""Maximum rate of a job, in letters per second. No log is faster than this."""
 
 _CONTROL: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
-"""All but tabs and ends of lines."""
+"""Control characters other than tab, CR and LF."""
 
 _EXAMPLE: Final = '{"letters": [7]} or {"consumer": "rest-api", "all": true}'
 
 
 class OrderBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of ``POST /api/dead/purge``, and of ``replay`` but for ``to``."""
+    """The body of ``POST /api/dead/replay`` and, without ``to``, of ``POST /api/dead/purge``."""
 
     letters: (
         Annotated[
@@ -70,18 +69,18 @@ class OrderBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class DeadPages:
-    """Answers ``/api/dead``, to who passes the `access_check`."""
+    """Handlers for ``/api/dead``. All of them require the token."""
 
     def __init__(self, letters: EngineLetters, access_check: AccessCheck) -> None:
         self._letters = letters
         self._access_check = access_check
 
     def listing(self, request: Any) -> Reply:
-        """Answer ``GET /api/dead``."""
+        """Handle ``GET /api/dead``."""
         return answered(lambda: told(200, self._page(request)), BAD_QUERY)
 
     def show(self, request: Any, number: int) -> Reply | Deferred[Reply]:
-        """Answer ``GET /api/dead/N``."""
+        """Handle ``GET /api/dead/N``."""
 
         def letter() -> dict[str, Any]:
             self._access_check.check(request)
@@ -97,7 +96,7 @@ class DeadPages:
         return self._letters.message(number).addCallback(show)
 
     def orders(self, request: Any) -> Reply:
-        """Answer ``GET /api/dead/orders``."""
+        """Handle ``GET /api/dead/orders``."""
 
         def show() -> Reply:
             self._access_check.check(request)
@@ -106,7 +105,7 @@ class DeadPages:
         return answered(show)
 
     def stop(self, request: Any, order: int) -> Reply:
-        """Answer ``DELETE /api/dead/orders/N``."""
+        """Handle ``DELETE /api/dead/orders/N``."""
 
         def stop() -> Reply:
             self._access_check.check(request)
@@ -116,11 +115,11 @@ class DeadPages:
         return answered(stop)
 
     def replay(self, request: Any) -> Reply:
-        """Answer ``POST /api/dead/replay``."""
+        """Handle ``POST /api/dead/replay``."""
         return answered(lambda: self._order(request, "replay"))
 
     def purge(self, request: Any) -> Reply:
-        """Answer ``POST /api/dead/purge``."""
+        """Handle ``POST /api/dead/purge``."""
         return answered(lambda: self._order(request, "purge"))
 
     def _page(self, request: Any) -> dict[str, Any]:
@@ -147,7 +146,7 @@ class DeadPages:
         return Selection(consumer, reason, state, **msgspec.structs.asdict(period))
 
     def _meant(self, wanted: OrderBody) -> tuple[int, ...] | Selection:
-        """Return which letters a body means; raise ValueError if that is not clear."""
+        """Return the letter numbers or the selection; raise ValueError for both or neither."""
         filters = (wanted.consumer, wanted.reason, wanted.state, wanted.since, wanted.until)
         if wanted.letters is not None:
             if wanted.all or any(each is not None for each in filters):
@@ -173,7 +172,10 @@ class DeadPages:
 
 
 def _whole(letter: dict[str, Any], stored: bytes | None) -> Reply:
-    """Return a letter with its message; raise AskedWrongError where that cannot be."""
+    """Return a response with a letter and its message.
+
+    Raises AskedWrongError if this node's copy of the message is missing or malformed.
+    """
     if stored is None:
         raise wrong(
             NOT_HERE, f"found no copy of letter {letter['number']} on this node yet; try again"
@@ -185,11 +187,12 @@ def _whole(letter: dict[str, Any], stored: bytes | None) -> Reply:
 
 
 def shown_message(stored: bytes) -> dict[str, Any]:
-    """Return a stored message, ready for JSON; raise MalformedMessageError if it is none.
+    """Decode a stored message into a JSON-ready dict. Raises MalformedMessageError.
 
-    The body is base64, at most `BODY_SHOWN_MAX` bytes of it, and beside that ``text`` if it is
-    UTF-8 without control characters; ``body_bytes`` is how many it has. Of a body that came compressed ``decoded``
-    has the text. Octets of heads stand as the characters of the same number. `MARKS` are none of its own.
+    ``body`` is the first `BODY_SHOWN_MAX` bytes in base64, and ``body_bytes`` the full size.
+    ``text`` is added if the body is UTF-8 without control characters, and ``decoded`` if a
+    compressed body decompresses to such text. The request line and headers are decoded as Latin-1.
+    crowd's internal headers (`MARKS`) are omitted.
     """
     message = decode_message(stored)
     fields = [field for field in message.headers if field[0] not in MARKS]
@@ -211,7 +214,10 @@ def shown_message(stored: bytes) -> dict[str, Any]:
 
 
 def _decoded(body: bytes, coding: bytes) -> dict[str, Any] | None:
-    """Return the first `BODY_SHOWN_MAX` bytes of a coded body as text, and whether that is all; None if it is none."""
+    """Decompress up to `BODY_SHOWN_MAX` bytes of a body as text; None if that fails.
+
+    ``is_whole`` in the result is false if the text was truncated.
+    """
     found = b""
     try:
         for piece in pieces(body, coding, DECODED_BYTES_MAX):
@@ -227,9 +233,10 @@ def _decoded(body: bytes, coding: bytes) -> dict[str, Any] | None:
 
 
 def _text_of(body: bytes, *, is_whole: bool = True) -> str | None:
-    """Return what people wrote, spaces that do not break and marks of joining or direction among it.
+    """Decode UTF-8 text; return None if it is invalid or contains control characters.
 
-    What is not whole may end within a character, which is left out.
+    Non-breaking spaces, joiners and direction marks are allowed. If `is_whole` is false, an
+    incomplete last character is dropped.
     """
     try:
         text = getincrementaldecoder("utf-8")().decode(body, final=is_whole)

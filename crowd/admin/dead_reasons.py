@@ -1,7 +1,4 @@
-"""Why a consumer's letters are dead, counted by reason.
-
-Decides how many of them are looked at, and how often. Whoever wants each one asks for ``/api/dead``.
-"""
+"""Counts of each consumer's dead letters by reason, from a sample. ``/api/dead`` lists them all."""
 
 from __future__ import annotations
 
@@ -13,22 +10,21 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId
 
 LETTERS_MAX: Final = 200
-"""Letters of a consumer that are looked at, which takes two milliseconds: the first ones, of which most have the
-reason of all."""
+"""Letters sampled per consumer, which takes 2 ms. The first ones are usually representative."""
 
 LOOKS_MAX: Final = 8
-"""Consumers whose letters are looked at for one answer. The others have their turn with the next ones."""
+"""Maximum consumers sampled per call. The others are sampled by later calls."""
 
 
 class DeadReasons:
-    """The reasons, from one look to the next. In the reactor."""
+    """Caches each consumer's dead letter reasons until its counts change. Reactor thread only."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         self._known: dict[ConsumerId, tuple[Any, list[dict[str, Any]]]] = {}
 
     def all(self) -> dict[ConsumerId, list[dict[str, Any]]]:
-        """Return for each consumer its reasons, each with `count` and how often which `answers` were given."""
+        """Return each consumer's reasons, with a `count` and counts by status (`answers`)."""
         ledger, looks, found = self._ledger, LOOKS_MAX, {}
         for consumer in ledger.consumers:
             tally = ledger.letter_tally(consumer), ledger.letter_counts(consumer)

@@ -1,10 +1,8 @@
-"""What only the leader knows of deliveries, on any node: asked of it when somebody looks.
+"""Queries to the leader, so that any node can report on deliveries.
 
-Decides how often it is asked, how long that is remembered, and what is said while nobody can tell. Leaves
-what there is to tell to `crowd.delivery.dispatcher` and `crowd.admin.why`.
-
-A node asks for all consumers at most once a second, whoever looks, and for one message each time. The same
-question, about no message, asks any node how it is itself.
+Only the leader knows how deliveries are going. A follower queries it on demand: for the progress of
+all consumers at most once a second, however many clients poll, and for a single message on every
+request. The same RPC with a reserved position asks any node for its own status.
 """
 
 from __future__ import annotations
@@ -30,29 +28,30 @@ if TYPE_CHECKING:
     from crowd.raft.engine import Engine
 
 EVERY_S: Final = 1.0
-"""Between two questions for all consumers: as often as the dashboard looks."""
+"""Minimum interval between progress queries. It matches the dashboard's polling interval."""
 
 ANSWER_S: Final = 1.0
-"""How long an answer is waited for, which takes milliseconds. Whoever looks waits no longer than that."""
+"""Timeout of a query, and so the longest that a client waits. Replies take milliseconds."""
 
 OLD_S: Final = 3.0
-"""What is older is shown as old: three looks of the dashboard."""
+"""Age at which progress is shown as stale: three polls of the dashboard."""
 
 ASKED_MAX: Final = 256
-"""Questions under way. Each belongs to a connection of the admin port, which is for people."""
+"""Maximum queries in flight. Each belongs to an admin connection, and there are few of those."""
 
 SINCE: Final = 2
-"""The format whose nodes know the question (docs/internals/peer-protocol.md)."""
+"""First format version whose nodes support the query (docs/internals/peer-protocol.md)."""
 
 _ALL: Final = Position(0)
-"""Asks for all consumers: no message stands there."""
+"""Reserved position that requests the progress of all consumers. No message has it."""
 
 OF_NODE: Final = Position(INTEGER_MAX)
-"""Asks any node how it is itself. No message will ever stand there, so an older node knows of none."""
+"""Reserved position that requests a node's status. An older node treats it as an unknown message.
+"""
 
 
 class Silence(msgspec.Struct, frozen=True):
-    """Why the leader tells nothing, by a word for programs and a sentence for people; and what to do."""
+    """Why there is no report from the leader: a machine-readable kind, a reason and a remedy."""
 
     kind: str
     why: str
@@ -60,10 +59,10 @@ class Silence(msgspec.Struct, frozen=True):
 
 
 class Deliveries:
-    """The leader's knowledge, on this node. In the reactor's thread.
+    """Sends and serves queries about deliveries. Reactor thread only.
 
-    `own` is what this node's dispatcher says of each consumer; `explain`, to be set before anybody
-    asks, says all that this node knows of one message, ready for JSON.
+    `own` returns the local dispatcher's progress for each consumer. The `explain` attribute must be
+    set before the first query; it returns this node's JSON-ready explanation of one message.
     """
 
     _log = Logger()
@@ -73,22 +72,23 @@ class Deliveries:
     ) -> None:
         self.explain: Callable[[Position], Deferred[dict[str, Any]]] = lambda _: succeed({})
         self.own_word: Callable[[], bytes] = lambda: b""
-        """What this node says of itself to others that ask. To be set to what knows."""
+        """Returns this node's encoded status for peers. Set by `NodeWords`."""
         self._clock = clock
         self._engine = engine
         self._own = own
         self._number = 0
         self._asked: dict[int, tuple[Deferred[bytes], Timer]] = {}
         self._looking: list[Deferred[None]] = []
-        self._last = ("", float("-inf"))  # who was asked for all consumers last, and when
+        self._last = ("", float("-inf"))  # target and time of the last progress query
         self._told: dict[int, DeliveryProgress] = {}
         self._told_s = float("-inf")
         engine.ask_hooks.append(self._said)
 
-    # --- What is known ------------------------------------------------------------------------------
+    # --- Progress
+    # -----------------------------------------------------------------------------------
 
     def heard(self) -> Deferred[None]:
-        """Fire once `progress` is as new as it can be: at once, or in `ANSWER_S` at most."""
+        """Refresh `progress` from the leader if needed; fire within `ANSWER_S`."""
         leader, now_s = self._engine.raft.leader, self._clock.seconds()
         asked, at_s = self._last
         is_new = asked == leader and now_s < at_s + EVERY_S and not self._looking
@@ -104,7 +104,7 @@ class Deliveries:
         return looking
 
     def progress(self) -> tuple[DeliveryProgress, ...]:
-        """Return how delivery to each consumer goes, by what the leader said last; and how old that is."""
+        """Return each consumer's progress as the leader last reported it, with its age."""
         own, node = tuple(self._own()), self._engine.member.node
         if self._engine.raft.is_leader:
             return tuple(replace(each, leader=node, age_s=0.0) for each in own)
@@ -116,7 +116,7 @@ class Deliveries:
         self, own: DeliveryProgress, age_s: float, silence: Silence | None
     ) -> DeliveryProgress:
         told = self._told.get(own.consumer)
-        if told is None:  # it may be new, or one too many for one answer
+        if told is None:  # the consumer is new, or did not fit in the leader's reply
             why = (
                 silence.why if silence else f"{self._last[0]} leads, and has told nothing of it yet"
             )
@@ -129,7 +129,7 @@ class Deliveries:
 
     @property
     def silence(self) -> Silence:
-        """Say why there is no word of the leader's, as things are now."""
+        """The current reason why there is no report from the leader."""
         engine = self._engine
         leader = engine.raft.leader
         if leader is None:
@@ -162,10 +162,11 @@ class Deliveries:
             why = f"{leader} leads, and does not answer {engine.member.node}"
         return Silence("leader_silent", why, f"Ask {leader} itself (`--admin`), or wait a moment")
 
-    # --- Asking -------------------------------------------------------------------------------------
+    # --- Outgoing queries
+    # ---------------------------------------------------------------------------
 
     def explained(self, position: Position) -> Deferred[dict[str, Any]]:
-        """Fire with what the leader knows of a message; with what this node does, if that is not told."""
+        """Fire with the leader's explanation of a message, falling back to this node's."""
         if self._engine.raft.is_leader:
             return self.explain(position)
         return Deferred.fromCoroutine(self._explained(position))
@@ -175,12 +176,12 @@ class Deliveries:
         return found or await self.explain(position)
 
     def _ask(self, position: Position) -> Deferred[bytes]:
-        """Ask the leader; fire with its document, or with nothing if it does not answer in time."""
+        """Query the leader; fire with its reply, or ``b""`` if there is none in time."""
         leader = self._engine.raft.leader
         return succeed(b"") if leader is None else self.ask(leader, position)
 
     def ask(self, name: str, position: Position) -> Deferred[bytes]:
-        """Ask a peer; fire with its document, or with nothing if it does not answer in time."""
+        """Query a peer; fire with its reply, or ``b""`` if there is none in time."""
         number = self._number = self._number + 1
         if len(self._asked) >= ASKED_MAX or not self._engine.formats.knows(name, SINCE):
             return succeed(b"")
@@ -192,7 +193,7 @@ class Deliveries:
         return answered
 
     def _answered(self, number: int, document: bytes) -> None:
-        """End a question; one that ended before is nobody's any more."""
+        """Complete a query. A reply that arrives after the timeout is ignored."""
         asked = self._asked.pop(number, None)
         if asked is not None:
             answered, timer = asked
@@ -201,33 +202,34 @@ class Deliveries:
             answered.callback(document)
 
     def _take(self, document: bytes) -> None:
-        """Remember what the leader says of all consumers."""
+        """Cache the leader's progress report."""
         told = self._read(document, tuple[DeliveryProgress, ...])
         if told is not None:
             self._told = {each.consumer: each for each in told}
             self._told_s = self._clock.seconds()
 
     def _tell_all(self, _taken: None) -> None:
-        """Have all go on that look."""
+        """Wake all callers that wait for the progress query."""
         looking, self._looking = self._looking, []
         for each in looking:
             each.callback(None)
 
     def _read(self, document: bytes, kind: Any) -> Any:
-        """Return what the leader told; None if that is nothing, or a later crowd's that has changed."""
+        """Decode the leader's reply; None if it is empty or from an incompatible version."""
         try:
             return msgspec.json.decode(document, type=kind) if document else None
         except msgspec.MsgspecError as error:
             self._log.warn("cannot read what the leader tells: {error}", error=str(error))
             return None
 
-    # --- What peers say -----------------------------------------------------------------------------
+    # --- Incoming messages
+    # --------------------------------------------------------------------------
 
     def _said(self, name: str, message: Ask | Told) -> None:
         if isinstance(message, Told):
             self._answered(message.number, message.document)
         else:
-            # In a turn of its own: a question that goes wrong is logged, and ends no node.
+            # Use a separate reactor turn, so that an error is logged and does not stop the node.
             self._clock.callLater(0, self._tell, name, message)
 
     def _tell(self, name: str, message: Ask) -> None:
@@ -248,13 +250,13 @@ class Deliveries:
         self._log.failure("a question about deliveries failed", failure)
 
     def _all(self) -> bytes:
-        """Return what is told of all consumers."""
+        """Encode the progress of as many consumers as fit in `TOLD_BYTES_MAX`."""
         told = self.progress()
         while len(document := msgspec.json.encode(told)) > TOLD_BYTES_MAX:
-            told = told[: len(told) // 2]  # of the others is said that nothing is known
+            told = told[: len(told) // 2]  # the omitted consumers are shown as unknown
         return document
 
 
 def _listed(names: list[str]) -> str:
-    """Return names as a sentence has them."""
+    """Join names as in "a, b and c"."""
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))

@@ -1,7 +1,6 @@
-"""Messages that are erased, for people who ask for it: ``POST /api/erase``, and how far this node is.
+"""Handlers for ``/api/erase``: propose erasing messages, and report this node's progress.
 
-Decides what is refused before the log is asked, and what is told of each message. Leaves what an erasure does
-to the ledger, and this node's files to ``crowd/raft/erasing``.
+``crowd.raft.erasing`` removes the content from the node's files once the entry is applied.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
 
 _EXAMPLE: Final = '{"messages": ["5f0c21aa-00000000000004d2"]}'
 _NAMED: Final = 20
-"""Consumers named of one message."""
+"""Maximum consumers listed per message."""
 
 
 class EraseRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -44,7 +43,7 @@ def is_erasing(engine: Engine) -> bool:
 
 
 class ErasePages:
-    """Answers ``/api/erase``. In the reactor only."""
+    """Handlers for ``/api/erase``. Reactor thread only."""
 
     def __init__(
         self, engine: Engine, operator_commands: OperatorCommands, access_check: AccessCheck
@@ -54,7 +53,7 @@ class ErasePages:
         self._access_check = access_check
 
     def erase(self, request: Any) -> Reply:
-        """Answer ``POST /api/erase``: asked for, which promises nothing yet."""
+        """Handle ``POST /api/erase``. A 202 response means proposed, not yet committed."""
 
         def ask() -> Reply:
             wanted = self._access_check.body(request, EraseRequest, _EXAMPLE).messages
@@ -76,7 +75,7 @@ class ErasePages:
         return answered(ask)
 
     def show(self, request: Any, order: str) -> Reply:
-        """Answer ``GET /api/erase/ORDER``: whether this node heard of it, and what it has left to do."""
+        """Handle ``GET /api/erase/ORDER``: whether it is applied here, and the work left."""
         del request
         try:
             name = bytes.fromhex(order)
@@ -122,7 +121,7 @@ class ErasePages:
         return position
 
     def _waiting(self, position: Position) -> list[str]:
-        """Return who still waits for a message: it is not delivered to them any more."""
+        """Return the consumers that have not received a message, and will not once it is erased."""
         ledger = self._engine.ledger
         return [
             known.definition.name

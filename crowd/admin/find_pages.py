@@ -1,8 +1,7 @@
-"""Messages over the admin port: found by what is in them and what became of them, and shown whole.
+"""Handlers for ``/api/find``: search messages by content and state, or show one in full.
 
-Decides which query asks for what, and how an answer goes on for as long as there is something to say: one JSON object a
-line. Leaves who may ask to ``access_check`` (a message holds what a producer sent), what counts as found to ``sought``, and
-where messages are looked for to `Searches`.
+Results are streamed as newline-delimited JSON. Both endpoints require the token, because they
+return what producers sent.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 
 LIMIT_DEFAULT: Final = 100
 LIMIT_MAX: Final = 1_000_000
-"""Messages in one answer. None of them is kept, so this bounds nothing but a slip of the hand."""
+"""Maximum results per search. Results are not buffered, so this only catches typing errors."""
 
 WITHIN_S: Final = 60.0
 WITHIN_S_MAX: Final = 3_600.0
@@ -38,13 +37,13 @@ WITHIN_S_MAX: Final = 3_600.0
 _LINES: Final = (
     (b"Content-Type", b"application/x-ndjson"),
     (b"Cache-Control", b"no-store"),
-    (b"X-Accel-Buffering", b"no"),  # nginx would keep lines until it has many
+    (b"X-Accel-Buffering", b"no"),  # or nginx would buffer the stream
 )
 
 
 @implementer(IPushProducer)
 class _Answer:
-    """One answer while it goes on, at the pace of who reads it."""
+    """A streaming response that pauses its search while the client reads slowly."""
 
     def __init__(self, request: Any) -> None:
         self.done: Deferred[None] = Deferred(lambda _: self.stopProducing())
@@ -52,14 +51,14 @@ class _Answer:
         self._request = request
 
     def begin(self, search: EngineSearch) -> None:
-        """Send the head; lines follow."""
+        """Set the response headers and register for flow control."""
         self.search = search
         for name, value in _LINES:
             self._request.setHeader(name, value)
         self._request.registerProducer(self, True)
 
     def say(self, line: bytes | None) -> None:
-        """Send a line, or end with None."""
+        """Write one line, or end the response if `line` is None."""
         if line is not None:
             self._request.write(line)
             return
@@ -67,25 +66,25 @@ class _Answer:
         self._request.unregisterProducer()
         self.done.callback(None)
 
-    def pauseProducing(self) -> None:  # noqa: N802 - Twisted's
-        """Wait for who reads."""
+    def pauseProducing(self) -> None:  # noqa: N802 - Twisted interface
+        """Pause the search until the client catches up."""
         if self.search is not None:
             self.search.pause()
 
-    def resumeProducing(self) -> None:  # noqa: N802 - Twisted's
-        """Go on."""
+    def resumeProducing(self) -> None:  # noqa: N802 - Twisted interface
+        """Resume the search."""
         if self.search is not None:
             self.search.resume()
 
-    def stopProducing(self) -> None:  # noqa: N802 - Twisted's
-        """End the search: nobody reads any more."""
+    def stopProducing(self) -> None:  # noqa: N802 - Twisted interface
+        """Stop the search, because the client has disconnected."""
         search, self.search = self.search, None
         if search is not None:
             search.stop()
 
 
 class FindPages:
-    """Answers ``/api/find``, to who passes the `access_check`."""
+    """Handlers for ``/api/find``. All of them require the token."""
 
     _log = Logger()
 
@@ -94,7 +93,7 @@ class FindPages:
         self._access_check = access_check
 
     def find(self, request: Any) -> Reply | Deferred[None]:
-        """Answer ``GET /api/find``, for as long as that takes."""
+        """Handle ``GET /api/find``, streaming results until the search ends."""
         going_on = _Answer(request)
 
         def begin() -> Reply:
@@ -140,7 +139,7 @@ class FindPages:
         return position
 
     def show(self, request: Any, message: str) -> Reply | Deferred[Reply]:
-        """Answer ``GET /api/find/ID``."""
+        """Handle ``GET /api/find/ID``."""
         positions: list[Position] = []
 
         def look() -> Reply:

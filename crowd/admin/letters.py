@@ -1,7 +1,6 @@
-"""Letters, as operators see and change them: what stands between the admin port's pages and the log.
+"""Operator actions on letters: list and show them, and validate replays and purges.
 
-Decides which letters a selection means, and which changes are refused before the log is asked.
-Leaves how an order is worked through to ``orders``, and what a change does to the ledger.
+``crowd.admin.orders`` runs the resulting bulk jobs.
 """
 
 from __future__ import annotations
@@ -30,25 +29,26 @@ if TYPE_CHECKING:
     from crowd.raft.engine import Engine
 
 LOOKED_MAX: Final = 1_000
-"""Letters that are looked at for one answer: one costs some ten microseconds."""
+"""Maximum letters examined per page, at about 10 microseconds each."""
 
 FETCH_S: Final = 3.0
-"""How long an answer waits for a letter's bytes, from the disk or from a peer."""
+"""How long a request waits for a letter's payload from the disk or from a peer."""
 
 
 WAITING_MAX: Final = 64
-"""Answers that wait so at once: operators are few, and each holds no more than a letter."""
+"""Maximum requests waiting for payloads. Operators are few, and each request holds one letter."""
 
 
 Reason: TypeAlias = Literal["answer", "attempts", "age", "undeliverable", "operator", "window"]
 
 
 class Selection(msgspec.Struct, frozen=True):
-    """Which letters are meant: those for which all that is given is true.
+    """Filter for letters. A letter must match every criterion that is set.
 
-    Times are the log's, in microseconds since 1970: buried at or after ``since_us`` and before
-    ``until_us``. The message is at position ``first`` or later, and before ``end``. States are those
-    of `crowd find`: ``waiting`` selects parked and replayed letters, and no letter is ``delivered`` or ``rejected``.
+    The letter was created at or after ``since_us`` and before ``until_us`` (log time, in
+    microseconds since 1970). Its message is at position ``first`` or later, and before ``end``.
+    States are those of `crowd find`: ``waiting`` selects parked and replayed letters, and no letter
+    is ``delivered`` or ``rejected``.
     """
 
     consumer: str | None = None
@@ -61,12 +61,12 @@ class Selection(msgspec.Struct, frozen=True):
 
 
 class EngineLetters:
-    """Shows and changes the letters of a node's log. In the reactor only.
+    """Lists letters and starts jobs that replay or purge them. Reactor thread only.
 
-    Letters are meant by their numbers or by a selection of one consumer's. A change is an
-    *order*: it is worked through in slices, and its number is returned at once. It raises
-    ChangeRefusedError if it cannot be as things are, UnknownConsumerError and, for numbers,
-    UnknownLetterError.
+    Letters are specified by number, or by a `Selection` for one consumer. A job (an *order* in the
+    API) runs in slices, and its number is returned immediately. Starting one raises
+    ChangeRefusedError if the current state rules it out, UnknownConsumerError, or
+    UnknownLetterError for a number that does not exist.
     """
 
     def __init__(
@@ -80,15 +80,15 @@ class EngineLetters:
         self._waiting: list[Callable[[], None]] = []
         engine.letter_hooks.append(self._arrived)
 
-    # --- What is there ------------------------------------------------------------------------
+    # --- Reading ------------------------------------------------------------------------------
 
     def page(
         self, wanted: Selection, after: int, limit: int
     ) -> tuple[list[dict[str, Any]], int | None]:
-        """Return letters with numbers above `after`, rising, at most `limit`, ready for JSON.
+        """Return up to `limit` JSON-ready letters numbered above `after`, and a cursor.
 
-        And the number to go on after, or None if that was all. Fewer than `limit`, even none,
-        may come with a number to go on after. Raises UnknownConsumerError.
+        Letters are in ascending order. The cursor is the next `after`, or None at the end. A short
+        or empty page can still have a cursor. Raises UnknownConsumerError.
         """
         fits = self._fitting(wanted)
         found: list[dict[str, Any]] = []
@@ -110,9 +110,9 @@ class EngineLetters:
         return self._described(self._letter(number))
 
     def message(self, number: int) -> Deferred[bytes | None]:
-        """Fire with a letter's message in its stored form, or None if this node lacks it.
+        """Fire with a letter's encoded message, or None if this node does not have it.
 
-        It may have to be read from the disk or fetched from a peer, for `FETCH_S` at most.
+        Waits up to `FETCH_S` for a read from the disk or a fetch from a peer.
         """
         stored = self._engine.letter(number)
         if stored is not None or len(self._waiting) >= WAITING_MAX:
@@ -169,10 +169,10 @@ class EngineLetters:
             )
         return letter
 
-    # --- What is meant ------------------------------------------------------------------------
+    # --- Selecting ----------------------------------------------------------------------------
 
     def _fitting(self, wanted: Selection) -> Callable[[Letter], bool]:
-        """Return whether a letter is meant. Raises UnknownConsumerError."""
+        """Return a predicate for the selection. Raises UnknownConsumerError."""
         whose = None if wanted.consumer is None else self._ids(wanted.consumer)
 
         def fits(letter: Letter) -> bool:
@@ -188,19 +188,22 @@ class EngineLetters:
         return fits
 
     def _ids(self, name: str) -> AbstractSet[ConsumerId]:
-        """Return the consumers of this name, those that were removed among them."""
+        """Return the ids of all consumers with this name, including removed ones."""
         ids = {gone.id for gone in self._ledger.gone.values() if gone.name == name}
         there = self._ledger.consumer_id(name)
         if there is None and not ids:
-            consumer_of(self._ledger, name)  # says which there are
+            consumer_of(self._ledger, name)  # raises, listing the known consumers
         return ids if there is None else ids | {there}
 
-    # --- Orders -------------------------------------------------------------------------------
+    # --- Jobs ---------------------------------------------------------------------------------
 
     def replay(
         self, letters: tuple[int, ...] | Selection, *, to: str | None, rate: float | None
     ) -> int:
-        """Have letters delivered again, to their consumer or another one; `rate` is per second."""
+        """Start a job that redelivers letters; return its number.
+
+        `to` defaults to each letter's own consumer. `rate` is in letters per second.
+        """
         consumers = self._operator_commands.consumers
         target = None if to is None else consumer_of(self._ledger, to)
         if isinstance(letters, Selection):
@@ -213,8 +216,8 @@ class EngineLetters:
         return self._orders.begin("replay", work, rate=rate)
 
     def purge(self, letters: tuple[int, ...] | Selection, *, rate: float | None) -> int:
-        """Give letters up for good."""
-        _ = self._operator_commands.consumers  # refuses before the cluster is born
+        """Start a job that permanently deletes letters; return its number."""
+        _ = self._operator_commands.consumers  # raises until the cluster is bootstrapped
         if not isinstance(letters, Selection):
             for number in letters:
                 self._letter(number)
@@ -222,17 +225,17 @@ class EngineLetters:
         return self._orders.begin("purge", work, rate=rate)
 
     def orders(self) -> list[dict[str, Any]]:
-        """Return this node's orders, the newest last, ready for JSON."""
+        """Return JSON-ready descriptions of this node's jobs, oldest first."""
         return self._orders.describe()
 
     def stop(self, order: int) -> None:
-        """Have an order end where it is. Raises UnknownOrderError."""
+        """Stop a job without undoing its work. Raises UnknownOrderError."""
         self._orders.stop(order)
 
     def _check_replay(
         self, letter: Letter, target: ConsumerId | None, consumers: Mapping[ConsumerId, object]
     ) -> None:
-        """Refuse to replay what is still tried, or what nobody would get."""
+        """Refuse to replay a letter that is still being retried, or that has no target."""
         if letter.state == "parked":
             raise ChangeRefusedError(
                 f"found letter {letter.number} parked, which is still tried; expected a dead one"
@@ -244,7 +247,7 @@ class EngineLetters:
             )
 
     def _check_name(self, wanted: Selection) -> None:
-        """Refuse to replay to a consumer that is gone."""
+        """Refuse to replay to a consumer that was removed."""
         assert wanted.consumer is not None
         self._ids(wanted.consumer)
         if self._ledger.consumer_id(wanted.consumer) is None:
@@ -256,7 +259,7 @@ class EngineLetters:
         if not isinstance(letters, Selection):
             known = ((self._letter(number).position, number) for number in letters)
             return _Source(self._ledger, [number for _, number in sorted(known)])
-        # Where no state is said: those that are still to be delivered are not meant.
+        # Default to dead letters, so that those still awaiting delivery are left alone.
         wanted = msgspec.structs.replace(letters, state=letters.state or "dead")
         assert wanted.consumer is not None, "an order is about one consumer's letters"
         numbers = self._ledger.letters_in_order(self._ids(wanted.consumer))
@@ -264,9 +267,9 @@ class EngineLetters:
 
 
 class _Source:
-    """Letters that an order means, in the order of their messages: so they are delivered again.
+    """The letters of a job, sorted by message position, which is the order of redelivery.
 
-    They were there when the order began, so it ends, even if what it replays dies again.
+    The list is fixed when the job starts, so the job ends even if replayed letters fail again.
     """
 
     def __init__(
@@ -278,7 +281,7 @@ class _Source:
         self._fits = fits
 
     def slice(self, after: int, limit: int) -> tuple[Slice, int | None]:
-        """Return letters behind the first `after`, as `crowd.admin.orders.OrderWork` has it."""
+        """Return the next slice of letters; see `crowd.admin.orders.OrderWork.slice`."""
         through = after + limit
         found = (
             (number, self._ledger.letters.get(number)) for number in self._numbers[after:through]
@@ -288,7 +291,7 @@ class _Source:
 
 
 class _Replaying:
-    """Letters are delivered again, to `target` or to their own consumer."""
+    """`OrderWork` that redelivers letters to `target`, or else to their own consumer."""
 
     def __init__(self, source: _Source, ledger: Ledger, target: ConsumerId | None) -> None:
         self.slice = source.slice
@@ -298,13 +301,13 @@ class _Replaying:
 
     @property
     def problem(self) -> str | None:
-        """Which letters were left out, if any."""
+        """An explanation of the letters that were left out, or None."""
         if not self._orphaned:
             return None
         return f"{self._orphaned} more were not replayed because their consumer was removed; name another one with --to"
 
     def commands(self, part: Slice) -> list[Replay]:
-        """Return one command for each consumer; parked letters are still tried anyway."""
+        """Return one command per consumer. Parked letters are skipped: they are still retried."""
         aims: dict[ConsumerId, list[int]] = {}
         for number, letter in part.items():
             aim = letter.consumer if self._target is None else self._target
@@ -317,7 +320,10 @@ class _Replaying:
         ]
 
     def is_done(self, command: Replay | Purge, number: int) -> bool:
-        """Return whether a letter waits for the consumer, or is gone: delivered, or died anew."""
+        """Return whether a letter is queued for the target, or no longer exists.
+
+        It no longer exists if it was delivered, or failed again and became a new letter.
+        """
         assert isinstance(command, Replay)
         letter = self._ledger.letters.get(number)
         if letter is None:
@@ -326,7 +332,7 @@ class _Replaying:
 
 
 class _Purging:
-    """Letters are given up for good."""
+    """`OrderWork` that permanently deletes letters."""
 
     problem = None
 
@@ -335,10 +341,10 @@ class _Purging:
         self._ledger = ledger
 
     def commands(self, part: Slice) -> list[Purge]:
-        """Return one command for all."""
+        """Return a single command for the whole slice."""
         return [Purge(reason="operator", letters=tuple(sorted(part)))] if part else []
 
     def is_done(self, command: Replay | Purge, number: int) -> bool:
-        """Return whether a letter is gone."""
+        """Return whether a letter no longer exists."""
         del command
         return number not in self._ledger.letters

@@ -1,8 +1,4 @@
-"""Changes of members, and of what they must know, over the admin port: what is asked, and the answers.
-
-Decides which body asks for which change. Leaves who may ask to ``access_check``, to `EngineMembers` whether
-a change can be, and to the log whether it is.
-"""
+"""Handlers for membership changes (``/api/members``) and format upgrades (``/api/format``)."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ if TYPE_CHECKING:
     from crowd.http.server.reply import Reply
 
 ADDRESS_CHARACTERS_MAX: Final = 255
-"""What a command in the log may hold (`crowd.model.command`); a DNS name has at most 253."""
+"""The limit of a log command (`crowd.model.command`). A DNS name has at most 253 characters."""
 
 _EXAMPLE: Final = '{"name": "d", "address": "10.0.0.4:2105"}'
 
@@ -32,14 +28,14 @@ class Enrollment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class MemberPages:
-    """Answers ``/api/members`` and ``/api/format``, to who passes the `access_check`."""
+    """Handlers for ``/api/members`` and ``/api/format``. All of them require the token."""
 
     def __init__(self, members: EngineMembers, access_check: AccessCheck) -> None:
         self._members = members
         self._access_check = access_check
 
     def add(self, request: Any) -> Reply:
-        """Answer ``POST /api/members``."""
+        """Handle ``POST /api/members``."""
 
         def add() -> Reply:
             wanted = self._access_check.body(request, Enrollment, _EXAMPLE)
@@ -49,7 +45,7 @@ class MemberPages:
         return answered(add)
 
     def remove(self, request: Any, name: str) -> Reply:
-        """Answer ``DELETE /api/members/NAME``."""
+        """Handle ``DELETE /api/members/NAME``."""
 
         def remove() -> Reply:
             self._access_check.check(request)
@@ -58,7 +54,7 @@ class MemberPages:
         return answered(remove)
 
     def raise_format(self, request: Any) -> Reply:
-        """Answer ``POST /api/format``."""
+        """Handle ``POST /api/format``."""
 
         def ask() -> Reply:
             self._access_check.check(request)
@@ -74,7 +70,7 @@ class MemberPages:
 
 
 def _check(wanted: Enrollment) -> None:
-    """Raise ValueError with what was found and expected."""
+    """Raise ValueError if the name or the address is invalid."""
     try:
         NAME.parse(wanted.name)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Members, as operators change them: which changes are refused before the log is asked."""
+"""Operator actions on the cluster: validate and propose membership and format changes."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ _UNBORN: Final = "the cluster is not born yet; expected a leader, and its log"
 
 
 class EngineMembers:
-    """Changes the members of a node's cluster, and the log's format. In the reactor only.
+    """Proposes membership changes and log format upgrades. Reactor thread only.
 
-    All return once the change is asked for, which promises nothing: whether it is made shows
-    in the node's status. What is refused here is what could never have an effect, or would leave the
-    voters without a majority; the ledger decides again when the change stands in the log.
+    Methods return as soon as the change is proposed; the node's status shows whether it took
+    effect. A change is rejected here if it could never take effect, or would leave no majority of
+    voters connected. The ledger validates it again when it applies the entry.
     """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
     def enroll(self, name: str, address: str) -> None:
-        """Ask for a member to join or to move. Raises ChangeRefusedError."""
+        """Propose adding a member or changing its address. Raises ChangeRefusedError."""
         members = self._members()
         if name not in members and len(members) >= MEMBERS_MAX:
             raise ChangeRefusedError(f"found {len(members)} members; expected fewer, to add one")
@@ -49,7 +49,7 @@ class EngineMembers:
         self._engine.changes.enroll(name, address)
 
     def expel(self, name: str) -> None:
-        """Ask for a member to leave. Raises UnknownMemberError and ChangeRefusedError."""
+        """Propose removing a member. Raises UnknownMemberError or ChangeRefusedError."""
         members = self._members()
         if name not in members:
             names = ", ".join(sorted(members))
@@ -66,10 +66,10 @@ class EngineMembers:
         self._engine.changes.expel(name)
 
     def raise_format(self) -> int:
-        """Ask for the log to have the newest format that this node knows; return that.
+        """Propose the newest log format that this node supports; return its version.
 
-        Raises ChangeRefusedError while some member does not know it. If one comes that does not, the
-        asking ends.
+        Raises ChangeRefusedError if a member does not support it. The proposal is abandoned if such
+        a member appears later.
         """
         engine, formats = self._engine, self._engine.formats
         if engine.ledger.tag is None:

@@ -1,7 +1,6 @@
-"""What each node of the cluster says of itself, on any node: asked of all when somebody looks.
+"""Status reports of all nodes, collected on demand and cached.
 
-Decides what a node says, how often it is asked, and how long that is remembered. Leaves how a question travels to
-``deliveries``.
+The queries are sent through ``crowd.admin.deliveries``.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import msgspec
 from twisted.internet.defer import Deferred, gatherResults, succeed
 
 from crowd.admin.deliveries import EVERY_S, OF_NODE
-from crowd.node.alerts import Alert  # noqa: TC001  msgspec reads the types of `NodeWord`
+from crowd.node.alerts import Alert  # noqa: TC001  msgspec resolves the types of `NodeWord`
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class NodeWord(msgspec.Struct, frozen=True):
-    """What a node says of itself. Later versions may say more."""
+    """A node's report of its own status. Later versions may add fields."""
 
     name: str
     version: str
@@ -42,7 +41,7 @@ class NodeWord(msgspec.Struct, frozen=True):
 
 
 class NodeWords:
-    """What the nodes said last. In the reactor. `own` says what this one does."""
+    """Cache of each node's latest status. `own` returns this node's. Reactor thread only."""
 
     def __init__(
         self, clock: Clock, engine: Engine, deliveries: Deliveries, own: Callable[[], NodeWord]
@@ -56,7 +55,7 @@ class NodeWords:
         deliveries.own_word = lambda: msgspec.json.encode(own())
 
     def heard(self) -> Deferred[None]:
-        """Fire once all have answered that are connected, or had a second for it."""
+        """Query connected peers, at most once a second; fire when all reply or time out."""
         now_s = self._clock.seconds()
         if now_s < self._asked_s + EVERY_S:
             return succeed(None)
@@ -73,11 +72,11 @@ class NodeWords:
         try:
             self._heard[name] = self._clock.seconds(), msgspec.json.decode(document, type=NodeWord)
         except msgspec.MsgspecError:
-            # An older crowd, which does not know the question, or nobody in time: what it said before is over.
+            # The peer timed out or is too old for this query. Its previous status is stale.
             self._heard.pop(name, None)
 
     def last(self, name: str) -> tuple[float | None, NodeWord | None]:
-        """Return what a node said last, and how many seconds ago; None for what it never did."""
+        """Return the age in seconds and a node's latest status, or ``(None, None)``."""
         if name == self._engine.member.node:
             return 0.0, self._own()
         at_s, word = self._heard.get(name, (None, None))

@@ -1,10 +1,8 @@
-"""What operators ask of the log: offered until it was heard, and for so long at most.
+"""Proposal of operators' commands, retried until applied or timed out.
 
-Decides how long an order is offered again. Leaves what a change is to who asks, and whether it is
-made to the log.
-
-Whether the ledger is as the order wants it says nothing: another order may be under way, and have
-it otherwise a moment later. So each is heard once, in the order in which the log has them.
+Each command carries a random request id, and the ledger applies each id once, in log order.
+Completion is detected by that id and not by the resulting state, because a concurrent command may
+change the state again a moment later.
 """
 
 from __future__ import annotations
@@ -25,15 +23,16 @@ if TYPE_CHECKING:
     from crowd.raft.engine import Engine
 
 PATIENCE_S: Final = 60.0
-"""An election takes a few seconds. Whoever asked more than a minute ago asks again, or does not
-expect it any more; a change that came hours later would surprise."""
+"""How long a command is retried. An election takes a few seconds. After a minute the operator has
+retried or given up, and a change applied hours later would be a surprise.
+"""
 
 
 class OperatorCommands:
-    """Asks a node's log for changes. In the reactor only."""
+    """Proposes operators' commands to the log. Reactor thread only."""
 
     def __init__(self, engine: Engine, seconds: Callable[[], float], chance: random.Random) -> None:
-        """Ask for changes of this `engine`; `seconds` is a monotonic clock, orders are named by `chance`."""
+        """Use `seconds` as the monotonic clock, and `chance` to generate request ids."""
         self._engine = engine
         self.ledger = engine.ledger
         self._seconds = seconds
@@ -41,7 +40,7 @@ class OperatorCommands:
 
     @property
     def consumers(self) -> Mapping[ConsumerId, Consumer]:
-        """The ledger's consumers. Raises ChangeRefusedError before the cluster is born."""
+        """The ledger's consumers. Raises ChangeRefusedError before the cluster's bootstrap."""
         if self.ledger.tag is None:
             raise ChangeRefusedError("the cluster is not born yet; expected a leader, and its log")
         return self.ledger.consumers
@@ -52,11 +51,11 @@ class OperatorCommands:
         command: Define | Control | Replay | Purge | Dismiss | Skip | Erase,
         needless: Callable[[], bool] = lambda: False,
     ) -> bytes:
-        """Have `command` offered until it was heard, or is `needless`; for `PATIENCE_S` at most.
+        """Propose `command` until it is applied, `needless` is true or `PATIENCE_S` passes.
 
-        Returns the order's name, by which a ledger `has_heard` it.
-        It takes the place of what was asked for under the same `name`. Raises
-        ChangeRefusedError for a command that no leader would take, or some member not understand.
+        Returns the request id, for `Ledger.has_heard`. Replaces any pending proposal with the same
+        `name`. Raises ChangeRefusedError if the command is invalid, or a member would not
+        understand it.
         """
         once = Once(self._chance.randbytes(ORDER_BYTES), command)
         try:

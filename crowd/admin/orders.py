@@ -1,11 +1,11 @@
-"""Orders: an operator's changes of many letters, worked through a slice at a time.
+"""Bulk jobs that replay or purge letters, one slice at a time. The API calls them orders.
 
-Decides how much is asked of the log at once and when the next slice follows: once the ledger
-shows the last one, and not before an order's pace lets it. Leaves which letters are meant, and
-what is done to them, to ``letters``.
+The next slice is proposed once the ledger reflects the previous one and the job's rate limit allows
+it. ``crowd.admin.letters`` selects the letters and builds the commands.
 
-An order lives on the node that was asked, and ends with it. What it has not reached then is as
-it was, and the same order again goes on there: it looks at letters as they are.
+A job exists only in the memory of the node that received the request. If that node stops, the
+remaining letters are unchanged. Repeating the request continues the work, because a job selects
+letters by their current state.
 """
 
 from __future__ import annotations
@@ -28,40 +28,40 @@ if TYPE_CHECKING:
     from crowd.model.command import Purge
 
 SLICE_MAX: Final = 500
-"""Letters of one slice. Looking at one costs some ten microseconds, and a slice is one turn's."""
+"""Maximum letters per slice. A slice takes one reactor turn, about 10 microseconds per letter."""
 
 ORDERS_MAX: Final = 16
-"""Orders that are worked through at once, and as many that have ended and are still shown."""
+"""Maximum running jobs, and also the number of finished jobs that are kept for display."""
 
 LOOK_S: Final = 0.1
-"""How often an order looks whether the ledger shows its slice: a slice takes about a commit."""
+"""Interval at which a job polls the ledger for its slice, which takes about one commit."""
 
 Slice: TypeAlias = "dict[int, Letter]"
-"""Letters by their numbers, in the order in which they have their turn."""
+"""Letters by number, in processing order."""
 
 
 class OrderWork(Protocol):
-    """What an order does, of which letters."""
+    """The letters of a job, and the commands that process them."""
 
     @property
     def problem(self) -> str | None:
-        """Which letters were left out, if any. An order that left some out has not succeeded."""
+        """An explanation of the letters that were left out, or None. If set, the job failed."""
 
     def slice(self, after: int, limit: int) -> tuple[Slice, int | None]:
-        """Return letters behind the first `after`, of at most `limit` that are looked at.
+        """Examine up to `limit` letters from offset `after`.
 
-        And how many to go on after, or None if that was all.
+        Returns those that match, and the next offset or None at the end.
         """
 
     def commands(self, part: Slice) -> list[Replay] | list[Purge]:
-        """Return what is asked of the log for letters of a slice."""
+        """Return the commands to propose for a slice."""
 
     def is_done(self, command: Replay | Purge, number: int) -> bool:
-        """Return whether the ledger shows what a command asks for one letter."""
+        """Return whether the ledger reflects `command` for the letter `number`."""
 
 
 class _Order:
-    """One order. ``problem`` says why it ended before its end."""
+    """The state of one job. ``problem`` is the reason why it did not complete."""
 
     def __init__(self, number: int, kind: str, work: OrderWork, rate: float | None) -> None:
         self.number = number
@@ -77,7 +77,7 @@ class _Order:
 
 
 class Orders:
-    """This node's orders. In the reactor only."""
+    """Runs this node's letter jobs. Reactor thread only."""
 
     _log = Logger()
 
@@ -88,9 +88,9 @@ class Orders:
         self._last = 0
 
     def begin(self, kind: str, work: OrderWork, *, rate: float | None) -> int:
-        """Work an order through, at most `rate` letters a second; return its number.
+        """Start a job, limited to `rate` letters per second; return its number.
 
-        Raises ChangeRefusedError while there are `ORDERS_MAX` of them.
+        Raises ChangeRefusedError if `ORDERS_MAX` jobs are running.
         """
         working = [order for order in self._orders.values() if not order.ended]
         if len(working) >= ORDERS_MAX:
@@ -104,7 +104,7 @@ class Orders:
         return order.number
 
     def describe(self) -> list[dict[str, Any]]:
-        """Return the orders, the newest last, ready for JSON."""
+        """Return JSON-ready descriptions of the jobs, oldest first."""
         return [
             {
                 "order": order.number,
@@ -118,7 +118,7 @@ class Orders:
         ]
 
     def stop(self, number: int) -> None:
-        """Have an order end where it is. Raises UnknownOrderError."""
+        """Stop a job without undoing its work. Raises UnknownOrderError."""
         order = self._orders.get(number)
         if order is None:
             raise UnknownOrderError(f"found no order {number} here; expected one of this node's")
@@ -126,13 +126,13 @@ class Orders:
             self._end(order, "stopped")
 
     def close(self) -> None:
-        """End all orders: the node stops."""
+        """Stop all jobs at shutdown."""
         for order in self._orders.values():
             if not order.ended:
                 self._end(order, "the node stops")
 
     def _go_on(self, order: _Order) -> None:
-        """Ask for what is next, or look for it in a later turn, or end."""
+        """Propose the next command, schedule the next slice, or finish the job."""
         order.timer = None
         if not order.commands and order.after is not None:
             limit = SLICE_MAX if order.rate is None else max(1, min(SLICE_MAX, int(order.rate)))
@@ -160,7 +160,7 @@ class Orders:
     def _look(
         self, order: _Order, command: Replay | Purge, is_done: Callable[[], bool], asked_s: float
     ) -> None:
-        """Go on once the ledger shows what was asked at `asked_s`, and not too soon."""
+        """Poll until the command proposed at `asked_s` takes effect; then continue at the rate."""
         waited_s = self._clock.seconds() - asked_s
         count = len(command.letters)
         if is_done():

@@ -1,7 +1,7 @@
-"""The whole cluster on one page, as any node knows it: what is wrong, the consumers, the nodes.
+"""Cluster overview for the dashboard: alerts, consumers and nodes, as any node sees them.
 
-Decides what belongs together there. Leaves what is wrong to `crowd.node.alerts`, what the leader knows to
-``deliveries``, what each node says of itself to ``node_words``, and how it looks to the page.
+Combines ``crowd.node.alerts``, the leader's delivery progress (``crowd.admin.deliveries``) and each
+node's status (``crowd.admin.node_words``).
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 
 
 class Overview:
-    """The cluster, ready for JSON. In the reactor; reads only.
+    """Builds the JSON-ready cluster overview. Read-only; reactor thread only.
 
-    `readiness` returns the parts of ``/readyz``, `loose_ends` which routes and consumers do not fit
-    together, and `connections` how many producers are connected.
+    `readiness` returns the checks of ``/readyz``, `loose_ends` the warnings about mismatched routes
+    and consumers, and `connections` the number of producer connections.
     """
 
     def __init__(
@@ -66,16 +66,16 @@ class Overview:
         self._reasons = DeadReasons(engine.ledger)
 
     def heard(self) -> Deferred[None]:
-        """Fire once this node knows, as well as it can, how the others are and what the leader does."""
+        """Refresh the peers' statuses and the leader's progress; fire when both are done."""
         asked = gatherResults([self._deliveries.heard(), self._nodes.heard()])
         return asked.addCallback(lambda _: None)
 
     def plots(self) -> dict[str, Any]:
-        """Return the last hours, as this node saw them."""
+        """Return this node's time series for the last few hours."""
         return {"node": self._engine.member.node, **self._history.plots()}
 
     def describe(self) -> dict[str, Any]:
-        """Return the cluster as it is now."""
+        """Return the current overview."""
         engine, ledger = self._engine, self._engine.ledger
         accepted_per_s, rates = self._history.rates()
         consumers, of_consumers = self._consumers(rates)
@@ -103,7 +103,7 @@ class Overview:
     def _consumers(
         self, rates: dict[Any, tuple[float, float]]
     ) -> tuple[list[dict[str, Any]], list[Alert]]:
-        """Return each consumer, and what is wrong with them."""
+        """Return a description of each consumer, and the consumers' alerts."""
         ledger, ages_s = self._engine.ledger, self._oldest.ages_s()
         reasons = self._reasons.all()
         told = {each.consumer: each for each in self._deliveries.progress()}
@@ -131,13 +131,16 @@ class Overview:
         return found, alerts
 
     def _members(self) -> tuple[list[dict[str, Any]], list[Alert]]:
-        """Return each node, and what is wrong with them; who is away is no news while there is no majority."""
+        """Return a description of each node, and the nodes' alerts.
+
+        Without a leader, absent nodes get no alert of their own.
+        """
         engine, membership = self._engine, self._engine.membership
         found: list[dict[str, Any]] = []
         alerts = []
         names = membership.names
         if membership.standing is MembershipState.OUTSIDER:
-            names = (engine.member.node,)  # of the others it knows what was true once
+            names = (engine.member.node,)  # a non-member's list of members is outdated
             alerts.append(of_outsider(engine.member.node))
         elif engine.raft.leader is None:
             silence = self._deliveries.silence
@@ -166,7 +169,7 @@ class Overview:
         return found, alerts
 
     def _own_word(self) -> NodeWord:
-        """Return what this node says of itself."""
+        """Return this node's status report."""
         engine, space = self._engine, self._engine.room.space
         parts = {part: (well, words) for part, well, words in self._readiness()}
         return NodeWord(

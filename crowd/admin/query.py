@@ -1,4 +1,4 @@
-"""What a query of the admin port says, each value once; what it does not know is refused. Pure."""
+"""Strict parsing of admin query strings: repeated and unknown keys are rejected. No I/O."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Query:
-    """A query's values, each once; ``close`` it when all are read: what is left is unknown."""
+    """Reader for query parameters. Call `close` after the last read to reject unknown keys."""
 
     def __init__(self, values: dict[bytes, list[bytes]]) -> None:
         self._values = dict(values)
         self._known: list[str] = []
 
     def text(self, key: str) -> str | None:
-        """Return a value, or None if it was left out; raise ValueError if it stands twice."""
+        """Return a parameter, or None if it is absent; raise ValueError if it is repeated."""
         self._known.append(key)
         values = self._values.pop(key.encode("ascii"), [])
         if len(values) > 1:
@@ -33,32 +33,32 @@ class Query:
         return values[0].decode("utf-8", "replace") if values else None
 
     def one_of(self, key: str, known: tuple[str, ...]) -> Any:
-        """Return a value that must be among `known`."""
+        """Return a parameter that must be in `known`, or None if it is absent."""
         text = self.text(key)
         if text is not None and text not in known:
             raise ValueError(f"{key}: found {shown(text)}; expected one of {', '.join(known)}")
         return text
 
     def number(self, key: str, default: int, least: int, most: int) -> int:
-        """Return a whole number from `least` to `most`."""
+        """Return an integer parameter between `least` and `most`, inclusive."""
         text = self.text(key)
         if text is None:
             return default
-        # The length first: Python refuses to read numbers of thousands of digits, in its words.
+        # Check the length first: int() rejects thousands of digits with an error text of its own.
         good = text.isascii() and text.isdecimal() and len(text) <= 19
         if not good or not least <= int(text) <= most:
             raise ValueError(f"{key}: found {shown(text)}; expected from {least} to {most}")
         return int(text)
 
     def close(self) -> None:
-        """Raise ValueError for a key that nothing has asked for."""
+        """Raise ValueError if any parameter has not been read."""
         for key in self._values:
             known = ", ".join(self._known)
             raise ValueError(f"{shown(key)}: found an unknown key; expected one of {known}")
 
 
 class Period(msgspec.Struct, frozen=True):
-    """Messages from ``since_us`` to before ``until_us``, and from position ``first`` to before ``end``."""
+    """Half-open ranges of time (``since_us``, ``until_us``) and position (``first``, ``end``)."""
 
     since_us: int
     until_us: int
@@ -89,11 +89,11 @@ def asked_period(
 
 
 def asked_time_us(key: str, text: str | None, default: int) -> int:
-    """Return a time as microseconds since 1970; raise ValueError if it is none."""
+    """Parse an ISO 8601 time with a zone into microseconds since 1970. Raises ValueError."""
     if text is None:
         return default
     try:
-        # Taking one without a zone from one that has it is a TypeError.
+        # Subtracting from a time without a zone raises TypeError.
         moment_us = (datetime.fromisoformat(text) - _EPOCH) // timedelta(microseconds=1)
     except (ValueError, TypeError, OverflowError):
         raise ValueError(

@@ -1,8 +1,4 @@
-"""Replays over the admin port: counted beforehand, begun, shown, paused and cancelled.
-
-Decides which request asks for what, and how it is answered. Leaves who may ask to ``access_check``, and what a
-replay is to `EngineReplays`.
-"""
+"""Handlers for ``/api/replays``: preview, start, list, pause, resume and cancel replays."""
 
 from __future__ import annotations
 
@@ -27,7 +23,7 @@ _EXAMPLE: Final = '{"consumer": "crm", "since": "2026-11-24T10:00:00Z"}'
 
 
 class ReplayPages:
-    """Answers ``/api/replays``."""
+    """Handlers for ``/api/replays``."""
 
     _log = Logger()
 
@@ -36,7 +32,7 @@ class ReplayPages:
         self._access_check = access_check
 
     def show(self, request: Any) -> Reply:
-        """Answer ``GET /api/replays``. Search texts are shown only with the token."""
+        """Handle ``GET /api/replays``. Search texts are shown only with the token."""
         found = self._replays.describe()
         if not self._access_check.knows(request):
             for replay in found["replays"]:
@@ -44,7 +40,7 @@ class ReplayPages:
         return told(200, found)
 
     def count(self, request: Any) -> Reply | Deferred[Reply]:
-        """Answer ``POST /api/replays/count``, which changes nothing, in some seconds at most."""
+        """Handle ``POST /api/replays/count``, a dry run that takes at most a few seconds."""
         counting: list[Deferred[dict[str, Any]]] = []
 
         def ask() -> Reply:
@@ -55,7 +51,7 @@ class ReplayPages:
         return counting[0].addCallback(partial(told, 200)) if counting else reply
 
     def begin(self, request: Any) -> Reply:
-        """Answer ``POST /api/replays``."""
+        """Handle ``POST /api/replays``."""
 
         def ask() -> Reply:
             begun = self._replays.begin(self._wanted(request))
@@ -66,7 +62,7 @@ class ReplayPages:
         return answered(ask)
 
     def change(self, request: Any, name: str, change: str) -> Reply:
-        """Answer ``POST /api/replays/NAME/CHANGE``."""
+        """Handle ``POST /api/replays/NAME/CHANGE``."""
 
         def ask() -> Reply:
             self._access_check.words(request, Nothing)

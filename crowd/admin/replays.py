@@ -1,7 +1,7 @@
-"""Replays, as operators see and ask for them: a period of the log for one consumer once more.
+"""Operator actions on replays, which redeliver a range of the log to one consumer.
 
-Decides which messages a period means, and what is told of a replay beforehand, under way and afterwards. Leaves how
-one is defined to ``crowd/config/replays``, what it takes to the ledger, and deliveries to the dispatcher.
+Resolves a period to log positions, previews the replay, and reports its progress. A replay is a
+temporary consumer, whose definition ``crowd.config.replays`` builds.
 """
 
 from __future__ import annotations
@@ -37,28 +37,28 @@ if TYPE_CHECKING:
     from crowd.raft.engine import Engine
 
 RATE: Final = "100/s"
-"""Where none is named, or the consumer's own if that is lower: most services have as much to spare."""
+"""Default rate, unless the consumer's own limit is lower. Most services have this much to spare."""
 
 MARK: Final = ".replay-"
-"""In the name of every replay. No consumer in a file has a dot in its name."""
+"""Part of every replay's name. It cannot collide: configured consumers' names contain no dot."""
 
 ENDED_SHOWN: Final = 10
 
 COUNT_WITHIN_S: Final = 3.0
-"""How long somebody waits to hear how many messages a filter means, before it is left open."""
+"""Time limit for counting a text filter's matches. After it the count is reported as unknown."""
 
 LOOKED_THROUGH_PER_S: Final = 10_000
-"""Messages that a replay's filter passes over in a second on a leader that has other work, too: for an estimate."""
+"""Messages per second that a replay's filter scans on a busy leader. Used for time estimates."""
 
 COUNTED_MAX: Final = 10_000
-"""So many are counted: each takes the reactor some 30 microseconds."""
+"""Maximum matches counted. Each costs the reactor about 30 microseconds."""
 
 
 class ReplayRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Which messages, for whom, and how fast: the body of ``POST /api/replays``.
+    """The body of ``POST /api/replays``.
 
-    ``since`` and ``until`` are times, or messages' ids: from that one on, and up to the one before it. ``text``
-    is in the body, as `crowd find` looks for it.
+    ``since`` (inclusive) and ``until`` (exclusive) are times or message ids. ``text`` is matched
+    against the message body, as in `crowd find`.
     """
 
     consumer: str
@@ -70,9 +70,10 @@ class ReplayRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class EngineReplays:
-    """Counts, begins and shows a node's replays. In the reactor only.
+    """Previews, starts, controls and describes replays. Reactor thread only.
 
-    What is asked for is refused with ValueError or ChangeRefusedError; that it is done shows in `describe`.
+    Invalid requests raise ValueError or ChangeRefusedError. Methods return as soon as the change is
+    proposed; `describe` shows whether it took effect.
     """
 
     def __init__(
@@ -80,24 +81,22 @@ class EngineReplays:
         progress: Callable[[], Iterable[DeliveryProgress]], chance: random.Random,
         searches: Searches | None = None,
     ) -> None:  # fmt: skip
-        """Ask through `operator_commands`; `progress` says how deliveries go, `chance` names replays.
-
-        `searches` count what a filter means.
-        """
+        """Use `chance` to name replays, and `searches` to count a text filter's matches."""
         self._searches = searches
         self._engine = engine
         self._operator_commands = operator_commands
         self._progress = progress
         self._chance = chance
 
-    # --- Asked for ----------------------------------------------------------------------------------
+    # --- Requests
+    # -----------------------------------------------------------------------------------
 
     def count(self, wanted: ReplayRequest) -> dict[str, Any]:
-        """Return how many messages a replay would have, its risks, and how far back the log goes."""
+        """Preview a replay: its message count, its risks, and how far back the log goes."""
         return self._foreseen(wanted, self._definition(wanted))
 
     def counted(self, wanted: ReplayRequest) -> Deferred[dict[str, Any]]:
-        """Fire with what `count` returns, for only the messages that match the text if they are found in time."""
+        """Fire with the preview of `count`, narrowed to the text's matches if found in time."""
         definition = self._definition(wanted)
         found = self._foreseen(wanted, definition)
         if wanted.text is None or not found["messages"]:
@@ -132,7 +131,7 @@ class EngineReplays:
             looked = told.get("looked")
             if looked is not None:
                 is_whole = looked["end"] == "all" and not looked["unread"]
-            elif told["position"] <= last and told["route"] is not None:  # or only a letter is left
+            elif told["position"] <= last and told["route"] is not None:  # letters have no route
                 is_taken = not routes or told["route"] in routes
                 if is_taken and not ledger.is_rejected(told["position"]):
                     matches.append(told["position"])
@@ -145,7 +144,7 @@ class EngineReplays:
         return done
 
     def begin(self, wanted: ReplayRequest) -> dict[str, Any]:
-        """Have a replay begin; return what `count` does, and its name."""
+        """Propose a replay; return its name and its preview."""
         definition = self._definition(wanted)
         if self._engine.room.is_tight:
             raise ChangeRefusedError(
@@ -161,14 +160,14 @@ class EngineReplays:
         return {"name": definition.name, **foreseen}
 
     def control(self, name: str, action: Literal["pause", "resume"]) -> None:
-        """Have a replay rest, or go on. Raises UnknownConsumerError."""
+        """Propose pausing or resuming a replay. Raises UnknownConsumerError."""
         replay = self._replay(name)
         self._operator_commands.ask(
             f"control of {name}", Control(consumer=replay.id, action=action)
         )
 
     def cancel(self, name: str) -> dict[str, Any]:
-        """Have a replay end where it is; return what to ask for to take it up again there."""
+        """Propose cancelling a replay; return its backlog and a request that would continue it."""
         replay = self._replay(name)
         self._operator_commands.ask(
             f"removal of {name}", Dismiss(consumer=replay.id, backlog="drop")
@@ -196,7 +195,8 @@ class EngineReplays:
         known = self._operator_commands.consumers.values()
         return [each for each in known if each.replay_of is not None]
 
-    # --- Which messages -----------------------------------------------------------------------------
+    # --- Selecting messages
+    # -------------------------------------------------------------------------
 
     def _definition(self, wanted: ReplayRequest) -> ConsumerDefinition:
         ledger = self._engine.ledger
@@ -216,12 +216,13 @@ class EngineReplays:
         first = (
             ledger.replayable_after + 1 if wanted.since is None else self._position(wanted.since)
         )
-        # What it is still to have comes anyway; of a route that it does not take, nothing does.
+        # Stop before the pending messages, which are delivered anyway, unless the routes are ones
+        # that the consumer does not subscribe to.
         last = int(ledger.tip if takes == {0} else of.last_settled)
         if wanted.until is not None:
             last = min(last, self._position(wanted.until) - 1)
         if last < 1:
-            first, last = 2, 1  # none at all
+            first, last = 2, 1  # an empty range
         routes = tuple(wanted.routes) or of.definition.routes
         own = of.definition.rate or RATE
         rate = plain_rate(wanted.rate) if wanted.rate else min(own, RATE, key=rate_per_s)
@@ -231,7 +232,7 @@ class EngineReplays:
         )  # fmt: skip
 
     def _new_name(self, consumer: str) -> str:
-        """Return a name that no replay has had, as far as is known: other nodes draw some, too."""
+        """Return an unused replay name. It is random because other nodes also generate names."""
         ledger = self._engine.ledger
         known = {each.name for each in ledger.gone.values()}
         while True:
@@ -314,18 +315,18 @@ class EngineReplays:
             return False
         try:
             return (ledger.ids.position(since) or 0) <= ledger.replayable_after
-        except ValueError:  # a time
+        except ValueError:  # `since` is a time, not an id
             return time_us(since) < (self._log_from_us or ledger.log_time_us)
 
     @property
     def _log_from_us(self) -> int | None:
-        """When the oldest message came that is surely still there; None if there is none."""
+        """The acceptance time of the oldest replayable message, or None if there is none."""
         ledger = self._engine.ledger
         first = ledger.replayable_after + 1
         return self._accepted_us(first) if first <= ledger.tip else None
 
     def _position(self, text: str) -> int:
-        """Return the first position from a time on, or that of a message's id."""
+        """Return the position of a message id, or the first position at or after a time."""
         ledger = self._engine.ledger
         try:
             position = ledger.ids.position(text)
@@ -339,7 +340,7 @@ class EngineReplays:
         return position
 
     def _accepted_us(self, position: int) -> int:
-        """Return when a message was accepted that the log has, in microseconds since 1970."""
+        """Read a message's acceptance time from the log, in microseconds since 1970."""
         index, journal = self._engine.ledger.place(Position(position)).index, self._engine.journal
         if index < journal.first_index:
             raise ChangeRefusedError(
@@ -357,10 +358,11 @@ class EngineReplays:
     def _id(self, position: int) -> str:
         return self._engine.ledger.ids.of(Position(position))
 
-    # --- Shown --------------------------------------------------------------------------------------
+    # --- Reporting
+    # ----------------------------------------------------------------------------------
 
     def describe(self) -> dict[str, Any]:
-        """Return the replays that there are, and those that ended last, ready for JSON."""
+        """Return JSON-ready descriptions of the current and the recently ended replays."""
         delivering = {progress.consumer: progress for progress in self._progress()}
         ledger = self._engine.ledger
         there = [each for each in ledger.consumers.values() if each.replay_of is not None]
@@ -379,7 +381,7 @@ class EngineReplays:
             troubles.append(progress.held)
         state = "done" if not replay.backlog else "paused" if replay.paused else "replaying"
         messages, per_s = replay.own - replay.skipped, progress.per_s if progress else 0.0
-        # Of those that are left a filter may mean few.
+        # No time estimate with a filter: it may match few of the remaining messages.
         moves = per_s and state == "replaying" and not replay.is_choosy
         return {
             "name": replay.definition.name,
@@ -398,7 +400,7 @@ class EngineReplays:
 
 
 def _checked(text: str | None) -> str | None:
-    """Return a filter's text; raise ValueError if the log does not take it."""
+    """Return a filter's text; raise ValueError if it is not valid in a log command."""
     if text is not None:
         try:
             options.REPLAY_TEXT.kind.parse(text)

@@ -1,11 +1,11 @@
-"""Searches: what operators look for among the messages that this node has, in its log and among its letters.
+"""Message search over this node's log and letters, for `crowd find`.
 
-Decides where is looked, in which order, and what is said of what is found. Leaves what counts as found to
-``sought``, and reading the log to another process (``searcher``), which is asked for a stretch at a time: between
-two, producers and deliveries have the reactor. Nothing is stored for it, and any node can do it, a leader or none.
+A child process (``crowd.admin.searcher``) reads the log files one extent at a time and applies the
+filter (``crowd.admin.sought``). Between extents the reactor is free for producers and deliveries.
+There is no search index, and any node can search, leader or not.
 
-Messages come in the order of their positions. A letter whose message the log still has is found there; one that the log
-let go is looked at in its place among the others.
+Results are in position order. A letter whose message is still in the log is found there. Letters
+whose entries were compacted are merged into the results by position.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId
 
 SEARCHES_MAX: Final = 2
-"""At once, on one node: each has a process of some 40 MB. Two people may be on call."""
+"""Maximum concurrent searches per node. Each needs a 40 MB process; two people may be on call."""
 
 STRETCH_BYTES: Final = 4 << 20
-"""Read at once: some 10 ms of the other process, so it soon hears that nobody listens any more."""
+"""Bytes read per request: about 10 ms of work, so a cancelled search stops promptly."""
 
 WAITING_AT_ONCE: Final = 4_096
-"""Positions that are asked of the ledger at once where only those that wait are meant: a millisecond."""
+"""Pending positions fetched from the ledger per step of a search for waiting messages (1 ms)."""
 
 NEAR: Final = 16
-"""Of two waiting messages that are nearer, what is between them is read, too."""
+"""Waiting messages at most this many positions apart are read as one range."""
 
 TURN_S: Final = 0.005
-"""For which a search keeps the reactor at once, but for a single step of it."""
+"""How long a search may occupy the reactor before it yields. One step may overrun this."""
 
 TELL_EVERY_S: Final = 1.0
 
@@ -59,15 +59,18 @@ _LETTER_STATES: Final = frozenset({"dead", "parked", "replay"})
 
 
 State: TypeAlias = tuple[str, str, int | None]
-"""A consumer's name, what became of a message for it, and the message's letter, if it is one."""
+"""A consumer's name, a message's state for that consumer, and its letter number if any."""
 
 
 class _EndedError(Exception):
-    """A search is over."""
+    """Unwinds the coroutine of a search that has ended."""
 
 
 class Searches:
-    """Looks for messages on one node. `start` starts the other process, as in ``checks``. In the reactor."""
+    """Starts and tracks this node's searches. Reactor thread only.
+
+    `start` spawns the child process and returns a function that kills it.
+    """
 
     def __init__(
         self, clock: Clock, engine: Any, letters: EngineLetters,
@@ -81,17 +84,17 @@ class Searches:
 
     @property
     def ids(self) -> MessageIds:
-        """How the cluster's messages are called."""
+        """The converter between the cluster's message ids and positions."""
         ids: MessageIds = self.engine.ledger.ids
         return ids
 
     def begin(
         self, wanted: Wanted, limit: int, within_s: float, say: Callable[[bytes | None], None]
     ) -> EngineSearch | None:
-        """Begin a search for at most `limit` messages, over after `within_s`; None if there are `SEARCHES_MAX`.
+        """Start a search for up to `limit` messages; None if `SEARCHES_MAX` are running.
 
-        `say` gets each line that there is to say, and None at the end; not from within this call. Raises
-        UnknownConsumerError.
+        The search ends after `within_s` at the latest. `say` is called with each output line and
+        finally with None, never from within this call. Raises UnknownConsumerError.
         """
         if len(self._under_way) >= SEARCHES_MAX:
             return None
@@ -101,12 +104,12 @@ class Searches:
         return search
 
     def close(self) -> None:
-        """End all searches: this node stops."""
+        """End all searches at shutdown."""
         for search in list(self._under_way):
             search.end("broken", "the node stops")
 
     def message(self, position: Position) -> Deferred[tuple[dict[str, Any], bytes] | None]:
-        """Fire with what a search says of a message, and its stored form; None if this node lacks it."""
+        """Fire with a message's id and states and its encoded bytes; None if it is not here."""
         return Deferred.fromCoroutine(self._message(position))
 
     async def _message(self, position: Position) -> tuple[dict[str, Any], bytes] | None:
@@ -126,9 +129,9 @@ class Searches:
 
 
 def states_of(ledger: Any, position: Position) -> list[State]:
-    """Return a message's consumers by name, its state for each, and its letter's number if it is one.
+    """Return a message's state for each of its consumers.
 
-    Of a message that the ledger has let go, only those are known that have it as a letter.
+    Once the ledger has released a message, only the consumers that have it as a letter are known.
     """
     found: list[State] = []
     is_known = position >= ledger.first_known or position in ledger.relocations
@@ -146,7 +149,7 @@ def states_of(ledger: Any, position: Position) -> list[State]:
 
 
 def shown(states: list[State]) -> list[dict[str, Any]]:
-    """Return the same, ready for JSON."""
+    """Convert the result of `states_of` to JSON-ready dicts."""
     return [
         {"name": name, "state": state} | ({} if number is None else {"letter": number})
         for name, state, number in states
@@ -154,14 +157,14 @@ def shown(states: list[State]) -> list[dict[str, Any]]:
 
 
 class EngineSearch:
-    """One search. It says lines until it is over, and None then."""
+    """One running search. It passes JSON lines to `say`, and None at the end."""
 
     _log = Logger()
 
     def __init__(
         self, searches: Searches, wanted: Wanted, limit: int, say: Callable[[bytes | None], None]
     ) -> None:
-        """Prepare one; raise UnknownConsumerError."""
+        """Prepare the search. Raises UnknownConsumerError."""
         self._clock, self._engine, self._letters = searches.clock, searches.engine, searches.letters
         self._ledger = ledger = searches.engine.ledger
         self._start, self._wanted, self._left, self._say = searches.start, wanted, limit, say
@@ -169,7 +172,7 @@ class EngineSearch:
         is_taken = bool(self._consumers or wanted.consumer is None)
         self._in_log = is_taken and wanted.state not in _LETTER_STATES
         self._numbers: list[int] = []
-        self._looked_at = 0  # of those letters
+        self._looked_at = 0  # index into `_numbers`
         self._lettered = self._through = wanted.after
         self._to: int = max(0, min(ledger.tip, wanted.before - 1))
         self._log_from = self._reaches_us = self._through_us = self._unread = 0
@@ -181,20 +184,20 @@ class EngineSearch:
         self._turn_s = self._told_s = 0.0
 
     def _meant(self) -> tuple[list[ConsumerId], list[ConsumerId]]:
-        """Return the consumers whose messages are meant, and those of them that were removed."""
+        """Return the ids of the selected consumers: the current ones and the removed ones."""
         ledger, name = self._ledger, self._wanted.consumer
         gone = [each.id for each in ledger.gone.values() if name in {None, each.name}]
         if name is None:
             return list(ledger.consumers), gone
         there = ledger.consumer_id(name)
         if there is None and not gone:
-            consumer_of(ledger, name)  # says which there are
+            consumer_of(ledger, name)  # raises, listing the known consumers
         return [] if there is None else [there], gone
 
-    # --- Life -------------------------------------------------------------------------------------
+    # --- Lifecycle --------------------------------------------------------------------------------
 
     def begin(self, within_s: float) -> Deferred[None]:
-        """Begin; what comes back fires at the end."""
+        """Start the search; return a Deferred that fires when it ends."""
         self._is_heard = True
         late = self._clock.callLater(within_s, self.end, "time")
         running = Deferred.fromCoroutine(self._run())
@@ -214,28 +217,28 @@ class EngineSearch:
         return running.addBoth(over)
 
     def end(self, how: str, problem: str = "") -> None:
-        """End where it is: ``time``, ``limit`` or ``broken``."""
+        """End the search early, for the reason ``time``, ``limit`` or ``broken``."""
         if self._end is None:
             self._end = how, problem
             self._go_on(None)
 
     def stop(self) -> None:
-        """End it, and say nothing more."""
+        """End the search without any further output."""
         self._is_heard = False
         self.end("stopped")
 
     def pause(self) -> None:
-        """Look no further for now: who asked reads slowly."""
+        """Suspend the search while the client reads slowly."""
         self._paused = True
 
     def resume(self) -> None:
-        """Go on."""
+        """Continue a paused search."""
         self._paused = False
         if self._rests:
             self._go_on(None)
 
     async def _wait(self, begin: Callable[[], object]) -> Any:
-        """Return what `_go_on` is called with, which `begin` has a part in. Raises _EndedError."""
+        """Call `begin`, then wait for `_go_on` and return its value. Raises _EndedError."""
         waits: Deferred[Any] = Deferred()
         self._waits = waits
         begin()
@@ -251,7 +254,7 @@ class EngineSearch:
             waits.callback(value)
 
     async def _breathe(self) -> None:
-        """Let others have the reactor, and who reads catch up."""
+        """Wait while paused, report progress when due, and yield to the reactor after `TURN_S`."""
         while self._paused:
             self._rests = True
             await self._wait(lambda: None)
@@ -265,7 +268,7 @@ class EngineSearch:
     def _lost(self) -> None:
         self.end("broken", "the process that looks through the log ended")
 
-    # --- Looking ----------------------------------------------------------------------------------
+    # --- Searching the log ------------------------------------------------------------------------
 
     async def _run(self) -> None:
         await self._wait(lambda: self._clock.callLater(0, self._go_on, None))
@@ -321,7 +324,7 @@ class EngineSearch:
             await self._wait(lambda: self._clock.callLater(DURABLE_POLL_S, self._go_on, None))
 
     async def _span(self, after: int) -> tuple[int, int] | None:
-        """Return the next positions that may be meant, the first and the last; None if there are none."""
+        """Return the next inclusive range of candidate positions, or None at the end."""
         if self._wanted.state != "waiting":
             return (after + 1, self._to) if after < self._to else None
         known, waiting = self._to, set[int]()
@@ -331,7 +334,7 @@ class EngineSearch:
             if consumer in self._ledger.consumers:
                 found = self._ledger.pending(consumer, after, limit)
                 waiting.update(found)
-                known = min([known, *found[-1:]])  # of this one, those behind are not known yet
+                known = min([known, *found[-1:]])  # its later pending positions are not fetched yet
         positions = sorted(each for each in waiting if each <= known)
         if not positions:
             return None
@@ -343,7 +346,7 @@ class EngineSearch:
         return positions[0], last
 
     async def _look_through(self, first: int, last: int) -> bool:
-        """Look at the messages of these positions that the log has; return whether all later ones are too late."""
+        """Search a range of positions; return whether the end of the period was reached."""
         ledger, journal = self._ledger, self._engine.journal
         self._follow_compaction()
         first = max(first, self._log_from)
@@ -361,7 +364,7 @@ class EngineSearch:
             told = await self._ask(index, skipped, end.index)
             if told.unread:
                 if index < journal.first_index:
-                    continue  # the log let it go just now
+                    continue  # compacted during the read
                 self._unread += told.unread
             for hit in told.hits:
                 position = ledger.position_from(hit.index, hit.offset)
@@ -415,7 +418,7 @@ class EngineSearch:
             await self._breathe()
             if letter is None or letter.position <= self._lettered or not self._is_apart(letter):
                 continue
-            self._lettered = letter.position  # others may have the same message
+            self._lettered = letter.position  # several letters may share one message
             stored = await self._wait(partial(self._fetch, number))
             if stored is None:
                 self._unread += 1
@@ -454,7 +457,7 @@ class EngineSearch:
         self._letters.message(number).addCallback(self._go_on)
 
     def _is_apart(self, letter: Letter) -> bool:
-        """Return whether a letter may be meant, and is not looked at in the log."""
+        """Return whether a letter is a candidate that the scan of the log does not cover."""
         state = self._wanted.state
         if state not in {None, letter.state, "dead" if letter.state == "dead" else "waiting"}:
             return False
@@ -465,7 +468,7 @@ class EngineSearch:
             self._ledger.is_settled(consumer, letter.position) for consumer in there
         )
 
-    # --- Telling ----------------------------------------------------------------------------------
+    # --- Output -----------------------------------------------------------------------------------
 
     def _tell_found(
         self, position: Position, accepted_us: int, route: int | None, found: Found
@@ -500,7 +503,7 @@ class EngineSearch:
             raise _EndedError
 
     def _tell_looked(self, end: str | None, problem: str = "") -> None:
-        """Say how far was looked, and how it ended if it did."""
+        """Write a progress line. `end` is the reason why the search ended, if it has."""
         self._told_s = self._clock.seconds()
         ledger = self._ledger
         start = max(self._wanted.after, self._log_from - 1)

@@ -1,8 +1,8 @@
-"""The process that looks through the log for an operator: ``python -m crowd.admin.searcher``, started by ``crowd/admin/search``.
+"""Child process that searches the log, and its request and result types.
 
-It reads the log's files itself, a stretch at a time as it is asked, and answers with what it found. So neither reading
-nor decoding takes the reactor's time, and where all processors are busy the node goes first. It ends when its
-standard input does. What passes between the two is here, too.
+``crowd.admin.search`` starts it as ``python -m crowd.admin.searcher``. It reads the log files
+directly, one extent per request, so reading and decoding cost the reactor no time. It runs at the
+lowest priority, and exits when its standard input closes.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from crowd.admin.sought import Found, Sought, Wanted
 from crowd.model.command import Accept, open_entry, read_command
 from crowd.model.errors import MalformedError
 from crowd.producers.beside import failure, run
-from crowd.raft.journal.reader import Stretch  # noqa: TC001 - msgspec reads it
+from crowd.raft.journal.reader import Stretch  # noqa: TC001 - msgspec resolves it
 from crowd.raft.journal.shape import RECORD_HEADER_BYTES, decode_entry
 from crowd.raft.ports import REGULAR
 
 HITS_MAX: Final = 200
-"""Of one answer: 100 KB or so, which the reactor goes through in a few milliseconds."""
+"""Maximum hits per result: about 100 KB, which the reactor processes in a few milliseconds."""
 
 _ACCEPT: Final = 3
-"""What an `Accept` begins with, behind its array's head (`crowd.model.command`)."""
+"""The tag of `Accept`, which follows the array header (`crowd.model.command`)."""
 
 
 class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
-    """What to look through: a `stretch` of the log, or one stored `message`.
+    """A request to search an extent of the log (`stretch`), or one encoded `message`.
 
-    Of the stretch's first entry, the first `skipped` messages were looked at before.
+    The first `skipped` messages of the extent's first entry were already searched.
     """
 
     wanted: Wanted
@@ -44,7 +44,7 @@ class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hit(msgspec.Struct, frozen=True, array_like=True):
-    """A message that is meant: its place in the log, its route, the log's time, and what is shown."""
+    """A matching message: its location in the log, route, log time and summary."""
 
     index: int
     offset: int
@@ -54,11 +54,11 @@ class Hit(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SearchResult(msgspec.Struct, array_like=True):
-    """What was found; the rest begins at `index`, behind its first `skipped` messages.
+    """The hits of one request, and where to continue: at message `skipped` of entry `index`.
 
-    ``from_us`` and ``through_us`` are the times of the first and the last entry with messages, 0 without one.
-    ``is_over`` says that all further ones are too late. ``unread`` entries are not there (any more), or damaged.
-    ``broken`` says what went wrong here.
+    ``from_us`` and ``through_us`` are the times of the first and last entries with messages, or 0.
+    ``is_over`` means that all later entries are past the period. ``unread`` counts missing or
+    corrupt entries. ``broken`` describes an unexpected error in this process.
     """
 
     index: int = 0
@@ -77,7 +77,7 @@ def _sought(wanted: Wanted) -> Sought:
 
 
 def answer(ask: SearchRequest) -> SearchResult:
-    """Return what is found where `ask` says."""
+    """Execute one search request. Errors are reported in the result."""
     try:
         if ask.stretch is not None:
             return _look_through(ask.stretch, ask.skipped, ask.wanted)
@@ -85,7 +85,7 @@ def answer(ask: SearchRequest) -> SearchResult:
         return SearchResult(hits=[] if found is None else [Hit(0, 0, 0, found.received_us, found)])
     except MalformedError:
         return SearchResult(unread=1)
-    except (Exception, MemoryError) as error:  # noqa: BLE001 - the node's log has it
+    except (Exception, MemoryError) as error:  # noqa: BLE001 - the node logs it
         return SearchResult(broken=failure(error))
 
 
@@ -107,7 +107,7 @@ def _look_through(stretch: Stretch, skipped: int, wanted: Wanted) -> SearchResul
     lowered = data.lower() if sought.is_picky else b""
     is_there = sought.may_be_in(lowered, 0, len(lowered))
     ends = [*starts[1:], stretch.end]
-    # Where nothing is meant, only the times of the first and the last one are of use.
+    # If the extent cannot match, only the times of its first and last entries are needed.
     for step in range(len(starts)) if is_there else sorted({0, len(starts) - 1}):
         here, following = starts[step] - first, ends[step] - first
         accepted_us = _accepted_us(data, here + RECORD_HEADER_BYTES)
@@ -131,7 +131,7 @@ def _look_through(stretch: Stretch, skipped: int, wanted: Wanted) -> SearchResul
 
 
 def _accepted_us(data: bytes, start: int) -> int:
-    """Return the log's time of an entry that holds messages, 0 for another one. Not verified."""
+    """Return an entry's log time, or 0 if it has no messages. The checksum is not verified."""
     if data[start : start + 1] != REGULAR:
         return 0
     try:
@@ -142,7 +142,7 @@ def _accepted_us(data: bytes, start: int) -> int:
 
 
 def _look_at(entry: bytes, index: int, skipped: int, sought: Sought, told: SearchResult) -> None:
-    """Add what is meant of an entry's messages behind the first `skipped`, as long as there is room."""
+    """Add an entry's matches from offset `skipped` on to `told`, up to `HITS_MAX`."""
     accepted_us, body = open_entry(entry, len(REGULAR))
     command = read_command(body)
     assert isinstance(command, Accept)
@@ -156,9 +156,9 @@ def _look_at(entry: bytes, index: int, skipped: int, sought: Sought, told: Searc
 
 
 def main() -> int:
-    """Serve the node that started this, whenever nobody else needs the processor."""
+    """Serve the parent node's requests at idle priority."""
     if hasattr(os, "SCHED_IDLE"):
-        # Linux has whoever wakes wait for a nice process, too, some milliseconds each time; not for an idle one.
+        # On Linux a waking process can wait milliseconds for a niced one, but not for SCHED_IDLE.
         with suppress(OSError):
             os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
     return run(SearchRequest, answer, 19)

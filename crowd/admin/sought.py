@@ -1,10 +1,8 @@
-"""What an operator looks for among stored messages, and whether one of them is that. Pure.
+"""Search criteria and matching for `crowd find`. No I/O.
 
-Decides what counts as found. Leaves how a text may be spelt to ``crowd/model/body_text``, where messages are read to
-``crowd/admin/searcher``, and what became of them to the ledger.
-
-Most of a log is not what is looked for, so it is passed over in large pieces (`Sought.may_be_in`): a gigabyte a second,
-where decoding each message would take a hundred times as long.
+``crowd.model.body_text`` supplies the encodings in which a text may appear. Most of a log does not
+match, so `Sought.may_be_in` first scans the raw bytes at about 1 GB/s, which is a hundred times
+faster than decoding each message.
 """
 
 from __future__ import annotations
@@ -30,21 +28,22 @@ State: TypeAlias = Literal["waiting", "delivered", "rejected", "dead", "parked",
 
 EXCERPT_BYTES: Final = 160
 _AHEAD_BYTES: Final = 40
-"""How much of an excerpt stands before what was found."""
+"""Bytes of context before the match in an excerpt."""
 
 TARGET_SHOWN: Final = 200
-"""Characters of a target that a line has room for; the whole message has all."""
+"""Maximum characters of the request target in a one-line summary."""
 
 _KEY: Final = b"idempotency-key"
 
 
 class Wanted(msgspec.Struct, frozen=True, array_like=True):
-    """Which messages are meant: those for which all that is given is true.
+    """Search criteria. A message must match every criterion that is set.
 
-    ``text`` is in the body, ``path`` in the target. ``header`` is a field's name, or ``name: text``. ``key`` is
-    the whole Idempotency-Key. Accepted at or after ``since_us`` and before ``until_us``, in microseconds since
-    1970 of the log's time. In ``state`` for ``consumer``, or for any where none is named. Behind position ``after``,
-    and below position ``before``.
+    ``text`` is searched for in the body, and ``path`` in the request target. ``header`` is a header
+    name or ``name: text``. ``key`` is the complete Idempotency-Key. The message was accepted at or
+    after ``since_us`` and before ``until_us`` (log time, in microseconds since 1970). It is in
+    ``state`` for ``consumer``, or for any consumer if that is None. Its position is strictly
+    between ``after`` and ``before``.
     """
 
     text: str = ""
@@ -60,7 +59,7 @@ class Wanted(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Found(msgspec.Struct, frozen=True, array_like=True):
-    """What is shown of a message in one line."""
+    """A one-line summary of a matching message."""
 
     method: str
     target: str
@@ -70,7 +69,7 @@ class Found(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Sought:
-    """Tells whether a message is what is `wanted`, by its content alone."""
+    """Matches messages against the content criteria of a `Wanted`."""
 
     def __init__(self, wanted: Wanted) -> None:
         name, _, value = wanted.header.partition(":")
@@ -85,24 +84,24 @@ class Sought:
         if self._text:
             self._needed.append((*self._text, CODED))
         if wanted.key:
-            is_plain = not {'"', "\\"} & set(wanted.key)  # others may stand there with backslashes
+            is_plain = not {'"', "\\"} & set(wanted.key)  # these two may be stored escaped
             self._needed.append((_KEY,))
             self._needed += [(self._key.lower(),)] if is_plain else []
 
     @property
     def is_picky(self) -> bool:
-        """Whether the content matters at all."""
+        """Whether there is any content criterion."""
         return bool(self._needed)
 
     def may_be_in(self, lowered: bytes, start: int, end: int) -> bool:
-        """Return whether stored messages within start-end may be meant; `lowered` is in lower case."""
+        """Return False if no message in ``lowered[start:end]``, in lower case, can match."""
         find = lowered.find
         return all(any(find(one, start, end) >= 0 for one in each) for each in self._needed)
 
     def look(self, stored: bytes) -> Found | None:
-        """Return what is shown of a stored message, None if it is not meant.
+        """Return the summary of an encoded message, or None if it does not match.
 
-        Raises MalformedMessageError if it is none.
+        Raises MalformedMessageError.
         """
         if is_blank(stored):
             return None
@@ -125,7 +124,7 @@ class Sought:
             message.method.decode("latin-1"),
             message.target[:TARGET_SHOWN].decode("latin-1"),
             len(message.body),
-            excerpt.strip("\ufffd"),  # characters that were cut through
+            excerpt.strip("\ufffd"),  # drop characters split by the slice
             message.received_us,
         )
 
@@ -141,7 +140,7 @@ class Sought:
 
 
 def _first(lowered: bytes, spelt: Iterable[bytes]) -> int:
-    """Return where the first of these stands, -1 if none does."""
+    """Return the offset of the earliest occurrence of any spelling, or -1."""
     return min((at for one in spelt if (at := lowered.find(one)) >= 0), default=-1)
 
 
@@ -150,7 +149,7 @@ def _values(message: Message, name: bytes) -> Iterable[bytes]:
 
 
 def _plain_body(message: Message) -> bytes:
-    """Return a body without its coding, or as it came where that cannot be."""
+    """Return the decompressed body, or the raw body if it cannot be decompressed."""
     for coding in _values(message, CODED):
         if coding.lower() in WINDOWS:
             try:

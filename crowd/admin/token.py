@@ -1,8 +1,8 @@
-"""The token: what an operator must have to change anything over the admin port.
+"""The admin port's bearer token.
 
-Decides where it is and what it is: 32 random bytes in hexadecimal, in the file ``token`` of the
-node's directory, which its owner alone can read. Made at the first start and kept; whoever
-wants another one removes the file and sends the node SIGHUP.
+The token is 32 random bytes in hexadecimal, stored in the file ``token`` in the node's directory
+and readable only by its owner. It is created at the first start. To rotate it, delete the file and
+send the node SIGHUP.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from crowd.model.errors import DirectoryError
 
 FILE_NAME: Final = "token"
 TOKEN_BYTES: Final = 32
-"""As many as a key: nobody guesses it, however often the port may be asked."""
+"""256 bits, like a key, so guessing is infeasible at any request rate."""
 
 _TOKEN: Final = re.compile(rb"[0-9a-f]{%d}" % (2 * TOKEN_BYTES))
 
 
 def read_token(path: Path) -> str:
-    """Return the token in a file; raise DirectoryError if there is none."""
+    """Read a token file; raise DirectoryError if it is unreadable or invalid."""
     try:
         with path.open("rb") as file:
             found = file.read(4 * TOKEN_BYTES).strip()
@@ -40,32 +40,32 @@ def read_token(path: Path) -> str:
 
 
 def open_token(directory: str) -> str:
-    """Return the token of a node whose directory this is, made if there is none.
+    """Return the token in a node's directory, creating it if it does not exist.
 
-    The directory's lock must be held. Raises DirectoryError if it cannot be read or made.
+    The caller must hold the directory's lock. Raises DirectoryError.
     """
     path = Path(directory) / FILE_NAME
     if path.exists():
         return read_token(path)
     token = secrets.token_hex(TOKEN_BYTES)
-    part = path.with_name(f"{FILE_NAME}.new")  # the next start removes what a crash leaves of it
+    part = path.with_name(f"{FILE_NAME}.new")  # after a crash, the next start removes it
     try:
-        # It is its owner's alone from its first byte on, so the mode is set at creation.
+        # Set the mode at creation, so that others can never read the file.
         descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         with os.fdopen(descriptor, "w", encoding="ascii") as file:
             file.write(token + "\n")
             file.flush()
-            # The bytes before the name: a file with this name is always whole.
+            # fsync before the rename, so that `token` is never incomplete.
             os.fsync(file.fileno())
         part.replace(path)
-        _sync(directory)  # an operator may copy it from now on
+        _sync(directory)  # an operator may copy the token next, so it must survive a crash
     except OSError as error:
         raise DirectoryError(f"{path}: could not be made: {error.strerror}") from error
     return token
 
 
 def _sync(directory: str) -> None:
-    """Make the directory's names durable."""
+    """Make the directory's entries durable."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

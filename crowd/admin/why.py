@@ -1,8 +1,8 @@
-"""What became of one message, and why it waits: for `crowd why` and the admin port.
+"""Explanation of one message's delivery state, for `crowd why` and ``/api/why``.
 
-Decides what is told of a message that ended, was never there, or that nobody takes, and of how it came. Leaves
-why one waits at a consumer to `crowd.delivery.reason`, and asking the leader to `crowd.admin.deliveries`. The
-leader tells all of it; while none does, a node tells what its own ledger has, and why that is all.
+``crowd.delivery.reason`` determines why a pending message waits, and ``crowd.admin.deliveries``
+forwards the query to the leader. Only the leader has the full explanation. If it does not reply, a
+node reports what its own ledger contains, and why that is incomplete.
 """
 
 from __future__ import annotations
@@ -32,16 +32,20 @@ if TYPE_CHECKING:
     from crowd.raft.engine import Engine
 
 CONSUMERS_MAX: Final = 100
-"""Consumers told of in one answer, so that it has 2 MiB at most. Those that have the message are left out first."""
+"""Maximum consumers per response, which limits it to 2 MiB. Those that already have the message are
+omitted first.
+"""
 
 TURN_S: Final = 0.005
-"""As long as a slice of delivery. The last consumer looked at may take some ten milliseconds longer."""
+"""Time after which to yield to the reactor, as in delivery. The last consumer may overrun it by
+about 10 ms.
+"""
 
 WORDS_MAX: Final = 200
-"""Characters shown of an answer, and ..."""
+"""Maximum characters shown of a consumer's response."""
 
 TARGET_MAX: Final = 2_000
-"""... of what was asked for: as many as most browsers show."""
+"""Maximum characters shown of a request target: as many as most browsers show."""
 
 _WHERE: Final = (
     "See that the id is whole: it stands in `Crowd-Message-Id` of the answer that the producer had. Without "
@@ -50,7 +54,7 @@ _WHERE: Final = (
 
 
 class EngineWhy:
-    """Explains messages by what the leader knows, or else this node. In the reactor."""
+    """Explains messages, using the leader's knowledge if available. Reactor thread only."""
 
     def __init__(
         self, clock: Clock, engine: Engine, dispatcher: Dispatcher, deliveries: Deliveries
@@ -62,9 +66,10 @@ class EngineWhy:
         deliveries.explain = lambda position: Deferred.fromCoroutine(self._explain(position))
 
     def explain(self, name: str) -> Deferred[dict[str, Any]]:
-        """Fire with what is known of the message with this id, ready for JSON.
+        """Fire with a JSON-ready explanation of the message whose id is `name`.
 
-        Its ``state`` is ``unknown`` if there is none, and ``gone`` if nothing is kept of it.
+        ``state`` is ``unknown`` if there is no such message, and ``gone`` if it is no longer
+        stored.
         """
         try:
             position = self._engine.ledger.ids.position(name)
@@ -80,7 +85,7 @@ class EngineWhy:
         return self._deliveries.explained(position)
 
     async def _explain(self, position: Position) -> dict[str, Any]:
-        """Return what this node knows of a message."""
+        """Explain a message from this node's own state."""
         engine, ledger = self._engine, self._engine.ledger
         if not 0 < position <= ledger.tip:
             words = f"no message has this number yet: the last one that {engine.member.node} knows has {ledger.tip}"
@@ -92,7 +97,7 @@ class EngineWhy:
             )
         try:
             route = ledger.route_path(ledger.place(position).route)
-        except LookupError:  # it was released; its dead letters may be here still
+        except LookupError:  # released, but its dead letters may remain
             route = None
         found = await self._consumers(position)
         if route is None and not found:
@@ -122,7 +127,7 @@ class EngineWhy:
         return told
 
     async def _consumers(self, position: Position) -> list[dict[str, Any]]:
-        """Return what each consumer has of a message, in turns of the reactor that are short."""
+        """Explain a message for each consumer, yielding to the reactor every `TURN_S`."""
         ledger, clock = self._engine.ledger, self._clock
         tried, found = self._dispatcher.attempts.at(position), []
         until_s = clock.seconds() + TURN_S
@@ -137,13 +142,13 @@ class EngineWhy:
         return found
 
     def _standing(self, consumer: ConsumerId, position: Position) -> WithConsumer | None:
-        """Return where a message stands with a consumer; None if that never took it, as far as is kept."""
+        """Return a message's state for a consumer; None if it is not known to be a recipient."""
         ledger = self._engine.ledger
         has_letter = ledger.letter_at(consumer, position) is not None
         if consumer in ledger.gone:
             return WithConsumer(ledger.gone[consumer].name, "dead") if has_letter else None
         if consumer not in ledger.consumers:
-            return None  # it went a turn ago
+            return None  # removed while this coroutine yielded
         try:
             is_own = has_letter or ledger.is_own(consumer, position)
         except LookupError:
@@ -157,7 +162,7 @@ class EngineWhy:
         standing: WithConsumer,
         tried: Sequence[Tried],
     ) -> dict[str, Any]:
-        """Return all that is told of a message at one consumer."""
+        """Return the JSON-ready explanation of a message for one consumer."""
         ledger, now_s = self._engine.ledger, self._clock.seconds()
         log_us = self._engine.log_time_us()
         number = ledger.letter_at(consumer, position)
@@ -220,25 +225,26 @@ class EngineWhy:
             return WaitReason("no_majority", words, do)
         return reason_of(lane, known, sought, ledger.ids, self._clock.seconds())
 
-    # --- How it came --------------------------------------------------------------------------------
+    # --- Acceptance
+    # ---------------------------------------------------------------------------------
 
     def _accepted(
         self, position: Position, found: Sequence[dict[str, Any]]
     ) -> dict[str, Any] | None:
-        """Return when and where a message was accepted, and from whom; None if its bytes are not at hand."""
+        """Return a message's arrival time, node and client; None if it is not readable here."""
         engine = self._engine
         stored, node = None, None
         try:
             run = engine.ledger.run(position)
             offset = run.offset + position - run.first
-            if position in engine.ledger.relocations:  # a copy does not name the session
+            if position in engine.ledger.relocations:  # a relocated copy has no session
                 stored = engine.message(run.index, offset)
             else:
                 accepted = engine.accepted(run.index)
                 stored, node = accepted.messages[offset], engine.ledger.node_of(accepted.session)
         except DamagedEntryError as error:
             engine.damaged(error)
-        except LookupError:  # the log was cut there
+        except LookupError:  # the entry was compacted
             letters = (each["letter"] for each in found if each["letter"] is not None)
             stored = next(filter(None, map(engine.letter, letters)), None)
         try:
@@ -257,7 +263,7 @@ class EngineWhy:
         }
 
     def _kept(self) -> str:
-        """Return how far attempts are kept, in words."""
+        """Return a sentence that describes how much attempt history is kept."""
         if not self._engine.raft.is_leader:
             return "none: only the leader keeps how attempts ended"
         since_s = self._clock.seconds() - self._dispatcher.since_s
@@ -275,7 +281,7 @@ def _absent(state: str, why: str, do: str) -> dict[str, Any]:
 
 
 def _shown(target: bytes) -> str:
-    """Return a request's target as one line of text, without spaces: it has none."""
+    """Return a request target, truncated, with unprintable characters percent-encoded."""
     return "".join(
         character if character.isprintable() else f"%{ord(character):02X}"
         for character in target[:TARGET_MAX].decode("latin-1")
@@ -285,7 +291,7 @@ def _shown(target: bytes) -> str:
 def _ended(
     name: str, state: str, letter: Letter | None, tried: Sequence[Tried]
 ) -> WaitReason | None:
-    """Return how a message ended for a consumer; None if it did not."""
+    """Return a message's final outcome for a consumer, or None if it is still pending."""
     if state == "delivered":
         answer = f": {in_words(tried[-1].answer)[:WORDS_MAX]}" if tried else ""
         do = f"If it is missing there, look for the id in {name}: it went along with the message"
@@ -327,7 +333,7 @@ def _of_dead(name: str, letter: Letter) -> WaitReason:
 
 
 def _last_of(letter: Letter) -> dict[str, Any]:
-    """Return the last attempt that a letter tells of."""
+    """Return the last attempt as recorded in a letter."""
     words = letter.words[:WORDS_MAX]
     return {
         "at_us": letter.last_us,

@@ -1,7 +1,6 @@
-"""What became of a message, and why, for operators: ``GET /api/why/ID``.
+"""Handler for ``GET /api/why/ID``, which explains a message's delivery state.
 
-Decides who sees what: what producers sent, and what consumers said to it, need the token. Leaves what is
-known to `EngineWhy`.
+The producer's request and the consumers' response bodies are shown only with the token.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ _ABSENT: Final = {"unknown": UNKNOWN_MESSAGE, "gone": MESSAGE_GONE}
 
 
 class WhyPages:
-    """Answers ``/api/why/ID``."""
+    """Handler for ``/api/why/ID``."""
 
     def __init__(self, explanations: EngineWhy, access_check: AccessCheck) -> None:
         self._explanations = explanations
         self._access_check = access_check
 
     def show(self, request: Any, name: str) -> Deferred[Reply]:
-        """Answer with all that is known of a message."""
+        """Respond with the explanation of the message whose id is `name`."""
         return self._explanations.explain(name).addCallback(self._shown, request)
 
     def _shown(self, found: dict[str, Any], request: Any) -> Reply:
@@ -40,7 +39,7 @@ class WhyPages:
 
 
 def _openly(found: dict[str, Any]) -> dict[str, Any]:
-    """Return what who shows no token sees: nothing that a producer sent, or a consumer said to it."""
+    """Redact the producer's request and the consumers' response bodies."""
     accepted = found["accepted"]
     return found | {
         "accepted": accepted and {key: accepted[key] for key in ("at_us", "by")},

@@ -1,11 +1,11 @@
-"""What people type behind `crowd`: a module for each command, of its name.
+"""Subcommands of `crowd`, one module each.
 
-A new command is
+To add a subcommand:
 
-- a line in ``COMMANDS`` of ``crowd/cli.py``, which `crowd --help` shows;
-- a module here with ``add_arguments``, which names the arguments and the function that carries it out
-  (``run=``). That function returns the exit status. Options that others have, too, stand in
-  ``crowd/tools/arguments.py``;
-- what it does, in ``crowd/tools``, imported by that function: only who runs it waits for it to load;
-- a section in docs/reference/commands.md with an empty table like the others': `python -m tests.tables` fills it.
+- Add a line to ``COMMANDS`` in ``crowd/cli.py``, which `crowd --help` prints.
+- Add a module here whose ``add_arguments`` declares the arguments and sets ``run=`` to a function
+  that returns the exit status. Shared options are in ``crowd/tools/arguments.py``.
+- Implement it in ``crowd/tools``, and import that inside the function to keep start-up fast.
+- Add a section with an empty table to docs/reference/commands.md. `python -m tests.tables` fills in
+  the table.
 """

@@ -1,4 +1,4 @@
-"""`crowd check`: what a configuration means, or its problems."""
+"""`crowd check`: validate configuration files and print their effective settings."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd check` takes."""
+    """Add the arguments of `crowd check`."""
     explain(
         command,
         "Say what configurations mean, defaults included, or every problem in them.",
@@ -56,7 +56,7 @@ def _run(options: argparse.Namespace) -> int:
                 default = "  (default)" if setting.is_default else ""
                 say(f"  {setting.key} = {setting.value}{default}")
         for warning in warnings:
-            complain(f"WARNING: {file}: {warning}")  # lines that begin with the file are problems
+            complain(f"WARNING: {file}: {warning}")  # only errors start with the file name
         if configuration is not None:
             warn_of(configuration, f"{file}, by itself: ")
     if not options.json:
@@ -68,7 +68,7 @@ def _run(options: argparse.Namespace) -> int:
 def _meaning(
     file: str,
 ) -> tuple[Configuration | None, tuple[Setting, ...], tuple[str, ...], tuple[str, ...]]:
-    """Return what a file means, what it says and leaves to its defaults, and warnings; or the problems in it."""
+    """Load a file; return its configuration, effective settings, warnings and errors."""
     from crowd.config.file import explain_file
 
     try:

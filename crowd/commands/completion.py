@@ -1,4 +1,4 @@
-"""`crowd completion`: what has a shell complete commands, options and names."""
+"""`crowd completion`: shell completion for commands, options and names."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SHELLS = ("bash", "zsh", "fish")
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd completion` takes."""
+    """Add the arguments of `crowd completion`."""
     explain(
         command,
         "Print the code with which a shell completes commands, options, and names of consumers and members.",
@@ -36,13 +36,13 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def typed_command() -> str:
-    """Return the command that stands in the line that a shell wants completed."""
+    """Return the subcommand in the command line that is being completed."""
     words = os.environ.get("COMP_LINE", "").split()
     return next((word for word in words[1:] if not word.startswith("-")), "")
 
 
 def complete(parser: argparse.ArgumentParser) -> None:
-    """Answer the shell with what fits, and end the process."""
+    """Send the completions to the shell and exit."""
     import argcomplete
 
     argcomplete.autocomplete(parser, always_complete_options=False)

@@ -1,4 +1,4 @@
-"""`crowd consumer`: who is delivered to."""
+"""`crowd consumer`: list, inspect and change consumers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd consumer` takes."""
+    """Add the arguments of `crowd consumer`."""
     explain(
         command, "Show or change who gets messages.",
         "crowd consumer list --watch", "crowd consumer pause audit",

@@ -1,4 +1,4 @@
-"""`crowd dead`: messages that left a consumer's backlog undelivered."""
+"""`crowd dead`: list, show, replay and purge dead letters."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ REASONS = ("answer", "attempts", "age", "undeliverable", "operator", "window")
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd dead` takes."""
+    """Add the arguments of `crowd dead`."""
     explain(
         command, "Show, replay or purge what was not delivered.",
         "crowd dead list --consumer audit", "crowd dead replay --consumer audit --all",
@@ -165,7 +165,7 @@ def _orders(options: argparse.Namespace) -> int:
 
 
 def _wanted(options: argparse.Namespace) -> dict[str, Any]:
-    """Return which letters an order means, as ``/api/dead`` takes it; raise UsageError."""
+    """Return the request body that selects letters for a replay or purge. Raises UsageError."""
     import msgspec
 
     filters: dict[str, Any] = msgspec.to_builtins(_filters(options))

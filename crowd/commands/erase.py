@@ -1,4 +1,4 @@
-"""`crowd erase`: what messages say, gone from every node."""
+"""`crowd erase`: erase the content of messages on every node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd erase` takes."""
+    """Add the arguments of `crowd erase`."""
     explain(
         command,
         "Erase what messages say, on every node.",

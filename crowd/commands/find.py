@@ -1,4 +1,4 @@
-"""`crowd find`: messages by what is in them and what became of them."""
+"""`crowd find`: search messages by content and delivery state."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 _ASKED: Final = (
     "text", "header", "path", "key", "since", "until", "state", "consumer", "after", "limit", "within",
 )  # fmt: skip
-"""Options that the node is asked, under their own names."""
+"""Options that are passed to the node as query parameters of the same name."""
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd find` takes."""
+    """Add the arguments of `crowd find`."""
     explain(
         command,
         "Look for messages by what is in them and what became of them.",
@@ -63,7 +63,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def add_listing(command: argparse.ArgumentParser) -> None:
-    """Add how much is listed, and how: as ASCII where it is JSON, so that a terminal shows it as it is."""
+    """Add the paging options and ``--json``, whose output is ASCII and safe for a terminal."""
     add_paging(command)
     add_json(command, "one JSON object a line")
 

@@ -1,4 +1,4 @@
-"""`crowd format`: giving up the way back to the version before."""
+"""`crowd format`: upgrade the log format, which rules out a downgrade."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd format` takes."""
+    """Add the arguments of `crowd format`."""
     explain(command, "Give up the way back to the version before.", "crowd format raise")
     raising = add_verb(
         add_verbs(command), "raise", "let the log use its newest format, which ends the way back to the version before", _raise,

@@ -1,4 +1,4 @@
-"""`crowd init`: a cluster's configurations and certificates."""
+"""`crowd init`: generate a cluster's configuration files and certificates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd init` takes."""
+    """Add the arguments of `crowd init`."""
     explain(
         command,
         "Write the configurations and certificates of a cluster, or of one more node, into DIR.",
@@ -50,7 +50,7 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def _written(options: argparse.Namespace) -> list[Path]:
-    """Write what is asked for; return the configurations."""
+    """Write the requested files; return the paths of the configuration files."""
     from crowd.config.file import load_file
     from crowd.tools.init import (
         PORT,
@@ -90,7 +90,7 @@ def _written(options: argparse.Namespace) -> list[Path]:
     try:
         directory = Path(options.directory)
         paths = write_cluster(directory, plan, free_bytes=space_at(directory))
-    except ConfigurationError as error:  # it is made of the arguments alone
+    except ConfigurationError as error:  # the configuration comes only from the arguments
         raise UsageError("\n".join(error.problems)) from None
     warn_of(load_file(paths[0]))
     return paths

@@ -1,4 +1,4 @@
-"""`crowd journal`: a stopped node's journal, for a person."""
+"""`crowd journal`: print a stopped node's log as text."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd journal` takes."""
+    """Add the arguments of `crowd journal`."""
     explain(command, "Print a stopped node's log as text.", "crowd journal crowd-data")
     command.add_argument("directory", metavar="DIR", help="the node's directory")
     add_json(command, "one JSON object a line")

@@ -1,4 +1,4 @@
-"""`crowd key`: a new key for a producer."""
+"""`crowd key`: generate an API key for a producer."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd key` takes."""
+    """Add the arguments of `crowd key`."""
     explain(
         command,
         "Make a producer's key, and the table for it that goes into every node's file.",

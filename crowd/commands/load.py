@@ -1,4 +1,4 @@
-"""`crowd load`: requests, and how they are answered."""
+"""`crowd load`: generate HTTP load and measure the responses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd load` takes."""
+    """Add the arguments of `crowd load`."""
     explain(
         command,
         "Send requests and measure the answers.",
@@ -97,7 +97,7 @@ def _target(text: str) -> LoadTarget:
 
 def _rate_per_s(text: str) -> float:
     try:
-        return float(text)  # may be 0, which no other command has a use for
+        return float(text)  # unlike other commands' rates, this one may be 0
     except ValueError:
         return rate_per_s(rate(text))
 

@@ -1,4 +1,4 @@
-"""`crowd member`: who belongs to a cluster."""
+"""`crowd member`: list, add and remove cluster members."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd member` takes."""
+    """Add the arguments of `crowd member`."""
     explain(command, "Show or change who belongs to a cluster.", "crowd member list")
     verbs = add_verbs(command)
     listing = add_verb(

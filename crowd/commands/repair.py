@@ -1,4 +1,4 @@
-"""`crowd repair`: a stopped node's damaged data, set aside, or given up where nobody else has it."""
+"""`crowd repair`: quarantine a stopped node's corrupt data, or salvage a single-node cluster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd repair` takes."""
+    """Add the arguments of `crowd repair`."""
     explain(
         command,
         "Have a stopped node come back whose data is damaged. It is set aside, and the node gets all from the others. A "
@@ -77,7 +77,7 @@ def _repaired(options: argparse.Namespace, repair: Repair, progress: ProgressLin
 
 
 def _gone_on(options: argparse.Namespace, repair: Repair, progress: ProgressLine) -> int:
-    """Have a node of its own go on without what it lost, if somebody agrees to that."""
+    """Salvage a single-node cluster, once the operator accepts the data loss."""
     tell = complain if options.json else say
     losses = repair.losses()
     progress.clear()
@@ -106,7 +106,7 @@ def _is_agreed(options: argparse.Namespace, node: str, lost: int) -> bool:
 
 
 def _lost(losses: Losses) -> Iterator[str]:
-    """Yield what is lost, messages that stand side by side on one line."""
+    """Yield lines that describe the losses, grouping adjacent messages."""
     for waits_for, group in groupby(losses.messages, lambda message: message.waits_for):
         some = list(group)
         ids = some[0].id if len(some) == 1 else f"{some[0].id} to {some[-1].id}"

@@ -1,4 +1,4 @@
-"""`crowd replay`: a period of the log once more for one consumer."""
+"""`crowd replay`: redeliver a period of the log to one consumer."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ VERBS: Final = ("list", "pause", "resume", "cancel")
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd replay` takes."""
+    """Add the arguments of `crowd replay`."""
     explain(
         command,
         "Deliver a period of the log once more, to one consumer.",
@@ -79,6 +79,6 @@ def _run(options: argparse.Namespace) -> int:
         "consumer": options.what, "since": options.since, "until": options.until,
         "routes": options.route or [], "rate": options.rate,
     }  # fmt: skip
-    if options.text is not None:  # a node of the version before takes no such field
+    if options.text is not None:  # nodes of the previous release reject this key
         wanted["text"] = options.text
     return begin(ports, wanted, ask=not options.yes, watch=not options.detach)

@@ -1,4 +1,4 @@
-"""`crowd sink`: a consumer for trying things out."""
+"""`crowd sink`: run a test consumer."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from crowd.tools.arguments import explain, port_number, seconds
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd sink` takes."""
+    """Add the arguments of `crowd sink`."""
     explain(
         command,
         "Run a consumer that answers every request, and records it.",

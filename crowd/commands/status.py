@@ -1,4 +1,4 @@
-"""`crowd status`: what each node says of itself, side by side."""
+"""`crowd status`: show the status of each node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd status` takes."""
+    """Add the arguments of `crowd status`."""
     explain(
         command,
         "Show what each node of a cluster says of itself: who leads, who is ready, what is left to deliver.",

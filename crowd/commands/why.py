@@ -1,4 +1,4 @@
-"""`crowd why`: why a message did not arrive, and what to do."""
+"""`crowd why`: explain why a message has not been delivered, and what to do."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd why` takes."""
+    """Add the arguments of `crowd why`."""
     explain(
         command,
         "Say why a message did not arrive, and what to do.",

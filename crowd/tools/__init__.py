@@ -1,1 +1,1 @@
-"""What the `crowd` command does besides running a node: one module a command."""
+"""Implementations of the `crowd` subcommands, and the helpers that they share."""

@@ -1,7 +1,4 @@
-"""A connection to an admin port: what its URL means, whose certificate is believed, and who asks.
-
-Decides when a token may be read on its way, and says so. Leaves what is asked to ``admin_port`` and ``status``.
-"""
+"""HTTP(S) connections to an admin port: URL parsing, certificate checks and credentials."""
 
 from __future__ import annotations
 
@@ -19,13 +16,13 @@ from crowd.model.errors import UsageError
 from crowd.tools.terminal import complain
 
 ALONE: Final = "http://127.0.0.1:2106"
-"""A node's admin port by default."""
+"""The default admin URL."""
 
 
 def connection_to(address: str, timeout_s: float, cacert: str | None = None) -> HTTPConnection:
-    """Return a connection to an admin URL, not yet made; raise ValueError if it is none.
+    """Return an unopened connection to an admin URL; raise ValueError if the URL is invalid.
 
-    An https one must have a certificate of an authority in the file `cacert`, or of the system's.
+    For https, the certificate is verified against the CA file `cacert`, or else the system's CAs.
     """
     try:
         parts = urlsplit(address)
@@ -36,7 +33,7 @@ def connection_to(address: str, timeout_s: float, cacert: str | None = None) -> 
             return HTTPSConnection(
                 parts.hostname, parts.port or 443, timeout=timeout_s, context=context
             )
-    except (InvalidURL, ValueError):  # its host or port is none
+    except (InvalidURL, ValueError):  # invalid host or port
         pass
     raise ValueError(f"found {address!r}; expected a URL such as 'http://127.0.0.1:2106'")
 
@@ -45,15 +42,15 @@ def connection_to(address: str, timeout_s: float, cacert: str | None = None) -> 
 def _context(cacert: str | None) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=cacert)
-    except OSError as error:  # an ssl.SSLError, too
+    except OSError as error:  # includes ssl.SSLError
         words = f"{cacert}: found {error.strerror or error}; expected an authority's certificate"
         raise UsageError(f"{words} (PEM)") from None
 
 
 def credentials(address: str, token: str | None) -> dict[str, str]:
-    """Return the header fields that say who asks, and prove that they may.
+    """Return the headers that identify and authenticate the operator.
 
-    Where the token can be read on its way, that is told.
+    Prints a warning if the token would be sent unencrypted to a non-loopback host.
     """
     fields = {"Crowd-Operator": operator()}
     if token is not None:
@@ -63,7 +60,7 @@ def credentials(address: str, token: str | None) -> dict[str, str]:
     return fields
 
 
-@lru_cache(maxsize=64)  # once is enough
+@lru_cache(maxsize=64)  # warn once per address
 def _warn_of(address: str) -> None:
     host = urlsplit(address).hostname or ""
     try:
@@ -76,16 +73,16 @@ def _warn_of(address: str) -> None:
 
 @lru_cache(maxsize=1)
 def operator() -> str:
-    """Return who runs this command and where, for the node's log."""
+    """Return ``user@host`` for the node's audit log."""
     try:
         user = os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):  # one without a name, as in a container
+    except (KeyError, OSError):  # the uid has no name, as in a container
         user = str(os.getuid())
     return quote(f"{user}@{socket.gethostname()}", safe="@.-_+ ")
 
 
 def trouble_of(error: OSError | HTTPException, address: str) -> str:
-    """Return why the node at `address` could not be asked, in words."""
+    """Return a readable description of a failure to reach the node at `address`."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
             f"its certificate is not believed: {error.verify_message}; "

@@ -1,8 +1,4 @@
-"""What arguments of several commands have in common: where to ask, how long to wait, what to print.
-
-Decides the names and meaning of options that stand at more than one command, and what a shell may
-complete there. Leaves everything else to each command in ``crowd/commands``.
-"""
+"""Command-line options, value parsers and completers that several subcommands share."""
 
 from __future__ import annotations
 
@@ -22,10 +18,10 @@ if TYPE_CHECKING:
     Verbs: TypeAlias = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001
 
 WATCH_EVERY_S: Final = 2.0
-"""As long as `watch` waits by default, which people know."""
+"""The same default interval as watch(1)."""
 
 LIMIT_DEFAULT: Final = 100
-"""Rows that a listing prints for a person. JSON is for programs, which get everything by default."""
+"""Default number of rows in a text listing. JSON output is unlimited by default."""
 
 STATES: Final = ("waiting", "delivered", "rejected", "dead", "parked", "replay")
 """The values of `--state` (`crowd.admin.sought.State`)."""
@@ -33,39 +29,39 @@ STATES: Final = ("waiting", "delivered", "rejected", "dead", "parked", "replay")
 _MESSAGE_ID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{16}")
 
 COMPLETE_WITHIN_S: Final = 0.5
-"""Nobody waits longer for a name to be completed."""
+"""Timeout for fetching names during shell completion."""
 
 
-# --- Commands and their help ----------------------------------------------------------------------
+# --- Subcommands and help -------------------------------------------------------------------------
 
 
 def explain(command: argparse.ArgumentParser, words: str, *examples: str) -> None:
-    """Have `--help` say what a command does, with examples."""
+    """Set a command's `--help` description and examples."""
     command.description = words
     command.epilog = "\n".join(["for example:", *(f"  {example}" for example in examples)])
     command.formatter_class = argparse.RawDescriptionHelpFormatter
 
 
 def add_verbs(command: argparse.ArgumentParser) -> Verbs:
-    """Return what `add_verb` adds a command's verbs to."""
+    """Add subparsers to a command; return them for `add_verb`."""
     return command.add_subparsers(title="what to do", required=True, metavar="WHAT")
 
 
 def add_verb(
     verbs: Verbs, name: str, words: str, run: Callable[[argparse.Namespace], int], example: str
 ) -> argparse.ArgumentParser:
-    """Add one verb, which `run` carries out."""
+    """Add a verb, such as the ``list`` of `crowd dead list`, that `run` implements."""
     verb = verbs.add_parser(name, help=words)
     explain(verb, f"{words[0].upper()}{words[1:]}.", example)
     verb.set_defaults(run=run)
     return verb
 
 
-# --- Options that several commands have -----------------------------------------------------------
+# --- Shared options -------------------------------------------------------------------------------
 
 
 def add_where(command: argparse.ArgumentParser, *, several: bool = False) -> None:
-    """Add where nodes are asked, and with which token; `ports_of` reads it."""
+    """Add the options that select nodes and credentials, which `ports_of` reads."""
     where = command.add_mutually_exclusive_group()
     where.add_argument(
         "--directory",
@@ -91,8 +87,8 @@ def add_where(command: argparse.ArgumentParser, *, several: bool = False) -> Non
 
 
 def ports_of(options: argparse.Namespace) -> list[AdminPort]:
-    """Return the nodes that a command's options mean."""
-    from crowd.tools.admin_port import find_ports  # noqa: PLC0415  `--help` asks nobody
+    """Return the admin ports that the options select."""
+    from crowd.tools.admin_port import find_ports  # noqa: PLC0415  keeps `--help` fast
 
     return find_ports(options.admin, options.directory, options.token_file, options.cacert)
 
@@ -103,7 +99,7 @@ def add_json(command: argparse.ArgumentParser, words: str = "one JSON object") -
 
 
 def add_shown(command: argparse.ArgumentParser, words: str = "one JSON object") -> None:
-    """Add `--json` and `--watch`, as `crowd.tools.shown.show` takes them."""
+    """Add `--json` and `--watch`, which `crowd.tools.shown.show` reads."""
     add_json(command, words)
     command.add_argument(
         "--watch",
@@ -116,7 +112,7 @@ def add_shown(command: argparse.ArgumentParser, words: str = "one JSON object") 
 
 
 def add_wait(command: argparse.ArgumentParser, default_s: float = 60.0) -> None:
-    """Add how long a change is waited for, and `--json`; `wait_of` reads them."""
+    """Add `--wait` and `--json`, which `wait_of` reads."""
     command.add_argument(
         "--wait",
         metavar="DURATION",
@@ -128,8 +124,8 @@ def add_wait(command: argparse.ArgumentParser, default_s: float = 60.0) -> None:
 
 
 def wait_of(options: argparse.Namespace) -> ChangeWait:
-    """Return how a command's options have a change waited for."""
-    from crowd.tools.change_wait import ChangeWait  # noqa: PLC0415  `--help` changes nothing
+    """Return the timeout and output settings for a command that waits for a change."""
+    from crowd.tools.change_wait import ChangeWait  # noqa: PLC0415  keeps `--help` fast
 
     return ChangeWait(options.wait, options.json)
 
@@ -175,14 +171,14 @@ def add_yes(command: argparse.ArgumentParser) -> None:
     command.add_argument("--yes", action="store_true", help="do not ask")
 
 
-# --- Names that a shell completes -----------------------------------------------------------------
+# --- Shell completion -----------------------------------------------------------------------------
 
 
 def named(argument: argparse.Action, what: str) -> None:
-    """Have a shell complete an argument with the names that a node knows: "consumers" or "members"."""
+    """Complete an argument with names fetched from a node. `what` is "consumers" or "members"."""
 
     def names(parsed_args: argparse.Namespace, **_: Any) -> list[str]:
-        from crowd.tools.status import ask  # noqa: PLC0415  only who completes needs it
+        from crowd.tools.status import ask  # noqa: PLC0415  needed only for completion
 
         where = dict.fromkeys(("admin", "directory", "token_file", "cacert"))
         for port in ports_of(argparse.Namespace(**where | vars(parsed_args))):
@@ -198,7 +194,7 @@ def named(argument: argparse.Action, what: str) -> None:
 
 
 def seconds(text: str) -> float:
-    """Return the seconds of a duration such as ``5s``."""
+    """Parse a duration such as ``5s`` into seconds."""
     try:
         return duration_us(text) / 1e6
     except ValueError as error:
@@ -206,7 +202,7 @@ def seconds(text: str) -> float:
 
 
 def _interval(text: str) -> float:
-    """Return seconds as a number alone, as `watch` takes them, or as a duration."""
+    """Parse a `--watch` interval: plain seconds, as for watch(1), or a duration."""
     every_s = float(text) if text.replace(".", "", 1).isdecimal() else seconds(text)
     if not 0.1 <= every_s <= 86_400:
         raise argparse.ArgumentTypeError(f"found {text!r}; expected 0.1 seconds to a day")
@@ -214,7 +210,11 @@ def _interval(text: str) -> float:
 
 
 def typed_time(text: str, now: datetime | None = None) -> str:
-    """Return a time as the node takes it: one with its zone, of this machine's zone, of today, or so long ago."""
+    """Convert a time argument to RFC 3339.
+
+    Accepts a timestamp (in local time if it has no zone), a time of day today, or a duration such
+    as ``2h ago``.
+    """
     now = now or datetime.now(UTC)
     try:
         ago_us = duration_us(text.removesuffix("ago").strip())
@@ -257,14 +257,14 @@ def rate(text: str) -> str:
 
 
 def count(text: str) -> int:
-    """Return a number from 1."""
+    """Parse a positive integer."""
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"found {text!r}; expected a number from 1")
     return int(text)
 
 
 def port_number(text: str) -> int:
-    """Return a port, 0 for a free one."""
+    """Parse a TCP port. 0 means any free port."""
     if not text.isdecimal() or int(text) > 65_535:
         raise argparse.ArgumentTypeError(f"found {text!r}; expected a port, 0 to 65535")
     return int(text)

@@ -1,4 +1,4 @@
-"""How long a change is waited for, and who hears how it goes."""
+"""Timeout and output settings for commands that wait for a change to take effect."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class ChangeWait(msgspec.Struct, frozen=True):
-    """How long a change is waited for, and how it is told: with ``as_json`` its end is one JSON object."""
+    """How long to wait for a change, and whether to report its result as JSON or as text."""
 
     wait_s: float
     as_json: bool = False
@@ -23,11 +23,11 @@ class ChangeWait(msgspec.Struct, frozen=True):
     sleep: Callable[[float], None] = time.sleep
 
     def tell(self, words: str) -> None:
-        """Say how it goes, beside what is for a program."""
+        """Print a progress message; in JSON mode, to standard error."""
         (complain if self.as_json else self.say)(words)
 
     def done(self, words: str, change: str, **facts: object) -> None:
-        """Say that a change is made: in words, or its name and facts."""
+        """Report a completed change: `words` as text, or `change` and `facts` as JSON."""
         if self.as_json:
             words = msgspec.json.encode({"change": change, **facts}).decode()
         self.say(words)

@@ -1,7 +1,6 @@
-"""`crowd consumer`: who is delivered to, how that goes, and changing it.
+"""`crowd consumer`: client for ``/api/consumers``.
 
-Decides when a change is done: when the ledger of the node that was asked shows it. Leaves what
-may change to the node (`/api/consumers`) and its log.
+A change counts as done once the ledger of the node that received the request reflects it.
 """
 
 from __future__ import annotations
@@ -31,16 +30,16 @@ if TYPE_CHECKING:
     from crowd.tools.change_wait import ChangeWait
 
 Found = dict[str, Any]
-"""A consumer, as ``/api/consumers`` has it."""
+"""A consumer, as ``/api/consumers`` returns it."""
 
 
 def consumers(ports: Sequence[AdminPort]) -> list[Found]:
-    """Return every consumer, as the leader or who is nearest to it knows them."""
-    return _consumers(best_port(ports, upgraded=False))  # an old leader tells others nothing
+    """Fetch all consumers from the leader, or else from the most up-to-date node."""
+    return _consumers(best_port(ports, upgraded=False))  # an old leader does not report to peers
 
 
 def of_name(found: Sequence[Found], name: str) -> Found:
-    """Return the consumer of a name; raise CrowdError if there is none."""
+    """Return the consumer with this name; raise CrowdError if there is none."""
     for consumer in found:
         if consumer["name"] == name:
             return consumer
@@ -49,7 +48,7 @@ def of_name(found: Sequence[Found], name: str) -> Found:
 
 
 def consumer_lines(found: Sequence[Found]) -> list[str]:
-    """Return the consumers for a person: a line for each, and below them what there is to say of some."""
+    """Format consumers as a table, followed by details for those with problems."""
     if not found:
         return ["no consumers yet"]
     heads = ("name", "state", "backlog", "dead", "parked", "skipped", "url")
@@ -66,7 +65,7 @@ def consumer_lines(found: Sequence[Found]) -> list[str]:
 
 
 def state_of(consumer: Found) -> str:
-    """Return how delivery to a consumer goes, in a word or a few."""
+    """Return a description of a consumer's delivery state."""
     if consumer.get("replay_of"):
         return f"replay for {consumer['replay_of']}: {state_of(consumer | {'replay_of': None})}"
     if consumer["paused"]:
@@ -83,7 +82,7 @@ def state_of(consumer: Found) -> str:
 
 
 def _word_of(consumer: Found) -> str:
-    """Return in a word or two what `state_of` says, for a column."""
+    """Return a short form of `state_of` for a table column."""
     if consumer.get("replay_of"):
         return f"replay for {consumer['replay_of']}: {_word_of(consumer | {'replay_of': None})}"
     delivery = consumer["delivery"] or {}
@@ -99,7 +98,7 @@ def _tone_of(consumer: Found) -> Tone:
 
 
 def detail_lines(consumer: Found) -> list[str]:
-    """Return all that is known of a consumer for a person, one fact a line."""
+    """Format all fields of a consumer as ``key = value`` lines."""
     return list(_facts("", consumer))
 
 
@@ -115,7 +114,10 @@ def _facts(place: str, value: object) -> list[str]:
 
 
 def control(ports: Sequence[AdminPort], name: str, action: str, wait: ChangeWait) -> None:
-    """Pause or resume a consumer. Raises CrowdError, NotChangedError where that is not done."""
+    """Pause or resume a consumer, and wait for the change.
+
+    Raises CrowdError; NotChangedError if the change is rejected or times out.
+    """
     paused = action == "pause"
     port, _ = _change(ports, name, action, None)
 
@@ -127,7 +129,7 @@ def control(ports: Sequence[AdminPort], name: str, action: str, wait: ChangeWait
 
 
 def skip(ports: Sequence[AdminPort], name: str, through: int | None, wait: ChangeWait) -> None:
-    """Give up messages up to a position, or all there are. Raises as `control` does."""
+    """Skip a consumer's messages through a position, or all of them. Raises like `control`."""
     wanted = None if through is None else {"through": through}
     port, answer = _change(ports, name, "skip", wanted)
     last = answer["through"]
@@ -140,7 +142,7 @@ def skip(ports: Sequence[AdminPort], name: str, through: int | None, wait: Chang
 
 
 def remove(ports: Sequence[AdminPort], name: str, *, drop: bool, wait: ChangeWait) -> None:
-    """Have a consumer go; without `drop` only if it has no messages left. Raises as `control`."""
+    """Remove a consumer, which needs `drop` if it has a backlog. Raises like `control`."""
     port, _ = _change(ports, name, "remove", {"backlog": "drop"} if drop else None)
     _await(port, wait, lambda found: all(one["name"] != name for one in found))
     words = f"{name} is removed; take it out of the nodes' files, or a changed one brings it back"
@@ -148,11 +150,12 @@ def remove(ports: Sequence[AdminPort], name: str, *, drop: bool, wait: ChangeWai
 
 
 def apply(ports: Sequence[AdminPort], file: Path, wait: ChangeWait) -> None:
-    """Add or change the consumers whose tables stand in a file.
+    """Add or change the consumers defined in a TOML file.
 
-    Raises ConfigurationError with every problem, before anything is asked; else as `control`.
+    Raises ConfigurationError with every problem before sending any request; otherwise raises like
+    `control`.
     """
-    # What a table means takes longer to load than all else that the other commands do.
+    # Imported here because configuration parsing is slower to load than all the other verbs.
     from crowd.admin.consumers import plain  # noqa: PLC0415
     from crowd.config.file import consumer_tables, read_consumer  # noqa: PLC0415
     from crowd.ledger.unclaimed import in_vain  # noqa: PLC0415
@@ -184,7 +187,7 @@ def apply(ports: Sequence[AdminPort], file: Path, wait: ChangeWait) -> None:
 
 
 def _left_behind(name: str, messages: int, file: Path) -> str:
-    """Return what to do about messages that nobody has had and that `name` does not get either."""
+    """Return advice about earlier messages that no consumer, including `name`, will receive."""
     return (
         f"{counted(messages, 'message')} came before {name}, and no consumer has had them. To have them delivered, "
         f'`crowd consumer remove {name}`, and apply {file} with from = "beginning": soon, as the log may '
@@ -195,14 +198,14 @@ def _left_behind(name: str, messages: int, file: Path) -> str:
 def _change(
     ports: Sequence[AdminPort], name: str, change: str, wanted: Any
 ) -> tuple[AdminPort, Found]:
-    """Ask for a change; return who was asked, and the answer."""
+    """Request a change; return the admin port that was used, and its response."""
     port = best_port(ports)
     path = f"/api/consumers/{quote(name, '')}/{change}"
     return port, send(port, "POST", path, wanted, token=token_of(port))
 
 
 def _await(port: AdminPort, wait: ChangeWait, done: Callable[[Sequence[Found]], bool]) -> None:
-    """Wait until the node that was asked shows a change; raise NotChangedError."""
+    """Poll the node until `done` is true; raise NotChangedError on timeout."""
     until_s = wait.seconds() + wait.wait_s
     while not done(_consumers(port)):
         if wait.seconds() >= until_s:
@@ -213,6 +216,6 @@ def _await(port: AdminPort, wait: ChangeWait, done: Callable[[Sequence[Found]], 
 
 
 def _consumers(port: AdminPort) -> list[Found]:
-    # Without the token a consumer's path, and that of its url, are not shown.
+    # Without the token, the consumer's path and the path of its URL are redacted.
     found: list[Found] = send(port, "GET", "/api/consumers", token=known_token(port))["consumers"]
     return found

@@ -1,8 +1,4 @@
-"""`crowd dead`: messages that were not delivered, and what becomes of them.
-
-Decides how letters are shown, and how long an order of many is waited for. Leaves which letters
-there are, and working an order through, to the node that is asked (`/api/dead`).
-"""
+"""`crowd dead`: client for ``/api/dead``, and formatting of letters and bulk jobs."""
 
 from __future__ import annotations
 
@@ -33,20 +29,20 @@ if TYPE_CHECKING:
     from crowd.tools.change_wait import ChangeWait
 
 PAGE: Final = 1_000
-"""As many as a node lists in one answer (`crowd.admin.dead_pages.PAGE_MAX`)."""
+"""The maximum page size of a node (`crowd.admin.dead_pages.PAGE_MAX`)."""
 
 _TONES: Final = {"dead": Tone.BAD, "parked": Tone.WAITS, "replay": Tone.GOOD}
-"""Of letters' states."""
+"""The color of each letter state."""
 
 CREDENTIAL_HEADERS: Final = frozenset({"authorization", "cookie", "proxy-authorization"})
 MASK: Final = "(masked; use --reveal)"
 
 Found = dict[str, Any]
-"""A letter, as ``/api/dead`` has it."""
+"""A letter, as ``/api/dead`` returns it."""
 
 
 class Filters(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Which letters are meant: those for which all that is given is true. Times are RFC 3339."""
+    """Criteria that a letter must all match. Period bounds are RFC 3339 times or message ids."""
 
     consumer: str | None = None
     reason: str | None = None
@@ -58,14 +54,14 @@ class Filters(msgspec.Struct, frozen=True, omit_defaults=True):
 def letters(
     port: AdminPort, filters: Filters, *, after: int, limit: int
 ) -> tuple[list[Found], int | None]:
-    """Return letters with numbers above `after`, at most `limit`, and the number to go on after.
+    """Fetch up to `limit` letters numbered above `after`; return them and the next `after`.
 
-    That is None if there are no more. Raises CrowdError.
+    The latter is None if there are no more letters. Raises CrowdError.
     """
     token = token_of(port)
     found: list[Found] = []
     following: int | None = after
-    while following is not None and len(found) <= limit:  # one more shows whether there are more
+    while following is not None and len(found) <= limit:  # an extra one shows that more follow
         asked = msgspec.to_builtins(filters) | {
             "after": following,
             "limit": min(PAGE, limit + 1 - len(found)),
@@ -86,7 +82,7 @@ def last_letter_of(ports: Sequence[AdminPort], message_id: str) -> int:
 
 
 def letter_lines(found: Sequence[Found], following: int | None) -> list[str]:
-    """Return letters for a person."""
+    """Format letters as a table."""
     if not found:
         return ["no letters"]
     heads = ("number", "consumer", "state", "reason", "status", "attempts", "buried", "size", "id")
@@ -103,7 +99,7 @@ def letter_lines(found: Sequence[Found], following: int | None) -> list[str]:
 
 
 def moment(time_us: int) -> str:
-    """Return a time in microseconds since 1970 for a person, in UTC."""
+    """Format microseconds since 1970 as a UTC timestamp."""
     return datetime.fromtimestamp(time_us / 1e6, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
@@ -128,7 +124,7 @@ def of_any(ports: Sequence[AdminPort], path: str) -> tuple[Found, bool]:
 
 
 def whole_lines(found: Found, *, reveal: bool = False) -> list[str]:
-    """Return a letter with its message for a person."""
+    """Format a letter and its message."""
     one, message = found["letter"], found["message"]
     whom = f" to {one['target']}" if one["target"] else ""
     span = f"from {moment(one['first_us'])} to {moment(one['last_us'])}"
@@ -168,19 +164,19 @@ def message_lines(message: Found, *, reveal: bool = False) -> list[str]:
 
 
 def escaped(text: str) -> str:
-    """Return text that came from outside as a terminal may show it."""
+    """Escape unprintable characters, so that untrusted text is safe for a terminal."""
     return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
 
 
 def orders(ports: Sequence[AdminPort]) -> list[Found]:
-    """Return the orders of all these nodes, each with its node's ``admin``. Raises CrowdError."""
+    """Fetch the jobs of all nodes, each tagged with its ``admin`` URL. Raises CrowdError."""
     return [
         {"admin": port.admin, **order} for port in ports for order in _orders(port, token_of(port))
     ]
 
 
 def order_lines(found: Sequence[Found]) -> list[str]:
-    """Return orders for a person."""
+    """Format jobs as a table."""
     if not found:
         return ["no orders since the nodes were started"]
     heads = ("node", "order", "kind", "letters", "state")
@@ -202,11 +198,11 @@ def _orders(port: AdminPort, token: str) -> list[Found]:
 
 
 def order(ports: Sequence[AdminPort], kind: str, wanted: dict[str, Any], wait: ChangeWait) -> None:
-    """Have letters replayed or purged, and wait for the end of that.
+    """Start a replay or purge job and wait for it to finish.
 
-    `wanted` is the body of ``/api/dead/replay`` or ``purge``. Raises CrowdError, and
-    NotChangedError where the order is refused, ends early, or is not at its end in time: it
-    goes on then.
+    `wanted` is the body for ``/api/dead/replay`` or ``/api/dead/purge``. Raises CrowdError;
+    NotChangedError if the job is rejected, ends early or times out. After a timeout the job keeps
+    running.
     """
     port = best_port(ports)
     token = token_of(port)
@@ -223,7 +219,7 @@ def order(ports: Sequence[AdminPort], kind: str, wanted: dict[str, Any], wait: C
 
 
 def _ended(port: AdminPort, token: str, number: int, wait: ChangeWait) -> Found:
-    """Return an order once it has ended, and tell how far it is; raise NotChangedError."""
+    """Poll a job, showing progress, and return its final state. Raises NotChangedError."""
     until_s = wait.seconds() + wait.wait_s
     told = 0
     with ProgressLine() as progress:

@@ -1,9 +1,9 @@
-"""``cluster/demo``: the main job before one's eyes.
+"""Demonstrate that crowd loses no messages when its leader is killed.
 
-Three nodes, a consumer that fails now and then, and requests to every node; the leader is
-killed once and started again. Every message is shown when it is accepted and when it is
-delivered. The exit status is 0 only if each accepted message was delivered and a leader was
-killed meanwhile.
+Starts three local nodes and a consumer that sometimes fails, and posts to each node in turn. The
+leader is killed once and restarted. Each message is printed when it is accepted and when it is
+delivered. The exit status is 0 only if every accepted message was delivered and, with --seconds,
+the leader was killed during the run.
 """
 
 from __future__ import annotations
@@ -34,13 +34,15 @@ if TYPE_CHECKING:
 
 POST_EVERY_S: Final = 0.4
 ANSWER_WITHIN_S: Final = 15.0
-"""Longer than a node waits for a quorum by default, so that it is the node who answers."""
+"""Longer than a node's default quorum timeout, so that the node responds before the client gives
+up.
+"""
 
 DELIVERED_WITHIN_S: Final = 20.0
-"""For what is left at the end: the second attempt comes after a second, the third after two."""
+"""Time allowed for the last deliveries. The first retry follows after 1 s, the next after 2 s."""
 
 FAIL: Final = 0.1
-"""The share of attempts that the consumer fails, so that there are retries to see."""
+"""The fraction of attempts that the consumer fails, so that the demo shows retries."""
 
 _NODES: Final = 3
 _KILL_AT_S: Final = 10.0
@@ -48,7 +50,7 @@ _RESTART_AT_S: Final = 16.0
 
 
 class Example(msgspec.Struct, frozen=True):
-    """One request to show."""
+    """A sample request. `kind` is its content type."""
 
     method: str
     target: str
@@ -69,14 +71,14 @@ EXAMPLES: Final = (
 
 
 class PostedMessage(msgspec.Struct, frozen=True):
-    """A message that a node has taken: what it was, and when it was posted (since 1970)."""
+    """An accepted message: its label, and when it was posted, in seconds since 1970."""
 
     title: str
     posted_s: float
 
 
 class Demonstration:
-    """One run. ``play`` it between the start of the cluster and its end."""
+    """One run of the demo against a running cluster."""
 
     def __init__(
         self, directory: Path, plan: ClusterPlan, nodes: list[LocalNode], sink_log: Path
@@ -96,7 +98,7 @@ class Demonstration:
         self.killed: str | None = None
 
     def play(self, seconds: float | None) -> None:
-        """Post, show and kill for `seconds`, or until KeyboardInterrupt."""
+        """Post messages, killing the leader once, for `seconds` or until KeyboardInterrupt."""
         span_s = float("inf") if seconds is None else seconds
         kill_at_s, restart_at_s = min(_KILL_AT_S, 0.3 * span_s), min(_RESTART_AT_S, 0.6 * span_s)
         restarted = False
@@ -112,7 +114,7 @@ class Demonstration:
             self._follow(time.monotonic() + POST_EVERY_S)
 
     def settle(self) -> bool:
-        """Wait until all that was accepted is delivered; say whether it is."""
+        """Wait for the outstanding deliveries; return whether all of them arrived."""
         deadline_s = time.monotonic() + DELIVERED_WITHIN_S
         while self._waiting and time.monotonic() < deadline_s:
             self._follow(time.monotonic() + 0.1)
@@ -121,7 +123,7 @@ class Demonstration:
         return not self._waiting
 
     def show(self, what: str, where: str, words: str) -> None:
-        """Print one line of the story."""
+        """Print one event with the elapsed time."""
         print(f"{self._passed_s():7.2f} s  {what:<10} {where:<3} {words}", flush=True)
 
     def _passed_s(self) -> float:
@@ -136,7 +138,7 @@ class Demonstration:
                 self.show("KILLED", node.name, "the leader, with kill -9; the others go on")
 
     def _post(self, example: Example, turn: int) -> None:
-        """Post to the nodes in turn; a node that is down costs a look at the next one."""
+        """Post to the nodes round-robin, skipping any that refuse the connection."""
         title = f"{example.method} {example.target}"
         for number in range(turn, turn + len(self._nodes)):
             node = self._nodes[number % len(self._nodes)]
@@ -160,7 +162,7 @@ class Demonstration:
             return
 
     def _follow(self, until_s: float) -> None:
-        """Show what the consumer gets, until `until_s`."""
+        """Print the consumer's requests from the sink's log until `until_s`."""
         while True:
             *lines, self._rest = (self._rest + self._deliveries.read()).split(b"\n")
             for line in lines:
@@ -179,7 +181,8 @@ class Demonstration:
             return
         message = self._waiting.pop(record["id"], None)
         if message is None:
-            what = "again" if record["id"] in self._done else "unanswered"  # it was accepted, too
+            # accepted, response lost
+            what = "again" if record["id"] in self._done else "unanswered"
             self.show(what, "", f"{title:<30} attempt {attempt}  {record['id']}")
             return
         self._done.add(record["id"])
@@ -202,7 +205,7 @@ def _request(node: LocalNode, example: Example) -> tuple[int, str | None, str]:
 
 
 def free_port(wanted: int, nodes: int) -> int:
-    """Return `wanted`, or the next hundred after it, from which all nodes' ports are free."""
+    """Return the first base port, from `wanted` in steps of 100, with all nodes' ports free."""
     last = 65_535 - PORTS_APART * nodes
     for base in range(max(wanted, 1), min(wanted + 5_000, last), 100):
         ports = [base + PORTS_APART * node + offset for node in range(nodes) for offset in range(3)]
@@ -214,7 +217,7 @@ def free_port(wanted: int, nodes: int) -> int:
 def _start_sink(log: Path) -> tuple[subprocess.Popen[str], str]:
     log.touch()
     command = [sys.executable, "-m", "crowd.cli", "sink", "--port", "0"]
-    process = subprocess.Popen(  # noqa: S603 - our own program and a path we made
+    process = subprocess.Popen(  # noqa: S603 - runs crowd itself, with a generated path
         [*command, "--fail", str(FAIL), "--log", str(log)],
         stdout=subprocess.PIPE, text=True, start_new_session=True,
     )  # fmt: skip
@@ -226,8 +229,8 @@ def _start_sink(log: Path) -> tuple[subprocess.Popen[str], str]:
 
 
 def run(seconds: float | None, port: int, directory: Path) -> int:
-    """Play the whole demonstration in `directory`; return the exit status."""
-    port = free_port(port, _NODES)  # first: nothing has to be ended where there is none
+    """Run the demo with its files in `directory`; return the exit status."""
+    port = free_port(port, _NODES)  # first, so that a failure leaves nothing to clean up
     sink, url = _start_sink(directory / "sink.log")
     plan = ClusterPlan(cluster="demo", nodes=_NODES, port=port, upstream=url)
     try:
@@ -255,7 +258,7 @@ def run(seconds: float | None, port: int, directory: Path) -> int:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the demonstration; return the exit status."""
+    """Parse the arguments and run the demo; return the exit status."""
     parser = argparse.ArgumentParser(prog="cluster/demo", description=__doc__)
     parser.add_argument("--seconds", type=float, metavar="N", help="end by itself after N seconds")
     parser.add_argument("--port", type=port_number, default=2104, help="the first, if it is free")

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 WAIT_S: Final = 600.0
 """A node scans a gigabyte of its log in a minute."""
 COMMIT_S: Final = PATIENCE_S + 5.0
-"""The node that took a request proposes it for `PATIENCE_S` at most."""
+"""The node that received a request proposes it for at most `PATIENCE_S`."""
 COMMIT_POLL_S: Final = 0.02
 """A commit takes milliseconds, and each batch waits for one."""
 SILENT_S: Final = 5.0

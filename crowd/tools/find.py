@@ -1,7 +1,4 @@
-"""`crowd find`: messages by what is in them and what became of them.
-
-Decides how what is found reads. Leaves looking to the node that is asked (`/api/find`).
-"""
+"""`crowd find`: client for ``/api/find``, and formatting of its results."""
 
 from __future__ import annotations
 
@@ -105,13 +102,13 @@ def _print_results(
 
 
 def found_lines(found: dict[str, Any]) -> list[str]:
-    """Return a message that was found, for a person. What is not printable is shown escaped."""
+    """Format one search result, with unprintable characters escaped."""
     head = f"{moment(found['accepted_us'])}  {found['id']}  {found['method']} {found['target']}"
     return [f"{escaped(head)}  {states(found)}", f"    {escaped(found['excerpt'])}"]
 
 
 def states(found: dict[str, Any]) -> str:
-    """Return what became of a message that was found, for each consumer."""
+    """Format a search result's delivery state for each consumer."""
     told = [
         f"{each['name']}: {each['state']}"
         + (f" (letter {each['letter']})" if "letter" in each else "")
@@ -121,7 +118,7 @@ def states(found: dict[str, Any]) -> str:
 
 
 def ending(count: int, looked: dict[str, Any]) -> str:
-    """Return how a search ended, in words: how far was looked, and how far back the log goes."""
+    """Format a search's summary: result count, coverage, and how far back the log goes."""
     since = looked["log_from_us"]
     reach = "the log is empty" if since is None else f"the log goes back to {moment(since)}"
     told = [f"{count or 'nothing'} found", reach]

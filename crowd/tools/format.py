@@ -1,7 +1,4 @@
-"""`crowd format`: have the log get the newest format, which ends the way back to an older version.
-
-Leaves whether that can be to the node that is asked, and its log.
-"""
+"""`crowd format`: upgrade the log to the newest format, which rules out a downgrade."""
 
 from __future__ import annotations
 
@@ -23,9 +20,10 @@ if TYPE_CHECKING:
 
 
 def raise_format(ports: Sequence[AdminPort], wait: ChangeWait) -> None:
-    """Ask for the newest format and wait until the log has it.
+    """Request the newest format and wait until the log uses it.
 
-    Raises NotChangedError, CrowdError if no node can be asked, DirectoryError without its token.
+    Raises NotChangedError, CrowdError if no node is reachable, or DirectoryError if the token
+    cannot be read.
     """
     port = best_port(ports)
     version = send(port, "POST", "/api/format", token=token_of(port))["format"]

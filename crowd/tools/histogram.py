@@ -1,7 +1,7 @@
-"""Latencies, counted in buckets whose width grows with them (the idea of HdrHistogram).
+"""Latency histogram with log-linear buckets, after HdrHistogram.
 
-Decides the precision: each bucket is at most 0.1 % of its latency wide, so a percentile is
-as exact as anyone can use, in a fixed 200 KB whatever the number of requests.
+Each bucket is at most 0.1% of its value wide. Memory use is a fixed 200 KB, whatever the number of
+samples.
 """
 
 from __future__ import annotations
@@ -10,11 +10,13 @@ from array import array
 from typing import Final
 
 _BITS: Final = 11
-"""2**11 buckets of 1 µs; from there each doubling has 2**10 buckets of twice the width."""
+"""The first 2**11 buckets are 1 µs wide. Each later doubling has 2**10 buckets of twice the
+previous width.
+"""
 
 _HALF: Final = 1 << (_BITS - 1)
 _LARGEST_US: Final = (1 << 34) - 1
-"""Nearly five hours; anything longer counts as this."""
+"""Nearly five hours. Longer latencies are clamped to this."""
 
 
 def _bucket(latency_us: int) -> int:
@@ -31,7 +33,7 @@ def _middle_us(bucket: int) -> float:
 
 
 class Histogram:
-    """Counts latencies in microseconds."""
+    """Histogram of latencies in microseconds."""
 
     def __init__(self) -> None:
         self._counts = array("Q", bytes(8 * (_bucket(_LARGEST_US) + 1)))
@@ -40,7 +42,7 @@ class Histogram:
         self.max_us = 0
 
     def record(self, latency_us: int) -> None:
-        """Count one latency; one below 0 counts as 0."""
+        """Record one latency. A negative one counts as 0."""
         latency_us = min(max(latency_us, 0), _LARGEST_US)
         self._counts[_bucket(latency_us)] += 1
         self.count += 1
@@ -49,11 +51,11 @@ class Histogram:
 
     @property
     def mean_us(self) -> float:
-        """The mean, exactly; 0 if nothing was counted."""
+        """The exact mean, or 0 if the histogram is empty."""
         return self.sum_us / self.count if self.count else 0.0
 
     def percentile_us(self, percent: float) -> float:
-        """Return the latency that `percent` (above 0, at most 100) of all do not exceed."""
+        """Return the latency at a percentile, where 0 < `percent` <= 100."""
         wanted = max(1, -int(-self.count * percent // 100))  # rounded up
         seen = 0
         for bucket, count in enumerate(self._counts):

@@ -1,12 +1,11 @@
-"""`crowd init`: a cluster's files, one configuration and certificate a node, one authority.
+"""`crowd init`: generate a CA, and a configuration and certificate for each node.
 
-Decides names and ports: nodes are a, b, c and so on; a node listens on its port for
-producers, on the next for its peers, and on the one after that, on loopback, for operators.
-Nodes that share a host are ten ports apart. Nothing that exists is overwritten, but for certificates
-that are to be renewed (`renew_nodes`).
+Nodes are named a, b, c and so on. Each uses three consecutive ports: for producers, for peers, and
+(on loopback) for the admin API. Nodes on the same host are ten ports apart. Existing files are
+never overwritten, except for certificates and keys by `renew_nodes`.
 
-A node that joins later gets its files from the same authority (`add_node`). That makes it no
-member yet: who the members are stands in the cluster's log.
+`add_node` generates the files of a later node from the same CA. That does not make it a member:
+membership is recorded in the cluster's log.
 """
 
 from __future__ import annotations
@@ -30,17 +29,21 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 NODES_MAX: Final = 9
-"""Raft asks a majority for every entry: with more than nine members each waits for five."""
+"""Every entry needs a majority, so a larger cluster would wait for more than five nodes."""
 
 PORT: Final = 2104
-"""A node's first port, for producers; the next two are for its peers and for operators."""
+"""The default producer port. The next two are the peer port and the admin port."""
 
 PORTS_APART: Final = 10
 LOOPBACK: Final = frozenset({"127.0.0.1", "localhost", "::1"})
 
 
 class ClusterPlan(msgspec.Struct, frozen=True):
-    """What to write. One host for all nodes, or one for each; ``extra`` goes beneath each file."""
+    """Parameters of a cluster to generate.
+
+    ``hosts`` has one entry for all nodes, or one per node. ``extra`` is merged into each
+    configuration; the generated node and cluster settings take precedence.
+    """
 
     cluster: str = "crowd"
     nodes: int = 3
@@ -59,13 +62,13 @@ class NodePlan(msgspec.Struct, frozen=True):
 
     @property
     def peer(self) -> str:
-        """Where its peers find it, as ``host:port``."""
+        """The peer address, as ``host:port``."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.port + 1}"
 
 
 def node_plans(plan: ClusterPlan) -> tuple[NodePlan, ...]:
-    """Return the nodes; raise ValueError if there cannot be such a cluster."""
+    """Return each node's name, host and port; raise ValueError if the plan is invalid."""
     if not 1 <= plan.nodes <= NODES_MAX:
         raise ValueError(f"--nodes: found {plan.nodes}; expected 1 to {NODES_MAX}")
     if len(plan.hosts) not in {1, plan.nodes}:
@@ -81,9 +84,9 @@ def node_plans(plan: ClusterPlan) -> tuple[NodePlan, ...]:
 
 
 def node_content(plan: ClusterPlan, node: NodePlan, nodes: tuple[NodePlan, ...]) -> dict[str, Any]:
-    """Return a node's configuration, as TOML's values."""
+    """Return a node's configuration as a dict for `toml_text`."""
     tcp = "tcp6" if ":" in node.host else "tcp"
-    host = node.host.replace(":", r"\:")  # as Twisted's endpoint strings have it
+    host = node.host.replace(":", r"\:")  # escaped for Twisted's endpoint syntax
     interface = f":interface={host}" if node.host in LOOPBACK else ""
     own: dict[str, Any] = {
         "node": {
@@ -109,7 +112,7 @@ def node_content(plan: ClusterPlan, node: NodePlan, nodes: tuple[NodePlan, ...])
 
 
 def space_at(directory: Path) -> int:
-    """Return the free space where a directory is, or is to be."""
+    """Return the free bytes of the file system for `directory`, which need not exist yet."""
     there = next(each for each in (directory, *directory.absolute().parents) if each.exists())
     return shutil.disk_usage(there).free
 
@@ -117,10 +120,11 @@ def space_at(directory: Path) -> int:
 def write_cluster(directory: Path, plan: ClusterPlan, *, free_bytes: int = 0) -> list[Path]:
     """Write a cluster's files to `directory`; return the configurations' paths.
 
-    Where `free_bytes` is twice `limits.backlog`, the log retains messages for a day, and they may have as much as a
-    backlog may.
-    Raises ValueError or ConfigurationError for a plan that cannot be, before anything is
-    written, and DirectoryError if one of the files exists already.
+    If `free_bytes` is at least twice `limits.backlog`, `node.retain` is set to half of that limit.
+    The log then retains messages for a day, in at most as much disk space as the backlog.
+
+    Raises ValueError or ConfigurationError for an invalid plan, before anything is written, and
+    DirectoryError if one of the files already exists.
     """
     nodes = node_plans(plan)
     texts = {}
@@ -128,7 +132,7 @@ def write_cluster(directory: Path, plan: ClusterPlan, *, free_bytes: int = 0) ->
         name, content = f"{node.name}.toml", node_content(plan, node, nodes)
         limits = from_text(toml_text(content), str(directory / name), directory).limits
         if free_bytes >= 2 * limits.backlog_bytes:
-            # Not in [limits]: people add that table to these files.
+            # Set under [node], not [limits]: users append a [limits] table to these files.
             content["node"].setdefault("retain", f"{limits.backlog_bytes // 2 >> 20} MiB")
         texts[name] = toml_text(content)
     authority, authority_key = make_authority(plan.cluster)
@@ -144,13 +148,15 @@ def write_cluster(directory: Path, plan: ClusterPlan, *, free_bytes: int = 0) ->
 
 
 def add_node(directory: Path, name: str, host: str, port: int | None) -> Path:
-    """Write the files of one more node to a cluster's `directory`; return its configuration's path.
+    """Write a new node's files to a cluster's `directory`; return its configuration's path.
 
-    Its `cluster.peers` are the nodes whose configurations stand there, and itself; all but its
-    name, ports and proofs is as in the first of those. `port` is its first, as in a
-    `NodePlan`; None takes the next one behind those that are on its host. Raises ValueError or
-    ConfigurationError for a node that cannot be, and DirectoryError if the directory holds no
-    cluster and its authority, or one of the node's files. Nothing is written then.
+    Its `cluster.peers` are the nodes configured in the directory, plus itself. Settings other than
+    its name, ports and certificate are copied from the first configuration. `port` is its producer
+    port; None picks the next block after the other nodes on its host.
+
+    Raises ValueError or ConfigurationError for an invalid node, and DirectoryError if the directory
+    lacks a cluster or its CA, or already has one of the node's files. Nothing is written in those
+    cases.
     """
     cluster, peers, extra = _described(directory)
     if port is None:
@@ -171,10 +177,10 @@ def add_node(directory: Path, name: str, host: str, port: int | None) -> Path:
 
 
 def renew_nodes(directory: Path) -> list[Path]:
-    """Replace the certificates and keys of the nodes whose configurations stand in `directory`.
+    """Replace the certificates and keys of all nodes configured in `directory`.
 
-    Return the certificates' paths. They are signed by the first one in its ``authority.pem``. Raises
-    ConfigurationError, and DirectoryError if the directory holds no cluster and its authority.
+    Returns the certificates' paths. They are signed by the first certificate in ``authority.pem``.
+    Raises ConfigurationError, or DirectoryError if the directory lacks a cluster or its CA.
     """
     cluster, peers, _ = _described(directory)
     files: dict[str, bytes] = {}
@@ -189,7 +195,7 @@ def renew_nodes(directory: Path) -> list[Path]:
 
 
 def _proofs(directory: Path, cluster: str, name: str, host: str) -> dict[str, bytes]:
-    """Return a node's new certificate and key, signed by the directory's authority, by their files' names."""
+    """Return a new key and certificate, signed by the directory's CA, keyed by file name."""
     authority, authority_key = (
         _authority(directory / file) for file in ("authority.pem", "authority.key")
     )
@@ -202,13 +208,13 @@ def _proofs(directory: Path, cluster: str, name: str, host: str) -> dict[str, by
 
 
 def _next_port(peers: dict[str, str], host: str) -> int:
-    """Return the first port of one more node at `host`, beside those whose addresses are `peers`."""
+    """Return the producer port for a new node on `host`, after those of `peers` on that host."""
     there = [port - 1 for at, port in map(split_address, peers.values()) if at == host]
     return max(there) + PORTS_APART if there else PORT
 
 
 def _described(directory: Path) -> tuple[str, dict[str, str], dict[str, Any]]:
-    """Return the cluster's name, its nodes' addresses, and what the first file says besides."""
+    """Return the cluster's name, its peer addresses, and the first file's other settings."""
     clusters: set[str] = set()
     peers: dict[str, str] = {}
     paths = sorted(directory.glob("*.toml"))
@@ -245,7 +251,7 @@ def _write_all(directory: Path, files: dict[str, bytes]) -> None:
 
 
 def _write(path: Path, content: bytes) -> None:
-    # A key is its owner's alone from its first byte on, so its mode is set at creation.
+    # Set the mode at creation, so that others can never read a private key.
     mode = 0o600 if ".key" in path.suffixes else 0o644
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:

@@ -1,7 +1,7 @@
-"""`crowd key`: makes a producer's key, and what stands in the configuration for it.
+"""`crowd key`: generate a producer's API key and its configuration table.
 
-Decides what a key is: 32 random bytes, as text that needs no quoting anywhere, behind a prefix
-by which scanners of repositories and logs can know it. The key itself is kept nowhere.
+A key is 32 random bytes in URL-safe base64, with a prefix that secret scanners can recognize. Only
+its SHA-256 goes into the configuration; the key itself is not stored.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from crowd.config.table import show
 
 PREFIX: Final = "crowd_"
 KEY_BYTES: Final = 32
-"""Nobody guesses it, however fast its hash is: 2 to the 256th tries."""
+"""256 bits, so brute force is infeasible even though the hash is fast."""
 
 
 def make_key() -> str:
@@ -24,9 +24,9 @@ def make_key() -> str:
 
 
 def key_lines(name: str, key: str) -> list[str]:
-    """Return the lines that say what is to be done with a key of the producer `name`.
+    """Return the output lines: the key, a blank line, and its ``[[route.key]]`` table.
 
-    Raises ValueError for a name that no producer can have.
+    Raises ValueError if `name` is not a valid producer name.
     """
     try:
         kinds.NAME.parse(name)

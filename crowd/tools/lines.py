@@ -1,4 +1,4 @@
-"""A log file of lines, written in large pieces: one write for hundreds of requests."""
+"""Buffered log file that writes hundreds of lines per system call."""
 
 from __future__ import annotations
 
@@ -9,29 +9,29 @@ if TYPE_CHECKING:
     from crowd.tools.loop import Loop
 
 FLUSH_EVERY_S: Final = 0.1
-"""How far the file may be behind; a person or a script that follows it sees no delay."""
+"""Maximum delay before a line is written; short enough for `tail -f`."""
 
 _LINES_MAX: Final = 1_000
-"""Lines held back at most: some hundred kilobytes."""
+"""Maximum buffered lines: a few hundred kilobytes."""
 
 
 class LineFile:
-    """Appends to the file at `path`; `loop` brings the lines there at least ten times a second."""
+    """Appends lines to the file at `path`. A timer on `loop` flushes ten times a second."""
 
     def __init__(self, path: str | Path, loop: Loop) -> None:
-        self._file = Path(path).open("ab", buffering=0)  # noqa: SIM115 - as long as the tool runs
+        self._file = Path(path).open("ab", buffering=0)  # noqa: SIM115 - stays open until `close`
         self._loop = loop
         self._lines: list[bytes] = []
         self._tick()
 
     def add(self, line: bytes) -> None:
-        """Write a line; its end is added."""
+        """Buffer a line. The newline is added here."""
         self._lines.append(line)
         if len(self._lines) >= _LINES_MAX:
             self._flush()
 
     def close(self) -> None:
-        """Write what is left."""
+        """Flush and close the file."""
         self._flush()
         self._file.close()
 

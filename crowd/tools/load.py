@@ -1,13 +1,12 @@
-"""`crowd load`: sends requests, at a rate or as fast as answers come, and measures.
+"""`crowd load`: open-loop and closed-loop HTTP load generator.
 
-Decides when each request leaves and what its latency is. With a rate the loop is open:
-request n is due at n/rate, whether or not earlier ones were answered, and its latency counts
-from then ("coordinated omission" hides a pause otherwise). With rate 0 each connection sends
-its next request when the last was answered.
+With a rate, the loop is open: request n is due at n/rate, whether or not earlier ones were
+answered. Its latency counts from that time, because otherwise coordinated omission would hide
+pauses. With rate 0, each connection sends its next request when the previous response arrives.
 
-A request fails if it was sent and got no answer, or one other than 2xx. A connection that is
-refused fails no request: it is tried again ten times a second, and requests go elsewhere.
-Nothing is sent twice; what became of a request that failed is not known.
+A request fails if it was sent and got no response, or one other than 2xx. A refused connection
+fails no request: it is retried ten times a second, and requests use the other connections. Requests
+are never resent, and a failed request may still have been accepted.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ if TYPE_CHECKING:
 BODY_DEFAULT: Final = b'{"message":"this is a lead message", "shop": "a23m07b23"}'
 
 _SWEEP_S: Final = 0.5
-"""How often the requests in flight are looked through for one that waited too long."""
+"""Interval between checks for requests that have timed out."""
 
 
 class LoadTarget(msgspec.Struct, frozen=True):
-    """Where requests go: resolved once, so that no name is looked up while measuring."""
+    """A target URL, split into its parts once before the run."""
 
     url: str
     host: str
@@ -44,10 +43,10 @@ class LoadTarget(msgspec.Struct, frozen=True):
 
 
 class LoadPlan(msgspec.Struct, frozen=True):
-    """What to send. ``rate`` is in requests a second over all targets, 0 for a closed loop.
+    """Parameters of a run. ``rate`` is requests per second in total, or 0 for a closed loop.
 
-    It ends after ``seconds``, or after ``requests`` if that is not None and comes first.
-    With ``numbered`` each request carries its number from 1 in ``X-Load-Number``.
+    The run ends after ``seconds``, or after ``requests`` if that is set and comes first. With
+    ``numbered``, each request carries a sequence number, starting at 1, in ``X-Load-Number``.
     """
 
     targets: tuple[LoadTarget, ...]
@@ -63,7 +62,7 @@ class LoadPlan(msgspec.Struct, frozen=True):
 
 
 def parse_target(url: str) -> LoadTarget:
-    """Return the target that an http URL names; raise ValueError if it names none."""
+    """Parse an http URL; raise ValueError if it is invalid."""
     parts = urlsplit(url)
     if parts.scheme != "http" or not parts.hostname or not url.isascii() or " " in url:
         raise ValueError(f"found {url!r}; expected a URL such as 'http://127.0.0.1:2104/leads'")
@@ -72,9 +71,9 @@ def parse_target(url: str) -> LoadTarget:
 
 
 def request_parts(plan: LoadPlan, target: LoadTarget) -> tuple[bytes, bytes]:
-    """Return what stands before and after a request's number.
+    """Return the request bytes before and after the sequence number.
 
-    All of a request is in the first part where requests are not numbered.
+    If requests are not numbered, the first part is the entire request.
     """
     headers = {"Host": target.authority, "Content-Type": "application/json"}
     given = {name.lower() for name, _ in plan.headers}
@@ -88,7 +87,7 @@ def request_parts(plan: LoadPlan, target: LoadTarget) -> tuple[bytes, bytes]:
 
 
 class Load:
-    """One run of a plan. ``start`` it in a loop that runs; it stops the loop when done."""
+    """One run of a `LoadPlan`. Call `start`, then run the loop, which it stops when done."""
 
     def __init__(self, loop: Loop, plan: LoadPlan, *, log: str | None = None) -> None:
         self._loop = loop
@@ -106,7 +105,7 @@ class Load:
         self._parts = [request_parts(plan, target) for target in plan.targets]
 
     def start(self) -> None:
-        """Connect and begin."""
+        """Open the connections and start sending."""
         self._start_s = self._loop.now_s()
         self._end_s = self._start_s + self._plan.seconds
         self._wall_s = time.time() - self._start_s
@@ -118,17 +117,17 @@ class Load:
         self._sweep()
 
     def finish(self) -> Report:
-        """Close everything; return what was measured up to now."""
+        """Close the connections and the log; return the results so far."""
         for sender in self._senders:
             sender.close()
         if self._lines is not None:
             self._lines.close()
         return self.tally.report(self._loop.now_s())
 
-    # --- a sender calls these ------------------------------------------------------------
+    # --- SenderOwner callbacks -----------------------------------------------------------
 
     def ready(self, sender: Sender) -> None:
-        """Use a sender that is connected and has nothing in flight."""
+        """Give an idle, connected sender its next request when one is due."""
         if not self._plan.rate:
             now_s = self._loop.now_s()
             if self._may_send(now_s):
@@ -138,7 +137,7 @@ class Load:
         self._send_due()
 
     def answered(self, sender: Sender, answer: Answer) -> None:
-        """Take in one request's fate; the sender calls `ready` behind it if it still can."""
+        """Record a request's outcome. The sender calls `ready` next if it is still connected."""
         self.tally.add(sender.number, answer)
         if self._lines is not None:
             url = self._plan.targets[sender.number].url
@@ -146,13 +145,13 @@ class Load:
         if not self._open and self._nothing_in_flight():
             self._loop.stop()
 
-    # --- when requests leave -----------------------------------------------------------------
+    # --- Scheduling --------------------------------------------------------------------------
 
     def _due(self) -> None:
         self._send_due()
         if self._open:
             next_s = self._start_s + self._sent / self._plan.rate
-            # With no sender idle the next answer sends; this only looks whether time is up.
+            # If no sender is idle, the next response triggers the send and this timer only polls.
             wait_s = next_s if self._idle else max(next_s, self._loop.now_s() + 0.01)
             self._loop.call_at(wait_s, self._due)
 
@@ -191,8 +190,8 @@ class Load:
 
     def _sweep(self) -> None:
         now_s = self._loop.now_s()
-        # What was due before the end in an open loop may still leave late, but not for ever, and
-        # not where nobody listens.
+        # In an open loop, requests that were due before the end may still be sent late: for up to
+        # one timeout, and only if some target is reachable.
         connected = not all(sender.trouble for sender in self._senders)
         grace_s = self._plan.timeout_s if self._plan.rate and connected else 0.0
         if now_s >= self._end_s + grace_s:
@@ -203,7 +202,7 @@ class Load:
         self._loop.call_at(now_s + _SWEEP_S, self._sweep)
 
     def _count_unsent(self) -> None:
-        """Count as failed what was due in an open loop and found no connection in time."""
+        """Count as failed the open-loop requests that were due but never got a connection."""
         if self._open and self._plan.rate:
             due = ceil(self._plan.rate * self._plan.seconds)
             if self._plan.requests is not None:

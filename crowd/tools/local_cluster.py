@@ -1,9 +1,8 @@
-"""Nodes in the background of one machine: what ``cluster/up`` and ``cluster/down`` do.
+"""Starts and stops a cluster of local background processes: ``cluster/up``, ``cluster/down``.
 
-Decides how a local cluster is kept: its files in one directory as ``crowd init`` writes
-them, each node's process id and output beside its configuration. A process counts as the
-node's only if its command line names that configuration, so a process id that was taken by
-another program is never signalled.
+The cluster's files are in one directory, as ``crowd init`` writes them, with each node's PID file
+and log next to its configuration. A process counts as a node only if its command line names that
+configuration, so a PID that another program has reused is never signalled.
 """
 
 from __future__ import annotations
@@ -39,10 +38,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
 READY_WITHIN_S: Final = 60.0
-"""For a node to start: it reads its whole journal, about a gigabyte every few seconds."""
+"""Start-up timeout. A node reads its whole journal, at a few seconds per gigabyte."""
 
 STOPPED_WITHIN_S: Final = 20.0
-"""For a node to drain and leave by itself, before it is killed."""
+"""Time for a node to drain and exit after SIGTERM, before it gets SIGKILL."""
 
 PORTS_FREE_WITHIN_S: Final = 1.0
 
@@ -53,7 +52,7 @@ _TAIL_LINES: Final = 20
 
 
 class LocalNode(msgspec.Struct, frozen=True):
-    """One node as ``cluster/up`` prints it: where it listens, its process and its file."""
+    """A node's addresses, PID and configuration file, as ``cluster/up`` prints them."""
 
     name: str
     http: str
@@ -64,14 +63,14 @@ class LocalNode(msgspec.Struct, frozen=True):
 
 
 class NotReadyError(CrowdError):
-    """A node ended, or was not ready in time; the words have the last of its output."""
+    """A node could not start, exited, or was not ready in time. May quote the end of its log."""
 
 
 def up(directory: Path, plan: ClusterPlan) -> list[LocalNode]:
-    """Start those nodes of the cluster in `directory` that are not running, and wait for all.
+    """Start the stopped nodes of the cluster in `directory`, and wait until all are ready.
 
-    A directory without configurations gets them by `plan`. Raises NotReadyError, and the
-    errors of `write_cluster`.
+    If the directory has no configurations, they are generated from `plan`. Raises NotReadyError,
+    and the errors of `write_cluster`.
     """
     nodes = start(directory, plan)
     deadline_s = time.monotonic() + READY_WITHIN_S
@@ -81,12 +80,12 @@ def up(directory: Path, plan: ClusterPlan) -> list[LocalNode]:
 
 
 def start(directory: Path, plan: ClusterPlan) -> list[LocalNode]:
-    """Do what `up` does without waiting until the nodes are ready."""
+    """Start the nodes like `up`, without waiting until they are ready."""
     directory = directory.absolute()
     directory.mkdir(parents=True, exist_ok=True)
     with _alone(directory):
         if not configurations(directory):
-            for each in node_plans(plan):  # first: without files, the next call may name others
+            for each in node_plans(plan):  # before writing, so a retry can use other ports
                 _check_ports(each.name, (each.port, each.port + 2))
             write_cluster(directory, plan)
         nodes = [_local_node(config) for config in configurations(directory)]
@@ -97,7 +96,7 @@ def start(directory: Path, plan: ClusterPlan) -> list[LocalNode]:
 
 
 def down(directory: Path) -> list[str]:
-    """Stop the nodes of the cluster in `directory`; return the names of those that ran."""
+    """Stop the cluster in `directory`; return the names of the nodes that were running."""
     directory = directory.absolute()
     with _alone(directory):
         nodes = [_local_node(config) for config in configurations(directory)]
@@ -116,12 +115,12 @@ def down(directory: Path) -> list[str]:
 
 
 def configurations(directory: Path) -> list[Path]:
-    """Return the nodes' files, in the order of names."""
+    """Return the nodes' configuration files, sorted by name."""
     return sorted(directory.glob("*.toml"))
 
 
 def is_running(node: LocalNode) -> bool:
-    """Say whether the node's process lives and is the node's."""
+    """Return whether the node's PID is alive and still belongs to that node."""
     return bool(node.pid) and _is_node(node.pid, node.config)
 
 
@@ -140,14 +139,14 @@ def _local_node(config: Path) -> LocalNode:
 
 
 def _start(node: LocalNode) -> LocalNode:
-    """Start a node that goes on when this process ends."""
+    """Start a node in its own session, so that it outlives this process."""
     config = Path(node.config)
     twistd = Path(sys.executable).with_name("twistd")
     root = str(Path(crowd.__file__).parents[1])
     paths = [root, *filter(None, [os.environ.get("PYTHONPATH")])]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
     with _beside(config, ".log").open("ab") as log:
-        process = subprocess.Popen(  # noqa: S603 - our own program and a path we wrote
+        process = subprocess.Popen(  # noqa: S603 - runs crowd itself, with a generated path
             [sys.executable, str(twistd), "-n", "--pidfile=", "crowd", "--config", str(config)],
             stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment,
             cwd=config.parent, start_new_session=True,
@@ -157,9 +156,9 @@ def _start(node: LocalNode) -> LocalNode:
 
 
 def _check_ports(name: str, ports: Iterable[int | None]) -> None:
-    """Raise NotReadyError if another program has a port of node `name`: it would answer for it.
+    """Raise NotReadyError if a port is in use: that program would respond in the node's place.
 
-    A process that was just killed gives its ports back a moment after it is gone from sight.
+    Waits briefly, because a killed process releases its ports a moment after it disappears.
     """
     deadline_s = time.monotonic() + PORTS_FREE_WITHIN_S
     for port in ports:
@@ -170,7 +169,7 @@ def _check_ports(name: str, ports: Iterable[int | None]) -> None:
 
 
 def is_free(port: int) -> bool:
-    """Say whether nothing listens on a port of loopback."""
+    """Return whether a port on loopback can be bound."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -184,7 +183,7 @@ def _wait_ready(node: LocalNode, nodes: Sequence[LocalNode], deadline_s: float) 
     for look in itertools.count(1):
         if _answers_ready(node):
             return
-        # A child that ended is reaped here; one that an earlier `up` started is not ours to reap.
+        # Check /proc instead of waiting: a node started by an earlier `up` is not our child.
         if not is_running(node):
             raise NotReadyError(f"node {node.name} ended:\n{_tail(node)}")
         if time.monotonic() > deadline_s:
@@ -198,7 +197,7 @@ def _wait_ready(node: LocalNode, nodes: Sequence[LocalNode], deadline_s: float) 
 
 
 def _is_no_member(node: LocalNode, nodes: Sequence[LocalNode]) -> bool:
-    """Say whether some node that is ready knows the cluster's members, and `node` is none."""
+    """Return whether any ready node reports a membership that lacks `node`."""
     told = gather([other.admin for other in nodes])["nodes"]
     return any(each.get("ready") and node.name not in each["members"] for each in told)
 
@@ -210,7 +209,7 @@ def _answers_ready(node: LocalNode) -> bool:
         connection.request("GET", "/readyz")
         return connection.getresponse().status == 200
     except (OSError, HTTPException):
-        return False  # not listening yet; whether it ever will is the caller's question
+        return False  # not listening yet; the caller decides when to give up
     finally:
         connection.close()
 
@@ -228,7 +227,7 @@ def _pid(file: Path) -> int:
     try:
         return int(file.read_text())
     except (FileNotFoundError, ValueError):
-        return 0  # never started, or stopped while it was being written
+        return 0  # never started, or the PID file was left incomplete
 
 
 def _is_node(pid: int, config: str) -> bool:
@@ -242,9 +241,9 @@ def _is_node(pid: int, config: str) -> bool:
 
 
 def _command_line(pid: int) -> bytes:
-    """Return a process's words; none of a zombie.
+    """Return a process's NUL-separated command line, which is empty for a zombie.
 
-    One that is being started has none yet for a moment, which is waited for.
+    It is also briefly empty while a process starts, so this retries.
     """
     process = Path(f"/proc/{pid}")
     for _ in range(_EMPTY_LOOKS_MAX):
@@ -258,7 +257,7 @@ def _command_line(pid: int) -> bytes:
 
 @contextmanager
 def _alone(directory: Path) -> Iterator[None]:
-    """Hold the directory's lock, so that two commands at once do not start a node twice."""
+    """Hold the directory's lock, so that concurrent commands do not start a node twice."""
     if not directory.is_dir():
         raise ConfigurationError((f"{directory}: found no directory; expected a local cluster's",))
     with (directory / ".lock").open("w") as lock:

@@ -1,10 +1,9 @@
-"""A loop over sockets and timers for the two measuring tools, `crowd load` and `crowd sink`.
+"""Minimal single-threaded epoll loop for `crowd load` and `crowd sink`.
 
-They share a machine with the nodes they measure, so what they cost is taken from those. An
-answer is read and the next request sent with two system calls in one turn; a reactor's write
-would be a second turn and two changes to what is polled. The nodes never use this module.
-
-Everything runs in the thread that calls `Loop.run`.
+These tools share a machine with the nodes that they measure, so they must use little CPU. Here,
+reading a response and sending the next request take two system calls in one iteration. With
+Twisted's reactor, the write would need a second iteration and two changes to the epoll set. Nodes
+never use this module.
 """
 
 from __future__ import annotations
@@ -22,15 +21,16 @@ READ: Final = select.EPOLLIN
 WRITE: Final = select.EPOLLOUT
 
 _WAIT_MAX_S: Final = 0.1
-"""A signal is noticed this late at most; ten empty turns a second cost nothing."""
+"""Maximum delay before a signal is noticed. Ten idle iterations a second cost nothing."""
 
 _COARSE_S: Final = 0.02
-"""epoll counts whole milliseconds. A timer nearer than this is waited for with select, which
-counts microseconds: half a millisecond of lateness would be measured as a node's latency."""
+"""Timers nearer than this use select, which has microsecond resolution. epoll rounds to
+milliseconds, and the lateness would be measured as the node's latency.
+"""
 
 
 class Loop:
-    """Calls what is ready: `watch` for sockets, `call_at` for times."""
+    """Event loop with socket callbacks (`watch`) and timers (`call_at`)."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
@@ -40,10 +40,10 @@ class Loop:
         self._running = True
 
     now_s = staticmethod(time.monotonic)
-    """Seconds, never going back; what `call_at` counts in."""
+    """The monotonic clock that `call_at` uses, in seconds."""
 
     def watch(self, fd: int, events: int, ready: Callable[[int], None]) -> None:
-        """Call `ready` with what happened (epoll's bits) whenever one of `events` is there."""
+        """Call `ready` with the epoll event mask whenever one of `events` occurs on `fd`."""
         if fd in self._ready:
             self._epoll.modify(fd, events)
         else:
@@ -51,26 +51,26 @@ class Loop:
         self._ready[fd] = ready
 
     def unwatch(self, fd: int) -> None:
-        """Forget a socket, before it is closed; one that was never watched is fine."""
+        """Stop watching a socket, if it is watched. Call this before closing it."""
         if self._ready.pop(fd, None) is not None:
             self._epoll.unregister(fd)
 
     def call_at(self, at_s: float, call: Callable[[], None]) -> None:
-        """Call `call` once, when `now_s` has reached `at_s`."""
-        self._count += 1  # a tie goes to the earlier call; functions have no order
+        """Schedule `call` to run once when `now_s` reaches `at_s`."""
+        self._count += 1  # breaks ties in call order; functions are not comparable
         heapq.heappush(self._timers, (at_s, self._count, call))
 
     def stop(self) -> None:
-        """Leave `run` after the present turn."""
+        """Make `run` return after the current iteration."""
         self._running = False
 
     def stop_at_signals(self) -> None:
-        """Make SIGINT and SIGTERM stop the loop in good order."""
+        """Install SIGINT and SIGTERM handlers that call `stop`."""
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: self.stop())
 
     def run(self) -> None:
-        """Turn until `stop`."""
+        """Run until `stop` is called."""
         self._running = True
         ready, timers, poll = self._ready, self._timers, self._epoll.poll
         while self._running:
@@ -80,7 +80,7 @@ class Loop:
                 wait_s = 0
             for fd, events in poll(max(wait_s, 0)):
                 call = ready.get(fd)
-                if call is not None:  # else: closed earlier in this turn
+                if call is not None:  # None if closed earlier in this iteration
                     call(events)
             if timers:
                 now_s = time.monotonic()
@@ -88,5 +88,5 @@ class Loop:
                     heapq.heappop(timers)[2]()
 
     def close(self) -> None:
-        """Release the loop's own descriptor."""
+        """Close the epoll descriptor."""
         self._epoll.close()

@@ -1,6 +1,6 @@
-"""What a command line makes of the files of nodes: where each is asked from here, and what is to be said of one.
+"""Reads node configurations for the command line: admin URLs, token paths and warnings.
 
-The files may be those of several machines, of which this is one.
+The files may describe nodes on several machines, including this one.
 """
 
 from __future__ import annotations
@@ -23,16 +23,17 @@ if TYPE_CHECKING:
     from crowd.config.file import Configuration
 
 _FOREIGN: Final = re.compile(r"\*|(?<=/):\w+|\{.*?\}")
-"""What stands for a part of a path in other frameworks' routes."""
+"""Wildcard and parameter syntax of other frameworks' routes, which crowd matches literally."""
 
 LOOPBACK: Final = "http://127.0.0.1:"
 
 
 def asked_of(files: Iterable[Path], *, among_others: bool = False) -> dict[str, Path]:
-    """Return what `asked_from_here` does for nodes' files. One with a mistake is told, and the others are asked.
+    """Load configuration files and return `asked_from_here` for the valid ones.
 
-    Raises ConfigurationError if none is good, and ValueError if none can be asked. Those that stand `among_others`, as
-    another project's, may be no node's: they are left out.
+    An invalid file is skipped with a warning. If no file is usable, raises the first error:
+    ConfigurationError, or ValueError for an unusable admin endpoint. With `among_others`, the files
+    may belong to another project, and invalid ones are skipped silently.
     """
     nodes: list[Configuration] = []
     problems: list[Exception] = []
@@ -53,10 +54,10 @@ def asked_of(files: Iterable[Path], *, among_others: bool = False) -> dict[str, 
 
 
 def asked_from_here(nodes: Iterable[Configuration]) -> dict[str, Path]:
-    """Return the admin URLs of the `nodes` that can be asked, each with the file of its token.
+    """Map each node's admin URL to its token file.
 
-    An admin port is on loopback by default: of the nodes that would be asked at the same place,
-    the one whose token is here answers there.
+    Admin ports are on loopback by default, so nodes on different machines can have the same URL. In
+    that case the node whose token file exists on this machine wins.
     """
     found: dict[str, Path] = {}
     for configuration in nodes:
@@ -67,7 +68,7 @@ def asked_from_here(nodes: Iterable[Configuration]) -> dict[str, Path]:
 
 
 def _url_of(configuration: Configuration) -> str:
-    """Return a node's admin URL. One that listens everywhere is asked where its peers find it."""
+    """Return a node's admin URL, using its peer host if it listens on all interfaces."""
     node, cluster = configuration.node, configuration.cluster
     url = admin_url(node.admin)
     if cluster is None or "interface=" in node.admin:
@@ -77,7 +78,7 @@ def _url_of(configuration: Configuration) -> str:
 
 
 def warn_of(configuration: Configuration, place: str = "") -> None:
-    """Say it if nobody gets some messages, as far as a node's file tells, or this machine cannot deliver to somebody."""
+    """Warn about missing client libraries, foreign route syntax and unconsumed routes."""
     for consumer in configuration.consumers:
         destination = destination_of(consumer.url)
         if destination is not None and destination.lack:

@@ -1,15 +1,15 @@
-"""`crowd repair`: a stopped node's damaged data, set aside so that the node can come back.
+"""`crowd repair`: check a stopped node's data, and quarantine or salvage it if it is corrupt.
 
-Decides whether a node would start (it reads what a start reads, and changes nothing), whether
-others have what this node had, and in what order files are moved. The node then begins empty,
-as a learner with a journal of a new id: what the old one promised, a vote or an acknowledgement,
-counts no more (docs/internals/decisions/0009-changing-members.md), and committed entries come from the others.
+The check reads everything that start-up reads. If there are other voters, the data is moved to a
+quarantine folder. The node then starts empty, as a learner with a new journal id, and receives the
+committed entries from its peers. The old journal's votes and acknowledgements no longer count
+(docs/internals/decisions/0009-changing-members.md).
 
-Nothing is deleted. ``memory`` is moved first: without it a start refuses what is left of the log,
-so a repair that was cut short is noticed, and is finished by the next one.
+Nothing is deleted. The metadata file ``memory`` is moved first: without it, start-up rejects the
+rest of the log, so an interrupted repair is detected and the next one completes it.
 
-A node of its own keeps its data, and goes on without what is damaged in it, if somebody says how much that is.
-Leaves what it loses to ``crowd/raft/losses``.
+A single-node cluster has no other copy. It keeps its data and drops only the corrupt parts, once
+the operator accepts the loss, which ``crowd.raft.losses`` computes.
 """
 
 from __future__ import annotations
@@ -46,17 +46,17 @@ if TYPE_CHECKING:
 FOLDER: Final = re.compile(r"damaged-\d{8}T\d{6}Z")
 PIECE_BYTES: Final = 1 << 20
 TOLD_BYTES: Final = 16 * PIECE_BYTES
-"""Of a large file, how far it was read is told after so much."""
+"""Bytes of a large file read between progress reports."""
 
 _KEPT: Final = frozenset({TOKEN, LOCK_NAME, "lost+found"})
-"""The last one is the file system's, where the directory is a disk of its own."""
+"""Files that are not quarantined. ``lost+found`` exists if the directory is a mount point."""
 OF_A_NODE: Final = re.compile(
     rf"memory|{re.escape(LETTERS)}|[0-9]+\.(segment|index|checkpoint|floor|install)"
 )
 
 
 class NodeDirectory(msgspec.Struct, frozen=True):
-    """A node's directory. ``voters`` are its file's members; None if no file was named."""
+    """A node's data directory. ``voters`` come from its configuration file, or are None."""
 
     directory: str
     voters: frozenset[str] | None = None
@@ -64,10 +64,10 @@ class NodeDirectory(msgspec.Struct, frozen=True):
 
 
 class Damage(msgspec.Struct):
-    """What is wrong: ``refused`` keeps a node from starting, ``mendable`` does not.
+    """The result of a check: ``refused`` problems prevent start-up, ``mendable`` ones do not.
 
-    ``set_aside`` is the folder where all of it is now, None while it is where it was. ``lost`` is what a node of its
-    own can't have back.
+    ``set_aside`` is the quarantine folder, or None if nothing was moved. ``lost`` is the data that
+    a single-node cluster cannot recover.
     """
 
     refused: list[str]
@@ -77,7 +77,7 @@ class Damage(msgspec.Struct):
 
 
 def place_of(config: str) -> NodeDirectory:
-    """Return the place that a node's configuration names. Raises ConfigurationError."""
+    """Return the data directory and voters of a configuration file. Raises ConfigurationError."""
     configuration = load_file(config)
     cluster, node = configuration.cluster, configuration.node
     voters = frozenset(cluster.peers) if cluster is not None else frozenset({node.name})
@@ -85,7 +85,10 @@ def place_of(config: str) -> NodeDirectory:
 
 
 def give_back(owner: Path, *folders: Path) -> None:
-    """Have what root made of a node's files be the user's whose directory `owner` is, or no node of his starts."""
+    """If running as root, give `folders` and their files to the owner of the path `owner`.
+
+    Otherwise a node that runs as that user could not start.
+    """
     if os.geteuid() == 0:
         state = owner.stat()
         for folder in folders:
@@ -94,25 +97,25 @@ def give_back(owner: Path, *folders: Path) -> None:
 
 
 class Repair:
-    """One repair. A context in which this process has the directory's lock.
+    """Context manager for one repair, which holds the data directory's lock.
 
-    Entering it raises DirectoryError if there is no node's data, or a process uses it.
+    Entering it raises DirectoryError if the directory has no node data, or is in use.
     """
 
     def __init__(self, place: NodeDirectory, tell: Callable[[str], None] = lambda _: None) -> None:
-        """Repair what is at `place`; `tell` hears what is being read, which can take minutes."""
+        """Call `tell` with progress messages while reading, which can take minutes."""
         self._place = place
         self._tell = tell
         self._directory = place.directory
         self._filesystem = MendableFileSystem(DiskFileSystem())
         self.damage = Damage([], [])
         self._memory: Memory | None = None
-        self._checkpoints: dict[int, Snapshot] = {}  # the whole ones, of a node of its own
+        self._checkpoints: dict[int, Snapshot] = {}  # intact ones; single-node clusters only
         self._is_log_damaged = False
         self._salvage: Salvage | None = None
 
     def __enter__(self) -> Self:
-        """Take the lock."""
+        """Acquire the directory's lock."""
         if not any(map(OF_A_NODE.fullmatch, self._names())):
             raise DirectoryError(
                 f"{self._directory}: found no journal; expected a node's directory"
@@ -121,12 +124,12 @@ class Repair:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Let go of the lock."""
+        """Release the directory's lock."""
         self._lock.close()
 
     def found(self) -> Iterator[str]:
-        """Look at everything, and yield a line for whatever is damaged. Blocks."""
-        redo.finish(self._filesystem, self._directory)  # as a start does first: it is no damage
+        """Check all data, and yield a line for each corruption found. Blocks."""
+        redo.finish(self._filesystem, self._directory)  # as at start-up; this is not corruption
         try:
             self._memory = self._read_memory(self._directory)
         except DamagedError as error:
@@ -144,7 +147,7 @@ class Repair:
             yield "nothing is damaged"
 
     def check(self, *, force: bool) -> None:
-        """Raise CrowdError if the data should, or must, stay where it is."""
+        """Raise CrowdError if this is the only voter, or if it can start and `force` is false."""
         node, voters = self._roster()
         if not voters - {node}:
             raise CrowdError(
@@ -157,11 +160,11 @@ class Repair:
                 f"{self._directory}: the node starts as it is; nothing is set aside without --force"
             )
 
-    # --- A node of its own --------------------------------------------------------------------
+    # --- Single-node clusters -----------------------------------------------------------------
 
     @property
     def is_alone(self) -> bool:
-        """Whether there is no other member, and the directory itself says so."""
+        """Whether the directory's metadata shows that this node is the only member."""
         memory = self._memory
         if memory is None:
             return False
@@ -172,13 +175,13 @@ class Repair:
 
     @property
     def node(self) -> str:
-        """Whose data it is; empty if that can't be read."""
+        """The node's name, or an empty string if the metadata is unreadable."""
         return "" if self._memory is None else self._memory.node
 
     def losses(self) -> Losses:
-        """Return what is lost if this node goes on with all that is intact. After `found`, if it `is_alone`.
+        """Return what a salvage would lose. Call after `found`, and only if `is_alone`.
 
-        Raises CrowdError if its log is whole, or can't go on.
+        Raises CrowdError if the log is intact, or cannot be salvaged.
         """
         assert self._memory is not None
         if not self._is_log_damaged:
@@ -191,13 +194,13 @@ class Repair:
         return self.damage.lost
 
     def go_on(self) -> Iterator[str]:
-        """Have the node go on without what `losses` returned; yield what happened, and what is next."""
+        """Drop the data that `losses` reported; yield the result and the next step."""
         assert self._salvage is not None
         path = self._make_folder()
 
         def keep(name: str, data: bytes) -> None:
             if not data:
-                return  # the file was gone
+                return  # the file was missing
             file = self._filesystem.open(f"{path}/{name}", create=True)
             try:
                 file.write(data.rstrip(b"\0"), 0)
@@ -212,7 +215,7 @@ class Repair:
         yield f"Start the node: it has everything else. The damaged files, as they were, are in {path}."
 
     def warning(self) -> Iterator[str]:
-        """Yield what a person should know first. After `check`."""
+        """Yield the warning to show before quarantining. Call after `check`."""
         node, voters = self._roster()
         others = sorted(voters - {node})
         may_lack = (len(voters) - 1) // 2
@@ -224,22 +227,22 @@ class Repair:
             yield "one at a time, while the others are up and have everything."
 
     def set_aside(self) -> Iterator[str]:
-        """Move everything but token and lock into a folder, durably; yield what happens next."""
+        """Durably quarantine everything but the token and lock; yield the next steps."""
         names = [n for n in self._names() if n not in _KEPT and not FOLDER.fullmatch(n)]
-        # False before true: `memory` goes first.
+        # False sorts first, so `memory` is moved first.
         names.sort(key=lambda name: (name != MEMORY, name))
         path = self._make_folder()
         for name in names:
             self._filesystem.rename(f"{self._directory}/{name}", f"{path}/{name}")
             if name == MEMORY:
-                self._sync(path)  # before anything else moves: see the module's docstring
+                self._sync(path)  # durable before anything else moves; see the module docstring
         self._sync(path)
         self.damage.set_aside = path
         yield f"set aside: {len(names)} files, in {path}"
         yield "Start the node: it is a learner, gets everything from the others, and votes then."
         yield "What only this node had is in that folder; remove it when nobody needs it any more."
 
-    # --- Within -------------------------------------------------------------------------------
+    # --- Helpers ------------------------------------------------------------------------------
 
     def _names(self) -> list[str]:
         try:
@@ -250,7 +253,7 @@ class Repair:
             ) from error
 
     def _make_folder(self) -> str:
-        """Make the folder for what is damaged, and return its path."""
+        """Create the quarantine folder and return its path."""
         path = f"{self._directory}/{time.strftime('damaged-%Y%m%dT%H%M%SZ', time.gmtime())}"
         if Path(path).exists():
             raise DirectoryError(f"{path}: found it there; expected no such folder yet")
@@ -258,7 +261,7 @@ class Repair:
         return path
 
     def _sync(self, path: str) -> None:
-        """Make the moves durable: a name that is in both directories is better than in none."""
+        """Make the moves durable, destination first, so a crash cannot lose a file."""
         self._filesystem.sync_directory(path)
         self._filesystem.sync_directory(self._directory)
 
@@ -277,7 +280,7 @@ class Repair:
         return max(good, key=lambda slot: slot[0])[1]
 
     def _verify(self, memory: Memory) -> None:
-        """Read what a start reads, and then the rest."""
+        """Verify what start-up reads, then the entries that the checkpoint covers."""
         newest = self._newest_checkpoint(memory.cluster)
         covered = newest.index if newest is not None else 0
         self._tell("reading the log")
@@ -295,7 +298,7 @@ class Repair:
             self.damage.mendable.append(str(error))
 
     def _fit(self, found: RecoveredJournal, newest: Checkpoint | None) -> None:
-        """Raise DamagedError where log and checkpoint do not fit, as ``raft/storage`` does."""
+        """Raise DamagedError if the log and checkpoint conflict, like ``crowd.raft.storage``."""
         first = found.places.first_index if found.places.segments else 1
         last = found.places.last_index if found.places.segments else 0
         if newest is None:
@@ -314,7 +317,7 @@ class Repair:
             )
 
     def _newest_checkpoint(self, cluster: str) -> Checkpoint | None:
-        """Return the newest checkpoint whose every byte is good; note those that are not."""
+        """Return the newest intact checkpoint, and record the corrupt ones in `damage`."""
         whole = []
         for name in self._names():
             match = NAME.fullmatch(name)
@@ -349,10 +352,10 @@ class Repair:
         return checkpoint
 
     def _roster(self) -> tuple[str, frozenset[str]]:
-        """Return this node's name and who votes: by its memory, or else by its file.
+        """Return this node's name and the voters, from its metadata or its configuration.
 
-        A repair that was cut short has moved the memory: without a file that of the newest
-        folder says it. Raises CrowdError if nothing says it.
+        After an interrupted repair without a configuration, they come from the metadata in the
+        newest quarantine folder. Raises CrowdError if no source has them.
         """
         roster = self._roster_in(self._directory)
         if roster is None and self._place.voters is not None:
@@ -372,4 +375,4 @@ class Repair:
             memory = self._read_memory(directory)
             return memory.node, decode_roster(memory.cluster, memory.founding).voters
         except (DamagedError, MalformedError):
-            return None  # neither is its word on anything else
+            return None  # corrupt metadata cannot be trusted for membership either

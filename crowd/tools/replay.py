@@ -1,7 +1,6 @@
-"""`crowd replay`: a period of the log once more for one consumer.
+"""`crowd replay`: client for ``/api/replays``, with a preview and progress output.
 
-Decides what a person is told beforehand, how progress reads, and when a command ends. Leaves which messages that are,
-and delivering them, to the cluster (`/api/replays`): who leaves off watching stops nothing.
+The cluster runs the replay, so interrupting the command does not stop it.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ if TYPE_CHECKING:
     from crowd.tools.admin_port import AdminPort
 
 SILENT_S: Final = 60.0
-"""How long a cluster may say nothing of a replay: it elects a leader in a few seconds."""
+"""How long to wait for news of a replay. An election takes only a few seconds."""
 
 TELL_EVERY_S: Final = 10.0
-"""Between two lines of progress where no terminal shows them."""
+"""Interval between progress lines when the output is not a terminal."""
 
 _OLDER_NODE: Final = (
     "This node runs an older version, which does not check whether the replay can overwrite newer state "
@@ -47,7 +46,10 @@ _OLDER_NODE: Final = (
 def begin(
     ports: Sequence[AdminPort], wanted: dict[str, Any], *, ask: bool, watch: bool = True
 ) -> int:
-    """Say how many messages that is, have them replayed, and `watch` that. Raises CrowdError."""
+    """Preview a replay, confirm if `ask`, start it, and follow it if `watch`.
+
+    Returns the exit status. Raises CrowdError.
+    """
     port = best_port(ports)
     token = token_of(port)
     require_current(port)  # the node decides from its own state where the replay ends
@@ -74,7 +76,7 @@ def begin(
 
 
 def _wait_until_committed(port: AdminPort, name: str) -> None:
-    """Wait until the node that took the request lists the replay. Raises CrowdError."""
+    """Wait until the node that received the request lists the replay. Raises CrowdError."""
     deadline_s = time.monotonic() + SILENT_S
     while True:
         found = replays(port)
@@ -88,7 +90,7 @@ def _wait_until_committed(port: AdminPort, name: str) -> None:
 
 
 def foreseen_lines(found: dict[str, Any]) -> list[str]:
-    """Return what is known of a replay before it begins."""
+    """Format the preview of a replay, including its warnings."""
     log = found["log_from_us"]
     reach = "the log is empty" if log is None else f"the log goes back to {moment(log)}"
     if not found["messages"]:
@@ -115,7 +117,7 @@ def foreseen_lines(found: dict[str, Any]) -> list[str]:
 
 
 def span(seconds: float) -> str:
-    """Return so long a time in words that a person takes in at once."""
+    """Format a duration, rounded to seconds or minutes."""
     minutes = round(seconds / 60)
     if seconds < 90:
         return f"{max(1, round(seconds))} s"
@@ -123,7 +125,7 @@ def span(seconds: float) -> str:
 
 
 def follow(ports: Sequence[AdminPort], name: str) -> int:
-    """Show how a replay goes until it ends, whoever leads; return 0 if all of it was delivered."""
+    """Show a replay's progress across leader changes; return 0 if all of it was delivered."""
     live, told_s, seen_s = can_redraw(sys.stderr), 0.0, time.monotonic()
     port: AdminPort | None = None
     while True:
@@ -133,7 +135,7 @@ def follow(ports: Sequence[AdminPort], name: str) -> int:
             answer = replays(port)
         except AnsweredError:
             raise
-        except CrowdError as error:  # who was asked may have ended; another one knows as much
+        except CrowdError as error:  # the node may be down; pick another one
             port, problem = None, str(error)
         else:
             found = _of(answer["replays"], name)
@@ -161,8 +163,8 @@ def _of(found: Sequence[dict[str, Any]], name: str) -> dict[str, Any] | None:
     return next((each for each in found if each["name"] == name), None)
 
 
-def _tell(live: bool, line: str = "", *, end: str) -> None:  # noqa: FBT001 - what it writes to
-    """Write a line of progress, in place of the one before at a terminal."""
+def _tell(live: bool, line: str = "", *, end: str) -> None:  # noqa: FBT001 - selects the output mode
+    """Write a progress line. If `live`, it replaces the previous one."""
     if live or line:
         start = "\r\x1b[K" if live and line else ""
         print(start + line, end=end, file=sys.stderr, flush=True)
@@ -177,7 +179,7 @@ def _ended(name: str, left: int) -> int:
 
 
 def progress_line(found: dict[str, Any]) -> str:
-    """Return how far a replay is."""
+    """Format a replay's progress as one line."""
     done = found["messages"] - found["left"]
     line = f"{done:,} of {found['messages']:,}"
     if found.get("text") is not None:
@@ -192,7 +194,7 @@ def progress_line(found: dict[str, Any]) -> str:
 
 
 def replay_lines(found: dict[str, Any]) -> list[str]:
-    """Return the replays for a person, and those that ended last."""
+    """Format the current replays as a table, followed by the recently ended ones."""
     rows = [
         (
             each["name"], each["state"], progress_line(each), each["dead"], each["rate"],
@@ -209,7 +211,7 @@ def replay_lines(found: dict[str, Any]) -> list[str]:
 
 
 def change(ports: Sequence[AdminPort], name: str, verb: str) -> int:
-    """Pause a replay, have it go on, or end it; say how it is taken up again."""
+    """Pause, resume or cancel a replay. After a cancel, print the command that continues it."""
     port = best_port(ports)
     require_current(port)
     answer = send(port, "POST", f"/api/replays/{quote(name, '')}/{verb}", token=token_of(port))
@@ -236,7 +238,7 @@ def _is_so(found: dict[str, Any], name: str, verb: str) -> bool:
 
 
 def again_words(again: dict[str, Any]) -> str:
-    """Return the arguments that ask for what was left, as a shell takes them."""
+    """Return the shell-quoted arguments that continue a cancelled replay."""
     routes = "".join(f" --route {shlex.quote(path)}" for path in again["routes"])
     text = again.get("text")
     contains = "" if text is None else f" --text={shlex.quote(text)}"
@@ -247,5 +249,5 @@ def again_words(again: dict[str, Any]) -> str:
 
 
 def replays(port: AdminPort) -> dict[str, Any]:
-    """Return the replays that a node knows of, as ``/api/replays`` has them."""
+    """Fetch ``/api/replays`` from a node."""
     return send(port, "GET", "/api/replays", token=known_token(port))

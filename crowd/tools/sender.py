@@ -1,4 +1,4 @@
-"""One connection of `crowd load`: sends a request, waits for its answer, and reconnects."""
+"""One HTTP connection of `crowd load`, with automatic reconnection."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ if TYPE_CHECKING:
     from crowd.tools.loop import Loop
 
 _AGAIN_S: Final = 0.1
-"""Between attempts to connect: a node that is started again is found at once."""
+"""Reconnection delay; short, so that a restarted node is found promptly."""
 
 _READ_BYTES: Final = 1 << 16
 
 
 class SenderOwner(Protocol):
-    """Who uses a sender. Both are called in the loop's turn, never from inside `Sender.send`."""
+    """Callbacks of a `Sender`. They are called from the loop, never from within `Sender.send`."""
 
     def ready(self, sender: Sender) -> None:
-        """Use the sender: it is connected and has nothing in flight."""
+        """Handle a sender that is connected and has no request in flight."""
 
     def answered(self, sender: Sender, answer: Answer) -> None:
-        """Take in the fate of the request that was in flight."""
+        """Handle the outcome of the request that was in flight."""
 
 
 class Sender:
-    """One request at a time over a connection that is kept open."""
+    """A keep-alive connection with at most one request in flight."""
 
     def __init__(
         self, loop: Loop, owner: SenderOwner, number: int, target: LoadTarget, *, naming: bool
@@ -49,14 +49,14 @@ class Sender:
         self.busy = False
         self.usable = False
         self.trouble = ""
-        """Why it is not connected, in words; empty while it is, or is not known yet."""
+        """The last connection error; empty while connected, or before the first result."""
         self._closed = False
         self.complete = False
         self.keeps_alive = False
         self.message_id: str | None = None
 
     def connect(self) -> None:
-        """Connect, now and after every loss."""
+        """Start connecting. The sender reconnects by itself until it is closed."""
         if self._closed:
             return
         family = socket.AF_INET6 if ":" in self._target.host else socket.AF_INET
@@ -70,7 +70,7 @@ class Sender:
         self._loop.watch(connection.fileno(), WRITE, self._connected)
 
     def send(self, request: bytes, due_s: float) -> None:
-        """Send a request that was due at `due_s` (the loop's seconds). The sender is usable."""
+        """Send a request that was due at loop time `due_s`. The sender must be `usable`."""
         assert self._socket is not None
         self.busy, self.usable, self._due_s = True, False, due_s
         try:
@@ -78,7 +78,7 @@ class Sender:
         except BlockingIOError:
             sent = 0
         except ConnectionError:
-            return  # the loop reports it as readable at once, and the request fails there
+            return  # the socket becomes readable, and `_ready` fails the request
         if sent < len(request):
             self._rest = request[sent:]
             self._loop.watch(self._socket.fileno(), READ | WRITE, self._ready)
@@ -89,7 +89,7 @@ class Sender:
             self._lost("no answer in time")
 
     def close(self) -> None:
-        """Close for good."""
+        """Close the connection and stop reconnecting."""
         self._closed = True
         self._drop()
 
@@ -152,7 +152,7 @@ class Sender:
         self._owner.ready(self)
 
     def _lost(self, why: str) -> None:
-        """End the connection, fail what was in flight, and connect again a little later."""
+        """Close the connection, fail any request in flight, and schedule a reconnection."""
         was_busy, self.busy = self.busy, False
         self.trouble = why
         self._drop()
@@ -172,7 +172,7 @@ class Sender:
 
 
 class _Callbacks:
-    """llhttp's callbacks: only the end of an answer matters."""
+    """llhttp callbacks that detect only the end of a response."""
 
     parser: HttpResponseParser
 
@@ -181,11 +181,11 @@ class _Callbacks:
 
     def on_message_complete(self) -> None:
         self._sender.complete = True
-        self._sender.keeps_alive = self.parser.should_keep_alive()  # llhttp forgets it after this
+        self._sender.keeps_alive = self.parser.should_keep_alive()  # reset after this callback
 
 
 class _NamingCallbacks(_Callbacks):
-    """The same with the message's id, for the log."""
+    """llhttp callbacks that also capture the message id, for the log."""
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if len(name) == 16 and name.lower() == b"crowd-message-id":

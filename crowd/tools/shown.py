@@ -1,7 +1,4 @@
-"""What a command shows: for a person or as JSON, once or again and again.
-
-Decides how `--json` and `--watch` work, for every command that has them. Leaves what is shown to the command.
-"""
+"""Command output as text or JSON, once or repeatedly: implements `--json` and `--watch`."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Shown(msgspec.Struct, frozen=True):
-    """The same facts twice: a value for programs, and lines for a person. ``status`` is the command's then."""
+    """A command's result: ``value`` for JSON, ``lines`` for text, and the exit ``status``."""
 
     value: Any
     lines: list[str]
@@ -29,7 +26,7 @@ class Shown(msgspec.Struct, frozen=True):
 
 
 def show(options: argparse.Namespace, look: Callable[[], Shown]) -> int:
-    """Print what `look` returns, as the options want it; return the exit status."""
+    """Print the result of `look`, honoring `--json` and `--watch`; return the exit status."""
     if getattr(options, "watch", None) is not None:
         return _watch(options, look)
     shown = look()
@@ -38,14 +35,15 @@ def show(options: argparse.Namespace, look: Callable[[], Shown]) -> int:
 
 
 def text_of(shown: Shown, *, as_json: bool) -> str:
-    """Return what is printed: one JSON value on one line, or all lines."""
+    """Render a result as one line of JSON, or as text."""
     return msgspec.json.encode(shown.value).decode() if as_json else "\n".join(shown.lines)
 
 
 def _watch(options: argparse.Namespace, look: Callable[[], Shown]) -> int:
-    """Show it again every few seconds until Ctrl-C, also where no node can be reached for a while.
+    """Repeat the output until Ctrl-C, continuing while nodes are unreachable.
 
-    At a terminal in the same place; else one after another, with an empty line between what is no JSON.
+    Text on a terminal is redrawn in place. Otherwise results are appended, with a blank line after
+    each text result.
     """
     screen = _Screen() if can_redraw(sys.stdout) and not options.json else None
     text = ""
@@ -73,19 +71,19 @@ def _watch(options: argparse.Namespace, look: Callable[[], Shown]) -> int:
 
 
 def _is_final(error: CrowdError) -> bool:
-    """Return whether asking again is no use: what was typed is wrong, or the node will not say it."""
+    """Return whether retrying is useless: a usage or configuration error, or a 4xx response."""
     refused = isinstance(error, AnsweredError) and error.status < 500
     return refused or isinstance(error, UsageError | ConfigurationError)
 
 
 class _Screen:
-    """Draws at the same place of a terminal, as much as there is room for."""
+    """Redraws text in place on a terminal, truncated to the terminal's height."""
 
     def __init__(self) -> None:
         self._drawn = 0
 
     def draw(self, text: str, trouble: str, every_s: float) -> None:
-        """Put `text` in place of what was drawn last, and under it when that was, or what is wrong."""
+        """Replace the previous output with `text` and a footer with the time or the error."""
         columns, rows = size_of(sys.stdout)
         now = time.strftime("%H:%M:%S")
         last = f"{now}, every {every_s:g} s until Ctrl-C"
@@ -96,11 +94,11 @@ class _Screen:
         room = rows - 2 - len(ending)
         if len(lines) > room:
             lines = [*lines[:room], f"({len(lines) - room} more lines)"]
-        # What still does not fit is cut by the terminal, as a wrapped line would move all others.
+        # Turn off auto-wrap while drawing: a wrapped line would make the line count wrong.
         up = f"\x1b[{self._drawn}A" if self._drawn else ""
         print(f"\r{up}\x1b[J\x1b[?7l" + "\n".join([*lines, *ending]) + "\x1b[?7h", flush=True)
         self._drawn = len(lines) + len(ending)
 
     def leave(self) -> None:
-        """Take away the ^C that the terminal has shown."""
+        """Erase the ^C that the terminal echoed."""
         print("\r\x1b[K", end="", flush=True)

@@ -1,8 +1,8 @@
-"""`crowd sink`: a consumer for trying things out, that records every request it gets.
+"""`crowd sink`: a test consumer that records every request.
 
-Decides how requests are answered: after a delay, with a status, some of them failing. Each
-is one JSON object a line in the log, with the body's SHA-256 in place of the body. Nothing
-of a request is kept, so a sink may run for days.
+It responds with a configurable status, delay and failure rate. Each request is logged as one line
+of JSON, with the body's SHA-256 instead of the body. Requests are not kept in memory, so a sink can
+run for days.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 HEADER_BYTES_MAX: Final = 1 << 20
-"""Of one request; a node allows far less, this only bounds the sink's memory."""
+"""Header limit per request. It only bounds the sink's memory; a node allows far less."""
 
 _READ_BYTES: Final = 1 << 16
 
 
 class SinkPlan(msgspec.Struct, frozen=True):
-    """How to answer: ``status`` after ``delay_s``, but ``failed`` for the share ``fail`` (0 to 1)."""
+    """Respond with ``status`` after ``delay_s``; with ``failed`` at probability ``fail``."""
 
     status: int = 200
     fail: float = 0.0
@@ -39,7 +39,7 @@ class SinkPlan(msgspec.Struct, frozen=True):
 
 
 class Recorded(msgspec.Struct, frozen=True, gc=False):
-    """One line of the log. ``time`` is in seconds since 1970, ``status`` the answer given."""
+    """One log line. ``time`` is in seconds since 1970, and ``status`` is the sink's response."""
 
     time: float
     id: str | None
@@ -51,10 +51,11 @@ class Recorded(msgspec.Struct, frozen=True, gc=False):
 
 
 class RequestReader:
-    """One connection's requests, without the connection: bytes in, whole requests out.
+    """Request parser for one connection. No I/O.
 
-    `answered` is called for each request that is complete, with its record (None where
-    `recording` is off, which saves most of the cost) and whether the connection stays open.
+    For each complete request, `answered` is called with the chosen status, whether to keep the
+    connection open, and the record. The record is None if `recording` is off, which saves most of
+    the cost.
     """
 
     def __init__(
@@ -66,7 +67,7 @@ class RequestReader:
         self._parser = HttpRequestParser(_Recording(self) if recording else _Counting(self))
 
     def feed(self, data: bytes) -> bool:
-        """Take in bytes; say False if they are no HTTP and the connection has to end."""
+        """Parse received bytes; return False if they are invalid and the connection must close."""
         try:
             self._parser.feed_data(data)
         except (HttpParserError, HttpParserUpgrade):
@@ -74,7 +75,7 @@ class RequestReader:
         return True
 
     def complete(self, target: bytes, headers: list[tuple[bytes, bytes]], digest: str) -> None:
-        """Record and answer a request (called by the recording parser's end)."""
+        """Record and respond to a request. Called by `_Recording` at the end of each one."""
         status = self._choose()
         named = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
         ids = (value for name, value in named if name.lower() == "crowd-message-id")
@@ -85,19 +86,19 @@ class RequestReader:
         self._answered(status, self._parser.should_keep_alive(), record)
 
     def count(self) -> None:
-        """Answer a request that is not recorded."""
+        """Respond to a request without recording it."""
         self._answered(self._choose(), self._parser.should_keep_alive(), None)
 
 
 class _Counting:
-    """llhttp's callbacks where only the end of a request matters."""
+    """llhttp callbacks that detect only the end of a request."""
 
     def __init__(self, exchange: RequestReader) -> None:
         self.on_message_complete = exchange.count
 
 
 class _Recording:
-    """llhttp's callbacks where everything is recorded."""
+    """llhttp callbacks that capture the target, the headers and the body's hash."""
 
     def __init__(self, exchange: RequestReader) -> None:
         self._exchange = exchange
@@ -126,7 +127,7 @@ class _Recording:
 
 
 def answer_bytes(status: int, *, keep_alive: bool) -> bytes:
-    """Return the whole answer: a status and no body."""
+    """Return an encoded HTTP response with an empty body."""
     try:
         phrase = HTTPStatus(status).phrase
     except ValueError:
@@ -136,7 +137,7 @@ def answer_bytes(status: int, *, keep_alive: bool) -> bytes:
 
 
 class Sink:
-    """Listens, answers by `plan` and records in the file `log`, if one is given."""
+    """HTTP server that responds according to `plan`, and logs requests to `log` if given."""
 
     def __init__(
         self, loop: Loop, plan: SinkPlan, *, host: str = "127.0.0.1", port: int = 0,
@@ -145,7 +146,7 @@ class Sink:
         self.loop = loop
         self.plan = plan
         self.statuses: dict[int, int] = {}
-        self._chance = chance or random.Random()  # noqa: S311 - which requests fail is no secret
+        self._chance = chance or random.Random()  # noqa: S311 - not used for security
         self._lines = LineFile(log, loop) if log is not None else None
         self._encode = msgspec.json.Encoder().encode
         self._answers: dict[tuple[int, bool], bytes] = {}
@@ -157,7 +158,7 @@ class Sink:
         loop.watch(self._listener.fileno(), READ, self._accept)
 
     def close(self) -> None:
-        """Close every socket and write the log's rest."""
+        """Close all sockets and flush the log."""
         for connection in list(self._connections):
             connection.close()
         self.loop.unwatch(self._listener.fileno())
@@ -166,11 +167,11 @@ class Sink:
             self._lines.close()
 
     def exchange(self, answered: Callable[[int, bool, Recorded | None], None]) -> RequestReader:
-        """Return the reader for a new connection."""
+        """Return a request parser for a new connection."""
         return RequestReader(self._choose, answered, recording=self._lines is not None)
 
     def answer(self, status: int, keep_alive: bool, record: Recorded | None) -> bytes:  # noqa: FBT001 - a callback
-        """Count and record one request; return its answer."""
+        """Count and log one request; return the encoded response."""
         self.statuses[status] = self.statuses.get(status, 0) + 1
         if record is not None and self._lines is not None:
             self._lines.add(self._encode(record))
@@ -180,7 +181,7 @@ class Sink:
         return answer
 
     def forget(self, connection: _Connection) -> None:
-        """Drop a connection that closed."""
+        """Stop tracking a closed connection."""
         self._connections.discard(connection)
 
     def _choose(self) -> int:
@@ -196,11 +197,11 @@ class Sink:
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._connections.add(_Connection(self, accepted))
         except BlockingIOError:
-            return  # all that were waiting are in
+            return  # no more pending connections
 
 
 class _Connection:
-    """A producer's socket. Answers keep the order of requests: all wait equally long."""
+    """One client connection. Responses stay in order because all have the same delay."""
 
     def __init__(self, sink: Sink, accepted: socket.socket) -> None:
         self._sink = sink
@@ -242,7 +243,7 @@ class _Connection:
             due_s = self._sink.loop.now_s() + delay_s
             self._sink.loop.call_at(due_s, lambda: self._late(answer, keep_alive=keep_alive))
         else:
-            self._out += answer  # sent once, when the bytes at hand are all read
+            self._out += answer  # sent in one write after the received bytes are parsed
             self._closing = self._closing or not keep_alive
 
     def _late(self, answer: bytes, *, keep_alive: bool) -> None:
@@ -266,7 +267,7 @@ class _Connection:
         if not self._out and self._closing:
             self.close()
             return
-        # While answers cannot leave, no more requests are read: nothing piles up.
+        # Backpressure: stop reading requests while responses are unsent.
         events = WRITE if self._out else READ
         if events != self._events:
             self._events = events

@@ -1,7 +1,6 @@
-"""What one node knows of the whole cluster: the nodes that were not asked, and what is wrong.
+"""Extends ``crowd.tools.status`` with one node's view of the other nodes and of the alerts.
 
-Whoever asks on a node's own machine, or in its container, reaches that one alone. Leaves what a node says of itself
-to ``status``.
+An operator on a node's machine, or in its container, can often reach only that node's admin port.
 """
 
 from __future__ import annotations
@@ -18,10 +17,11 @@ if TYPE_CHECKING:
 
 
 def whole_status(ports: Sequence[AdminPort], *, at: int | None = None) -> dict[str, Any]:
-    """Return what `status_of` does, with ``others`` and ``alerts`` as the leader sees them, or who is nearest to it.
+    """Return `status_of`, plus ``others`` and ``alerts`` from the leader or the next best node.
 
-    ``others`` are nodes that were not asked. Where one is silent, those that are away may be that one, and are left
-    out. A node of the first version cannot tell, so another one is asked.
+    ``others`` are the nodes that were not queried directly. If a queried node did not respond,
+    disconnected nodes are omitted, because it may be one of them. Release 0.1 has no
+    ``/api/cluster``, so such a node is skipped.
     """
     status = status_of(ports, at=at)
     answered = [node for node in status["nodes"] if "error" not in node]
@@ -36,7 +36,7 @@ def whole_status(ports: Sequence[AdminPort], *, at: int | None = None) -> dict[s
 
 
 def _with(status: dict[str, Any], seen: dict[str, Any]) -> dict[str, Any]:
-    """Return a status with what one node has `seen` of the cluster."""
+    """Merge one node's ``/api/cluster`` response, `seen`, into a status."""
     nodes = {node["name"]: node for node in seen.get("nodes", [])}
     silent = any("error" in node for node in status["nodes"])
     asked = {node.get("name") for node in status["nodes"]}

@@ -1,4 +1,4 @@
-"""What `crowd load` has seen: counts, latencies and pauses, and how they are shown."""
+"""Statistics of `crowd load`: counts, latencies and pauses, and their formatting."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from crowd.tools.histogram import Histogram
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
-    """One request's fate, at ``now_s`` of the loop's clock.
+    """The outcome of one request, at loop time ``now_s``.
 
-    ``status`` is 0 where no answer came, and ``error`` says why.
+    If there was no response, ``status`` is 0 and ``error`` gives the reason.
     """
 
     now_s: float
@@ -23,11 +23,11 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def succeeded(self) -> bool:
-        """Whether a node has taken the message."""
+        """Whether the response was 2xx."""
         return 200 <= self.status < 300
 
     def line(self, wall_s: float, url: str) -> bytes:
-        """Return the log's line, one JSON object; `wall_s` turns the loop's time into 1970's."""
+        """Return a JSON log line. `wall_s` is the offset from loop time to Unix time."""
         content: dict[str, Any] = {
             "time": round(self.now_s + wall_s, 6),
             "id": self.message_id,
@@ -41,11 +41,11 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """A run in numbers. Latencies are those of successes, in milliseconds.
+    """The results of a run. Latencies are in milliseconds, and cover successes only.
 
-    ``longest_pause_s`` is the longest time in which no request succeeded. ``errors`` counts
-    the reasons for having no answer; ``unsent`` were due but no connection was free in time;
-    ``troubles`` say why connections were not there at the end.
+    ``longest_pause_s`` is the longest interval without a success. ``errors`` counts requests
+    without a response, by reason. ``unsent`` requests were due but found no free connection in
+    time. ``troubles`` are the connection errors at the end of the run.
     """
 
     requests: int
@@ -68,7 +68,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 class Tally:
-    """Counts answers, by target."""
+    """Accumulates request outcomes, in total and per target."""
 
     def __init__(self, urls: list[str]) -> None:
         self._urls = urls
@@ -83,15 +83,15 @@ class Tally:
         self.troubles: tuple[str, ...] = ()
 
     def begin(self, now_s: float) -> None:
-        """Count time from `now_s`."""
+        """Mark the start of the run."""
         self._begin_s = self._last_s = now_s
 
     def end(self, now_s: float) -> None:
-        """No more requests are sent after `now_s`; a later silence is no pause."""
+        """Mark the end of sending. Idle time after it does not count as a pause."""
         self._end_s = now_s
 
     def add(self, number: int, answer: Answer) -> None:
-        """Count one request's fate at target `number`."""
+        """Record the outcome of a request to the target with index `number`."""
         status = answer.status
         self._statuses[status] = self._statuses.get(status, 0) + 1
         if answer.succeeded:
@@ -105,10 +105,10 @@ class Tally:
             self._errors[answer.error] = self._errors.get(answer.error, 0) + 1
 
     def report(self, now_s: float) -> Report:
-        """Return the run's numbers; what is still in flight is not among them."""
+        """Return the results, excluding requests that are still in flight."""
         end_s = now_s if self._end_s is None else self._end_s
         succeeded, failed = sum(self._succeeded), sum(self._failed) + self.unsent
-        # The last answers come after the last request left; they count, so does their time.
+        # Responses that arrive after the end of sending are counted, so their time is too.
         seconds = max(end_s, self._last_s) - self._begin_s
         latencies = self._latencies
 
@@ -140,7 +140,7 @@ class Tally:
 
 
 def report_lines(report: Report) -> list[str]:
-    """Return a report for a person."""
+    """Format a report as text."""
     lines = [
         f"requests   {report.requests} in {report.seconds} s, {report.requests_per_s} a second",
         f"success    {report.success_ratio:.4%} ({report.failed} failed)",

@@ -1,7 +1,6 @@
-"""What commands say to a person, and what they ask.
+"""Terminal helpers: output, confirmation prompts, colors, progress lines and tables.
 
-Decides where a line goes, how a table looks, and that colour, and a line that is written over, are for
-terminals alone: elsewhere what is printed is plain text. Leaves the words to each command.
+Color and redrawing are used only on a terminal. Redirected output is plain text.
 """
 
 from __future__ import annotations
@@ -21,18 +20,18 @@ _CODE: Final = re.compile(r"\x1b\[\d*m")
 
 
 class Tone(Enum):
-    """How a state is, as the number of a terminal's colour."""
+    """The severity of a state, as an ANSI color code."""
 
     GOOD = 32
-    """Green: as it should be."""
+    """Green: healthy."""
     WAITS = 33
-    """Yellow: somebody wanted it so, or it passes by itself."""
+    """Yellow: intentional or temporary."""
     BAD = 31
-    """Red: somebody has to do something."""
+    """Red: needs an operator's action."""
 
 
 def say(line: str) -> None:
-    """Print a line at once."""
+    """Print a line to standard output and flush it."""
     print(line, flush=True)
 
 
@@ -42,7 +41,7 @@ def complain(line: str) -> None:
 
 
 def confirmed(question: str) -> bool:
-    """Ask at a terminal; without one the answer is no, and how to say yes is told."""
+    """Prompt for "yes". Without a terminal, print a hint about `--yes` and return False."""
     if not sys.stdin.isatty():
         complain("found no terminal to ask at; expected --yes")
         return False
@@ -53,20 +52,20 @@ def confirmed(question: str) -> bool:
 
 
 def can_redraw(stream: TextIO) -> bool:
-    """Return whether a stream is a terminal on which the cursor can be moved."""
+    """Return whether a stream is a terminal that supports cursor movement."""
     return stream.isatty() and os.environ.get("TERM", "dumb") != "dumb"
 
 
 def size_of(terminal: TextIO) -> tuple[int, int]:
-    """Return a terminal's columns and lines; one that does not know them has the usual ones."""
+    """Return a terminal's columns and rows, defaulting to 80 by 24."""
     columns, lines = os.get_terminal_size(terminal.fileno())
     return columns or 80, lines or 24
 
 
 def painted(text: str, tone: Tone | None, stream: TextIO | None = None) -> str:
-    """Return text in colour, if `stream` is a terminal that may show some (https://no-color.org).
+    """Return `text` in color if `stream` (default: standard output) is a terminal.
 
-    That is standard output by default.
+    Honors ``NO_COLOR`` (https://no-color.org).
     """
     wanted = tone is not None and text and not os.environ.get("NO_COLOR")
     if not wanted or not can_redraw(stream or sys.stdout):
@@ -76,9 +75,9 @@ def painted(text: str, tone: Tone | None, stream: TextIO | None = None) -> str:
 
 
 class ProgressLine:
-    """One line on standard error that says how far something is, written over again and again.
+    """Context manager for a progress line on standard error, which is erased on exit.
 
-    Nothing is written where that is no terminal. A context: the line is gone after it.
+    Nothing is written if standard error is not a terminal.
     """
 
     def __init__(self) -> None:
@@ -86,29 +85,29 @@ class ProgressLine:
         self._is_there = False
 
     def __enter__(self) -> Self:
-        """Begin without a line."""
+        """Return self; nothing is drawn until `tell`."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Take the line away."""
+        """Erase the line."""
         self.clear()
 
     def tell(self, words: str) -> None:
-        """Show `words` in place of what was there."""
+        """Replace the line with `words`."""
         if self.is_shown:
             self._is_there = True
             columns, _ = size_of(sys.stderr)
             print(CLEAR_LINE + words[: columns - 1], end="", file=sys.stderr, flush=True)
 
     def clear(self) -> None:
-        """Make room for another line."""
+        """Erase the line, so that other output can be printed."""
         if self._is_there:
             self._is_there = False
             print(CLEAR_LINE, end="", file=sys.stderr, flush=True)
 
 
 def folded(line: str, columns: int) -> list[str]:
-    """Return a line as those that fit into so many columns, broken between words and indented as it is."""
+    """Word-wrap a line to `columns`, keeping its indentation and ignoring color codes."""
     indent = " " * (len(line) - len(line.lstrip()))
     lines = [""]
     for word in re.findall(r" *[^ ]+", line):
@@ -120,7 +119,7 @@ def folded(line: str, columns: int) -> list[str]:
 
 
 def table_lines(heads: Sequence[str], rows: Sequence[Sequence[object]]) -> list[str]:
-    """Return rows under their heads, in columns; numbers stand on the right, None is a dash."""
+    """Format a table with aligned columns. Integers are right-aligned, and None is a dash."""
     cells = [["-" if value is None else str(value) for value in row] for row in rows]
     wide = [max(map(_width, column)) for column in zip(heads, *cells, strict=True)]
     right = [

@@ -1,4 +1,4 @@
-"""Writes configurations: TOML as crowd's own files need it, which the standard library reads only."""
+"""Minimal TOML writer for crowd's configuration files. The standard library only reads TOML."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ _BARE = re.compile(r"[A-Za-z0-9_-]+\Z")
 
 
 def toml_text(content: dict[str, Any]) -> str:
-    """Return `content` as TOML: tables and arrays of tables at the top, all else inline.
+    """Serialize `content` as TOML. Top-level tables get headers; nested ones are inline.
 
-    Values are strings, whole numbers, floats, booleans, lists and dicts of these.
+    Supports strings, integers, floats, booleans, and lists and dicts of these.
     """
     parts = [f"{_key(key)} = {_value(value)}" for key, value in content.items()
              if not _is_table(value)]  # fmt: skip
@@ -25,7 +25,7 @@ def toml_text(content: dict[str, Any]) -> str:
 
 
 def merged(under: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
-    """Return both, tables merged key by key; where they differ otherwise `over` holds."""
+    """Merge two dicts recursively. On a conflict, `over` wins."""
     result = dict(under)
     for key, value in over.items():
         below = result.get(key)
@@ -48,7 +48,7 @@ def _key(key: str) -> str:
 
 
 def _string(text: str) -> str:
-    # JSON's escapes are TOML's; TOML also wants DEL escaped.
+    # JSON's escapes are valid in TOML, which also requires DEL to be escaped.
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 

@@ -859,10 +859,6 @@ class Engine(Service):
             self._fence_s = self.raft.quorum_heard_s() + FENCE_S
         return self._leading and now_s - self.raft.led_since_s >= LEASE_S and now_s < self._fence_s
 
-    def attempts_until_s(self) -> float:
-        """Return until when deliveries may start for all that is known now; 0 if none may."""
-        return max(0.0, self.raft.quorum_heard_s() + FENCE_S) if self.may_attempt() else 0.0
-
     # --- Members --------------------------------------------------------------------------------
 
     def _found(self) -> None:

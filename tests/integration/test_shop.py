@@ -188,7 +188,8 @@ def test_what_differs(stage):
             assert {n.title() for n in direct.headers} - {
                 n.title() for n in answer.headers
             } == set()
-            assert answer.headers["Crowd-State"] == "delivered"
+            state = "rejected" if direct.status_code == 422 else "delivered"
+            assert answer.headers["Crowd-State"] == state
     nodes = stage.nodes.status()["nodes"]
     eventually("all is settled", lambda: not stage.nodes.status()["nodes"][0]["backlog_messages"])
     assert [node["letters"] for node in nodes] == [0, 0, 0]

@@ -127,7 +127,7 @@ def test_what_producers_hear_and_ask(nodes, api):
     eventually("all know", lambda: set(states(nodes, id_).values()) == {"delivered"})
 
     status, headers, body = post(nodes, follower, b"large")
-    assert (status, body, headers["Crowd-State"]) == (200, b'{"status": "OK"}', "delivered")
+    assert (status, body, headers["Crowd-State"]) == (201, b'{"made": 1}' * 100_000, "delivered")
 
     status, headers, body = post(nodes, follower, b"bad")
     assert (status, body, headers["Crowd-State"]) == (422, b"no", "dead")
@@ -174,7 +174,7 @@ def test_who_may_ask(nodes):
 
 
 def test_a_leader_that_dies_while_a_producer_waits(nodes, api):
-    """The wait ends with the usual answer, and the message is delivered all the same."""
+    """The wait continues, and ends with the response that the new leader receives."""
     leader = nodes.leader()
     follower = next(name for name in nodes.nodes if name != leader)
     heard = []
@@ -184,10 +184,11 @@ def test_a_leader_that_dies_while_a_producer_waits(nodes, api):
     waiting.start()
     eventually("it is attempted", lambda: b"slow" in [body for body, _ in api.came])
     nodes.kill(leader)
+    eventually("it is attempted again", lambda: [body for body, _ in api.came].count(b"slow") > 1)
+    assert not heard
+    api.go_on.set()
     waiting.join(50)
     ((status, headers, body),) = heard
-    assert (status, body) == (200, b'{"status": "OK"}')
+    assert (status, body) == (201, b'{"made": 1}')
     id_ = headers["Crowd-Message-Id"]
-    assert headers["Location"] == f"/.crowd/messages/{id_}"
-    api.go_on.set()
     eventually("delivered", lambda: asked(nodes, follower, id_)[1]["state"] == "delivered")

@@ -118,7 +118,7 @@ def read_node(table: Table, *, in_cluster: bool) -> NodeSettings:
             The networks that may connect to `haproxy:` ports. All other connections are closed without an answer."""),
         tls=_port_tls(table),
         workers=table.read("workers", kinds.WORKERS, 0, """
-            How many processes take producers' requests, and make most deliveries. With `0` the node's own does both. On two
+            How many worker processes serve producers' requests. With `0` the node's own process serves them. On two
             cores more gain nothing: [when they do](../internals/speed.md#more-cores)."""),
         options=options.NODE.read(table),
     )  # fmt: skip

@@ -41,7 +41,6 @@ from crowd.delivery.planning.pace import AttemptRate
 from crowd.delivery.planning.plan import Plan
 from crowd.delivery.planning.rules import Rules
 from crowd.delivery.planning.trial import letter_number, letter_place
-from crowd.delivery.ports import StoredCourier
 from crowd.delivery.rejection_gate import GATE_POLL_S, RejectionGate
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, ReplayBarrier
 from crowd.delivery.reports import Reports, remembered_of
@@ -51,7 +50,7 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import Naming
 from crowd.model.command import Conclude, Settle
 from crowd.model.errors import DamagedEntryError, FatalError, MalformedMessageError
-from crowd.model.message import decode_message, glance, wait_mark
+from crowd.model.message import decode_message, wait_mark
 from crowd.model.timings import Timings
 
 if TYPE_CHECKING:
@@ -168,7 +167,6 @@ class Lane:
     _letters_skipped = False
     _opening_s: float | None = None  # when the next letter's key is looked for again
     _successes = 0  # deliveries that the circuit breaker has counted
-    _takes_stored: StoredCourier | None = None  # its courier, if that decodes messages itself
     _log = Logger()
 
     def __init__(
@@ -281,8 +279,7 @@ class Lane:
         try:
             Order.from_text(self.definition.order)
             self._keep_rate()
-            courier = self._courier = self._around.couriers(self.definition)
-            self._takes_stored = courier if isinstance(courier, StoredCourier) else None
+            self._courier = self._around.couriers(self.definition)
         except ValueError as error:
             # A node's file was checked before it was proposed; this is one that checked less.
             self._courier = None
@@ -630,19 +627,15 @@ class Lane:
     ) -> None:  # fmt: skip
         self.counts.attempts += 1
         replay = replay or self.is_replay
-        ask: Callable[[Naming], Deferred[Answer]]
         try:
-            if self._takes_stored is not None:
-                headers, received_us = glance(stored)
-                ask = partial(self._takes_stored.attempt_stored, stored)
-            else:
-                message = decode_message(stored)
-                headers, received_us = message.headers[-2:], message.received_us
-                ask = partial(self._ask, courier, message)
-            repeatable = self.plan.rules.idempotent or self._has_idempotent_method(stored)
+            message = decode_message(stored)
         except MalformedMessageError as error:
             self._answered(Failed(FailureKind.UNDELIVERABLE, str(error)), attempt.position)
             return
+        headers = message.headers[-2:]
+        repeatable = self.plan.rules.idempotent or (
+            self._is_original and message.method in _IDEMPOTENT_METHODS
+        )
         # Only of its own: of a letter the producer heard long ago.
         awaited = headers[-1:] == self._mark and attempt.position > 0
         naming = Naming(
@@ -658,21 +651,20 @@ class Lane:
             self._own.record_unrepeatable(position)
         memory = self._around.memory
         memory.reserve(self, len(stored))
-        answered = ask(naming).addCallback(memory.release, self, len(stored))
+        answered = self._ask(courier, message, naming).addCallback(
+            memory.release, self, len(stored)
+        )
         if own:
             answered.addCallback(self._once_asked, position)
-        began = self._around.clock.seconds(), 0 if replay else received_us
+        began = self._around.clock.seconds(), 0 if replay else message.received_us
         answered.addCallback(
             self._answered, attempt.position, awaited=awaited, own=own, began=began,
             marked=naming.awaited, repeatable=repeatable,
         )  # fmt: skip
         answered.addErrback(self._broke)
 
-    def _has_idempotent_method(self, stored: bytes) -> bool:
-        """Return whether the consumer gets a message as a PUT or DELETE. Raises MalformedMessageError."""
-        return self._is_original and decode_message(stored).method in _IDEMPOTENT_METHODS
-
     def _ask(self, courier: Courier, message: Message, naming: Naming) -> Deferred[Answer]:
+        """Send one message. `BatchLane` overrides this to send it as a batch of one."""
         return courier.attempt(message, naming)
 
     def _answered(

@@ -5,7 +5,7 @@ Everything here runs in the reactor's thread.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Literal, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -220,14 +220,6 @@ class Courier(Protocol):
 
     def abort(self) -> None:
         """End attempts under way at once."""
-
-
-@runtime_checkable
-class StoredCourier(Courier, Protocol):
-    """One that takes a message as it is stored, as another process decodes it."""
-
-    def attempt_stored(self, stored: bytes, naming: Naming) -> Deferred[Answer]:
-        """Make one attempt, as `attempt` does."""
 
 
 class CourierFactory(Protocol):

@@ -57,7 +57,7 @@ CHECKS = tuple(
 
 EVENTS = (
     "batch", "appended", "cut", "opened", "recovered", "led", "sent", "committed", "acknowledged", "refused",
-    "accepted", "attempted", "passed_on", "arrived", "answering", "heard", "looked", "disk_failed", "ended",
+    "accepted", "attempted", "arrived", "answering", "heard", "looked", "disk_failed", "ended",
     "taken", "answered", "restored", "ended_well", "not_healed", "told", "took", "settled",
     "buried", "let_go", "released", "promoted", "reached", "covered", "waited", "stamped", "rejected",
 )  # fmt: skip

@@ -31,13 +31,12 @@ class Request:
 
     `items` are the messages and their namings; `letter` is the number of the letter that is
     attempted, or 0; `position` its first message's. `probe` and `held` are what the lane said of the
-    consumer, and `aged_s` is for how long it had been attempted. `said` is what the consumer answered, where a
-    worker heard it.
+    consumer, and `aged_s` is for how long it had been attempted.
     """
 
     __slots__ = (
         "aged_s", "consumer", "courier", "definition", "held", "items", "lane", "letter", "place",
-        "probe", "process", "said", "service", "started_s", "term", "urgent",
+        "probe", "process", "service", "started_s", "term", "urgent",
     )  # fmt: skip
 
     def __init__(self, courier, items):
@@ -45,7 +44,6 @@ class Request:
         self.process = process = courier.process
         self.service = courier.service
         self.definition = courier.definition
-        self.said = None
         self.items = items
         self.consumer = process.engine.ledger.consumer_id(self.definition.name)
         self.lane = process.dispatcher._lanes.get(self.consumer)
@@ -186,7 +184,7 @@ class SimulatedCourier:
     """Brings one process's messages to one consumer."""
 
     def __init__(self, process, service, definition, checks):
-        self.process = self.runner = process
+        self.process = process
         self.service = service
         self.definition = definition
         self._timeout_s = definition.timeout_us / 1e6
@@ -208,17 +206,13 @@ class SimulatedCourier:
     def _send(self, items):
         request = Request(self, items)
         self._checks.attempted(request)
-        return self.carry(request)
-
-    def carry(self, request):
-        """Send a request now; `runner` is whose process does."""
-        runner, world = self.runner, self.process.node.world
+        process, world = self.process, self.process.node.world
         answered = self._under_way[request] = Deferred()
-        sent_s = runner.clock.look()
+        sent_s = process.clock.look()
         way_s = self.service.way_s(self.definition)
         if way_s >= self._timeout_s:
             lost = [Failed(FailureKind.TIMEOUT, "no answer in time")] * len(request.items)
-            world.at(sent_s + self._timeout_s, self._answer, request, lost, owner=runner)
+            world.at(sent_s + self._timeout_s, self._answer, request, lost, owner=process)
         world.at(sent_s + way_s, self._arrive, request, sent_s)
         return answered
 
@@ -230,7 +224,7 @@ class SimulatedCourier:
         if back_s > sent_s + self._timeout_s:
             back_s = max(world.now, sent_s + self._timeout_s)
             answers = [Failed(FailureKind.TIMEOUT, "no answer in time")] * len(answers)
-        world.at(back_s, self._answer, request, answers, owner=self.runner)
+        world.at(back_s, self._answer, request, answers, owner=self.process)
 
     def _answer(self, request, answers):
         answered = self._under_way.pop(request, None)

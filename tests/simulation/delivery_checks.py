@@ -143,10 +143,6 @@ class AtLeastOnce(Check):
                 self.fail(f"position {naming.position} is called {naming.id}")
             if not request.letter and ledger.is_settled(request.consumer, naming.position):
                 self.fail(f"{process.name} attempts {naming.position}, which it knows is settled")
-        self.passed_on(request)
-
-    def passed_on(self, request):
-        """Look again when a worker sends it."""
         for other in self.cluster.processes():
             if other is not request.process and other.engine.may_attempt():
                 self.fail(f"{request.process.name} and {other.name} may both deliver")

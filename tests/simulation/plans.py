@@ -80,8 +80,6 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether the nodes' wall clocks are up to a year off."""
     mixed: bool = False
     """Whether nodes are of two versions (``versions``)."""
-    workers: bool = False
-    """Whether nodes have workers that make their attempts (``workers``)."""
     front: bool = False
     """Whether clients get an API's own responses, and consumers may not be idempotent (``front``)."""
 
@@ -184,10 +182,6 @@ FAMILIES = {
         "restart", "restart", "restart-all", "kill", "power", "kill-all", "cut-off", "partition",
         "half-open", "replace-disk", "add-member", "slow-disk",
     ),
-    "workers": (
-        "pause", "pause", "pause-cut-off", "pause-cut-off", "cut-off", "cut-off", "one-way", "kill", "restart",
-        "slow-disk", "consumer-failing", "consumer-far", "consumer-slow", "consumer-target",
-    ),
     "copies": ("old-copy", "old-copy", "old-copy", "slow-link", "slow-disk", "cut-off", "one-way"),
     "clocks": (
         "clock-jump", "clock-jump", "kill-all", "power-all", "restart-all", "kill", "restart", "cut-off",
@@ -212,7 +206,6 @@ BENTS = ("letters", "orders", "trials", "straggling")
 HUNTS = (
     "copies",
     "clocks",
-    "workers",
     "front",
     "torn", "rotten", "deposed", "relapse", "backlog", "birth", "room", "woken", "snapshots",
     "rosters", "stretches", "keys", "erased", "replays", "waiting", "versions", "ill", "thin", "filled", *BENTS,
@@ -284,7 +277,6 @@ def make_plan(seed, *, profile=None, size=None):
         waits=_waits(seed, profile) or _front(seed, profile),
         front=_front(seed, profile),
         mixed=_mixed(seed, profile),
-        workers=_workers(seed, profile),
         **_keys(seed, profile),
     )
     return msgspec.structs.replace(plan, **THIN) if profile == "thin" else plan
@@ -337,13 +329,6 @@ def _mixed(seed, profile):
     if profile in HUNTS:
         return profile == "versions"
     return random.Random(f"{seed} old nodes").random() < 0.2
-
-
-def _workers(seed, profile):
-    """Return whether nodes have workers: in a fifth of the seeds, and where a hunt is for them."""
-    if profile in HUNTS:
-        return profile == "workers"
-    return random.Random(f"{seed} workers").random() < 0.2
 
 
 def _bounds(chance):

@@ -55,7 +55,6 @@ class Answered(msgspec.Struct, frozen=True, gc=False):
     ``leads_to`` is where a redirect leads, for people. ``is_done`` says of a 302 or 303 that the
     consumer did its work and shows a page of its own (Post/Redirect/Get). ``takes_none`` says that it
     refuses a bulk request as a whole: then no message was taken, whatever the status means of one.
-    ``took_s`` is how long it took, where another process can tell better than who hears of it.
     ``dropped`` says why a waiting client cannot get the response.
     """
 
@@ -66,7 +65,6 @@ class Answered(msgspec.Struct, frozen=True, gc=False):
     leads_to: str = ""
     is_done: bool = False
     takes_none: bool = False
-    took_s: float | None = None
     dropped: str = ""
 
 

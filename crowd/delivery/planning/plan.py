@@ -539,9 +539,7 @@ class Plan:
             return Outcome.DELIVERED
         if outcome is Outcome.DELIVERED:
             self._lived(flight, now_s)
-            took_s = answer.took_s if isinstance(answer, Answered) else None
-            began_s = flight.started_s if took_s is None else now_s - took_s
-            self.pace.succeeded(now_s, began_s, len(self._in_flight))
+            self.pace.succeeded(now_s, flight.started_s, len(self._in_flight))
             self._done(position, flight.trial)
             return outcome
         self._hear(answer, outcome, flight, now_s)

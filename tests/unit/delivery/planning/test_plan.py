@@ -68,11 +68,11 @@ def test_at_most_concurrency_attempts_are_in_flight():
     assert started(plan) == [14]
 
 
-def test_an_attempt_that_ended_with_its_worker_hides_no_refusal():
+def test_an_attempt_that_was_aborted_hides_no_refusal():
     """Another message was delivered since the consumer refused this one, whatever happened in between."""
     plan = plan_of(2, backoff=Backoff(1.0, 2.0, 300.0, attempts_max=2, is_bounded=True))
     plan.take(positions(1, 2))
-    busy, lost = Answered(503), Failed(FailureKind.STOPPED, "the worker ended")
+    busy, lost = Answered(503), Failed(FailureKind.STOPPED, "aborted")
     assert started(plan) == [1, 2]
     plan.answered(Position(2), OK, 0.0, 0.5)
     plan.answered(Position(1), busy, 0.0, 0.5)
@@ -118,7 +118,7 @@ def test_a_fenced_attempt_was_none():
 
 
 def test_what_was_never_sent_has_not_aged():
-    """It waited for a worker that stood still: `retry.for` begins with the first attempt."""
+    """The lease expired while it was connecting: `retry.for` begins with the first attempt."""
     plan = plan_of(1, 0)
     plan.take(positions(1, 1))
     plan.next_attempt(0.0)

@@ -1,6 +1,6 @@
-"""crowd: an HTTP front door that never loses what it has acknowledged.
+"""crowd: a replicated HTTP ingestion proxy that never loses an acknowledged message.
 
-``docs/internals/architecture.md`` draws the rooms of this package and which way imports run.
+``docs/internals/architecture.md`` describes the subpackages and the direction of their imports.
 """
 
 __version__ = "0.2.0"

@@ -1,8 +1,8 @@
-"""Structured logs: ``twistd --logger crowd.logs.json_lines -n crowd …``.
+"""JSON log output: ``twistd --logger crowd.logs.json_lines -n crowd …``.
 
-Decides how an event of Twisted's logger looks as one line of JSON: ``time`` (RFC 3339, UTC),
-``level``, ``source``, ``message``, and the event's own named fields. No message's body and
-no secret is ever logged, so none can be in a line.
+Each Twisted log event becomes one line with ``time`` (RFC 3339, UTC), ``level``, ``source``,
+``message`` and the event's named fields. There is no redaction, because crowd never logs message
+bodies or secrets.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _NOT_SHOWN = {"time", "system", "message", "isError", "format", "printed", "why"
 
 
 def line(event: LogEvent) -> str:
-    """Return an event as one line of JSON, without its end."""
+    """Format an event as one line of JSON, without the newline."""
     shown: dict[str, Any] = {
         "time": datetime.fromtimestamp(event["log_time"], UTC).isoformat(timespec="milliseconds"),
         "level": event["log_level"].name if event.get("log_level") is not None else "info",
@@ -48,9 +48,9 @@ def line(event: LogEvent) -> str:
 
 
 def log_from(level: str) -> None:
-    """Have nothing below a level reach the log of this process, whoever writes it. To be called once."""
+    """Filter out events below `level` for all current log observers. Call it only once."""
     is_told: Any = LogLevelFilterPredicate(defaultLogLevel=LogLevel.levelWithName(level))
-    for observer in list(globalLogPublisher._observers):  # noqa: SLF001  twistd's own, which it names nowhere
+    for observer in list(globalLogPublisher._observers):  # noqa: SLF001  twistd does not expose its observer
         globalLogPublisher.removeObserver(observer)
         told: Any = FilteringLogObserver(observer, [is_told])
         globalLogPublisher.addObserver(told)

@@ -1,1 +1,1 @@
-"""HTTP/1.1 itself, on both sides."""
+"""HTTP/1.1 server and client."""

@@ -1,7 +1,8 @@
-"""Where a WebSocket or an event stream can be ended without splitting a frame or an event. Pure.
+"""Detection of frame and event boundaries, at which a long-lived stream can be closed. No I/O.
 
-Both classes observe the bytes that go from the upstream to the client, and buffer no payload.
-RFC 6455, sections 5.2 (framing) and 7.4.1 (status codes); HTML standard, section 9.2.5 (event streams).
+Both classes observe the bytes that go from the upstream to the client, and buffer no payload. See
+RFC 6455, sections 5.2 (WebSocket framing) and 7.4.1 (status codes), and the HTML standard, section
+9.2.5 (event streams).
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The way in: routes, what becomes a message, and what its producer hears."""
+"""Ingress: routing, turning requests into messages, and responding to producers."""

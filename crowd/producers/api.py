@@ -1,7 +1,7 @@
-"""The HTTP API for producers: a request becomes a message, is offered, and is answered (I1, I9).
+"""Producer HTTP API: turns a request into a message, submits it and responds (I1, I9).
 
-Decides what is stored of a request, and what the producer hears. Leaves to ``MessageLog`` what
-"accepted" means, and to ``crowd/http/server/channel`` how requests come in.
+This module defines which parts of a request are stored and which response the producer gets.
+`MessageLog` makes the message durable, and ``crowd.http.server.channel`` reads the requests.
 """
 
 from __future__ import annotations
@@ -60,11 +60,12 @@ if TYPE_CHECKING:
     from crowd.producers.waiting import AwaitedEnding, Producer, Wait, Waiting
 
 METHODS_NEVER_STORED: Final = frozenset(("GET", "HEAD", "OPTIONS", "CONNECT", "TRACE"))
-"""They ask instead of telling, or are about the connection."""
+"""Methods that are read-only or that concern the connection itself."""
 
 PASSES_MAX: Final = 4
-"""How often crowd may have delivered a message before it comes again. Clusters stand behind one another, but a
-consumer whose URL leads back to crowd would make a new message of each one for ever."""
+"""A request that crowd has already delivered this many times is rejected as a loop. Clusters may be
+chained, but a consumer URL that points back to crowd would create new messages forever.
+"""
 
 _AROUND: Final = "crowd delivered it several times before: the url of a consumer leads back here"
 
@@ -77,52 +78,55 @@ _COMMON: Final = (
     (b"Vary", b"Accept-Encoding"),
 )
 ACCEPTED: Final = make_reply(200, _COMMON, _BODY)
-# The body never changes: it is compressed once, with a time of 0 so that every node's is equal.
+# The body is constant, so it is compressed once. With mtime 0 it is identical on all nodes.
 ACCEPTED_GZIP: Final = make_reply(
     200, (*_COMMON, (b"Content-Encoding", b"gzip")), gzip.compress(_BODY, 9, mtime=0)
 )
-# Of a conditional write that nobody is known to have done.
+# Response to a conditional write that is stored, but that no consumer is known to have applied.
 _UNDECIDED: Final = make_reply(202, _COMMON, _BODY)
 
 
 class MessageLog(Protocol):
-    """Who makes messages durable. All calls in the reactor's thread."""
+    """The replicated log, as seen by the producer API. Reactor thread only."""
 
     @property
     def ids(self) -> MessageIds:
-        """How messages are called."""
+        """The mapping between message ids and log positions."""
 
     @property
     def keys_have_owners(self) -> bool:
-        """Whether the log tells producers' idempotency keys apart."""
+        """Whether the log format records which producer owns each idempotency key."""
 
     def route_id(self, path: str) -> RouteId | None:
-        """Return a route's id, or None while the ledger does not have it."""
+        """Return a route's id, or None if the route is not in the ledger yet."""
 
     def accept(
         self, route: RouteId, stored: bytes, digests: bytes
     ) -> Deferred[Position | Replayed]:
-        """Offer a message's stored form, and `digests_of` its key or `NO_KEY`.
+        """Submit an encoded message, with the `digests_of` its idempotency key or `NO_KEY`.
 
-        Fires with its position once it is durable on a majority (I1), or with the first one's
-        if its key is known; fails with KeyReusedError if that is of another request, with a
-        RefusedError if it is certainly not stored, and with OutcomeUnknownError if it may be.
+        The Deferred fires with the message's position once it is durable on a majority (I1), or
+        with `Replayed` and the original's position if the key is a duplicate. It fails with:
+
+        - KeyReusedError if the key was used for a different request.
+        - RefusedError if the message is definitely not stored.
+        - OutcomeUnknownError if it may have been stored.
         """
 
     def accept_group(
         self, route: RouteId, stored: Sequence[bytes], keys: bytes
     ) -> Deferred[Grouped]:
-        """Offer the messages of one request; `keys` are packed as in `crowd.model.idempotency`.
+        """Submit the messages of a bulk request; `keys` is packed by `crowd.model.idempotency`.
 
-        Fires with what became of them, once all of them are durable; fails as `accept` does.
+        The Deferred fires with their outcomes once all are durable. It fails like that of `accept`.
         """
 
 
 class ProducerAPI:
-    """Builds the Klein `app` of the routes; each handler offers messages to `message_log`.
+    """Builder of the Klein `app` whose route handlers submit messages to `message_log`.
 
-    Requests of the routes that have a door in `route_doors` must pass it first. What `proxies`, if
-    there are any, say of a producer's address is believed.
+    Requests first pass their route's admission checks in `route_doors`, if it has any. The client
+    addresses reported by `proxies` are trusted.
     """
 
     log = Logger()
@@ -138,9 +142,10 @@ class ProducerAPI:
         waiting: Waiting | None = None,
         pages: MessagePages | None = None,
     ) -> None:
-        """Take `through` for reads; without it they are refused. ValueError for a bad upstream.
+        """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
-        Without `waiting` no producer waits for a consumer; `pages` say what became of a message.
+        Without `through`, reads are rejected. Without `waiting`, producers cannot wait for a
+        consumer's response. `pages` serves the message status API.
         """
         self.app = Klein()
         self._proxies = proxies
@@ -150,8 +155,8 @@ class ProducerAPI:
         self._wall_us = wall_us
         self._waiting = waiting
         self.forms: Mapping[str, FormPages] = {}
-        """The pages that people see once they sent a form, by the routes' paths."""
-        # Werkzeug would answer 308 at slashes, or see one path in two (`//`).
+        """Redirects to send after a browser's form submission, by route path."""
+        # By default, Werkzeug sends 308 redirects for trailing slashes and merges double slashes.
         self.app.url_map.strict_slashes = False
         self.app.url_map.redirect_defaults = False
         self.app.url_map.merge_slashes = False
@@ -159,7 +164,8 @@ class ProducerAPI:
             route_doors.stand_at(self.app.url_map)
         if pages is not None:
             pages.stand_in(self.app)
-        # By the routes' paths: who answers OPTIONS there, crowd or the upstream.
+        # The OPTIONS handler of each route path: crowd's own preflight handler, or the upstream
+        # proxy.
         self._answers: dict[str, Callable[..., Any]] = {}
         for route in routes:
             door = None if route_doors is None else route_doors.door(route.path)
@@ -199,9 +205,10 @@ class ProducerAPI:
             self.app.route(rule, methods=methods, endpoint=name, strict_slashes=False)(take)
 
     def _asked(self, answers: Callable[..., Any]) -> Callable[..., Any]:
-        """Return the handler of a route's OPTIONS, which `answers` unless a browser asks about another route.
+        """Return an OPTIONS handler that calls `answers`, except for another route's preflight.
 
-        A path may have several routes, and the one that would take the request says whether a page may send it.
+        Several routes can share a path. A CORS preflight goes to the route that would handle the
+        actual request.
         """
 
         def asked(request: Request, **_: object) -> None:
@@ -212,14 +219,14 @@ class ProducerAPI:
         return asked
 
     def _preflight(self, request: Request, **_: object) -> None:
-        """Answer a browser that asks before it posts. The log is not touched."""
+        """Respond to a CORS preflight, without touching the log."""
         assert self._route_doors is not None, "a door is one of the routes' doors"
         request.reply(self._route_doors.preflight(request.uri, request.fields.kept))
 
     def _take(
         self, path: str, door: Door | None, request: Request, known: Verdict | None = None
     ) -> None:
-        """Offer a request's message. `known` is the door's verdict, if it took a while."""
+        """Admit a request and submit its message. `known` is the result of a deferred check."""
         message_log = self._message_log
         route = message_log.route_id(path)
         if route is None:
@@ -233,7 +240,7 @@ class ProducerAPI:
             request.reply(problem_reply(LOOP, _AROUND))
             return
         connection, body = request.connection, request.body
-        request.body = b""  # what is stored has it: a message that waits is held once
+        request.body = b""  # the encoded message has a copy; do not hold the body twice
         client, scheme = connection.client, connection.scheme
         peer = client
         if self._proxies is not None:
@@ -284,7 +291,7 @@ class ProducerAPI:
         return self._waiting is not None and self._waiting.may_wait(path)
 
     def _pages(self, path: str, request: Request) -> FormPages:
-        """Return the pages for who sent this request, if that is a person with a form."""
+        """Return the route's form redirects if the request is a browser navigation."""
         pages = self.forms.get(path, NO_PAGES)
         return pages if pages is NO_PAGES or wants_page(request.fields.kept) else NO_PAGES
 
@@ -292,7 +299,7 @@ class ProducerAPI:
         self, path: str, door: Door, request: Request, body: bytes,
         passed: Refused | Deferred[Verdict],
     ) -> None:  # fmt: skip
-        """Say why a request may not pass, or go on with it when that is known."""
+        """Send the rejection, or resume the request when its deferred admission check completes."""
         extra = door.shown(request.fields.kept)
         if isinstance(passed, Refused):
             assert self._route_doors is not None, "a door is one of the routes' doors"
@@ -311,7 +318,7 @@ class ProducerAPI:
     def _passed(
         self, door: Door | None, request: Request, body: bytes, client: bytes, scheme: bytes
     ) -> Verdict | Deferred[Verdict]:
-        """Return the verdict of a route's door, if it has one; later, if its check costs much."""
+        """Return the admission verdict, or a Deferred of it if the body check is expensive."""
         fields = request.fields
         if door is None:
             return Admitted("", fields.kept)
@@ -327,7 +334,7 @@ class ProducerAPI:
         self, path: str, route: RouteId, request: Request, message: Message, passed: Admitted,
         key: bytes,
     ) -> None:  # fmt: skip
-        """Offer the messages that a request is; `message` is as if it were one."""
+        """Submit the elements of a bulk request; `message` represents the request as a whole."""
         elements, extra = passed.elements, passed.answer
         assert elements is not None, "it is many"
         try:
@@ -358,7 +365,7 @@ class ProducerAPI:
         own: tuple[Field, ...] = ((_ID, first_id(ids, grouped)), *extra)
         if sum(count for _, count, _ in grouped.replayed) == grouped.count:
             own = (_REPLAYED, *own)
-        status = 202 if fields.conditional else 200  # nobody waits for many consumers' answers
+        status = 202 if fields.conditional else 200  # bulk requests never wait for the consumer
         request.reply(group_reply(ids, grouped, fields.encodings, status), own)
 
     def _accepted(
@@ -375,9 +382,9 @@ class ProducerAPI:
 
     def _wait(
         self, position: Position | Replayed, request: Request, extra: tuple[Field, ...],
-        pages: FormPages, wait: Wait, browsers: bool, producer: Producer,  # noqa: FBT001  as Deferreds pass it
+        pages: FormPages, wait: Wait, browsers: bool, producer: Producer,  # noqa: FBT001  passed by position
     ) -> None:  # fmt: skip
-        """Have the producer of a message that was accepted wait."""
+        """Delay the response to an accepted message until the consumer responds or time is up."""
         waiting = self._waiting
         assert waiting is not None, "it has begun"
         where = position.position if isinstance(position, Replayed) else position
@@ -414,10 +421,11 @@ class ProducerAPI:
 
 
 def _key_scope(passed: Admitted, *, gets_response: bool) -> str:
-    """Return whose idempotency keys a request's key is compared with.
+    """Return the namespace in which the request's idempotency key is looked up.
 
-    That is the producer that crowd authenticated, or else the client that the API will authenticate.
-    Where the API's response is returned it is both, with cookies: the response may be private.
+    That is the producer that crowd authenticated, or else the client that the API will
+    authenticate. If the API's response is returned, it is both, including cookies, because the
+    response may be private.
     """
     if passed.credential and not gets_response:
         return passed.credential
@@ -429,7 +437,7 @@ def _digests(
     passed: Admitted, path: str, scope: str, key: bytes, method: bytes, target: bytes, body: bytes,
     owner: bytes,
 ) -> bytes:  # fmt: skip
-    """Return the digests of a message that has a key, or else is an event."""
+    """Return the digests of the request's idempotency key, or else of its CloudEvent identity."""
     if not key:
         return digests_of_event(path, scope, *passed.events[0], owner)
     return digests_of(path, scope, key, method, target, body, owner=owner)

@@ -1,7 +1,8 @@
-"""A process beside the node's, which answers what that one asks over its standard input, a socket: the half in it.
+"""Child side of a helper process that serves requests from its node.
 
-Decides how it is asked and answers, one after the other, and that it ends with the node. Leaves what it is asked to
-``checker`` and ``crowd/admin/searcher``, and the half in the node to ``checks``.
+The child reads framed requests from standard input, which is a socket, responds to them one at a
+time, and exits when the node closes the socket. ``crowd.producers.checker`` and
+``crowd.admin.searcher`` are built on it. The parent side is in ``crowd.producers.checks``.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _PIECE_BYTES: Final = 256 * 1024
 
 
 def serve(link: socket.socket, kind: type[Any], answer: Callable[[Any], msgspec.Struct]) -> None:
-    """Answer each question of this `kind` that comes over `link`, until that ends."""
+    """Decode each request on `link` as `kind` and respond with `answer`, until end of file."""
     frames = FrameDecoder()
     decode = msgspec.msgpack.Decoder(kind).decode
     while piece := link.recv(_PIECE_BYTES):
@@ -32,15 +33,15 @@ def serve(link: socket.socket, kind: type[Any], answer: Callable[[Any], msgspec.
 
 
 def run(kind: type[Any], answer: Callable[[Any], msgspec.Struct], nice: int) -> int:
-    """Serve the node that started this. What a terminal sends is that one's to hear."""
+    """Serve the parent over standard input, ignoring terminal signals, which the parent handles."""
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     os.nice(nice)
-    with socket.socket(fileno=0) as link, suppress(ConnectionError):  # the node is gone
+    with socket.socket(fileno=0) as link, suppress(ConnectionError):  # the parent has exited
         serve(link, kind, answer)
     return 0
 
 
 def failure(error: BaseException) -> str:
-    """Return what the node's log has of an error here."""
+    """Return a truncated description of `error` for the parent's log."""
     return f"{type(error).__name__}: {error}"[:500]

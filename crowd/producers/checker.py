@@ -1,7 +1,7 @@
-"""The process in which large bodies are checked: ``python -m crowd.producers.checker``, started by ``crowd/producers/checks``.
+"""Helper process that validates large request bodies, and its wire messages.
 
-It takes what to check from its standard input, a socket, one after the other, and answers there. It
-ends when that does. What passes between the two is here, too.
+``crowd.producers.checks`` starts it as ``python -m crowd.producers.checker``. It serves one request
+at a time over standard input, which is a socket, and exits when that is closed.
 """
 
 from __future__ import annotations
@@ -19,14 +19,16 @@ if TYPE_CHECKING:
     from crowd.producers.door.check import CheckedBody
 
 NICE: Final = 5
-"""Where all cores are busy, the reactor's process goes first."""
+"""Lower priority, so that the reactor's process runs first when all cores are busy."""
 
 KEPT: Final = 64
-"""Checks, each with its schema compiled; who asks counts along, and says the oldest ones anew."""
+"""Number of compiled checks that are cached. The parent mirrors the FIFO eviction and resends the
+settings of an evicted check.
+"""
 
 
 class BodyToCheck(msgspec.Struct, frozen=True, array_like=True):
-    """A body to check, by the check number `check`; `wanted` makes that one anew."""
+    """Request to validate a body with check number `check`; `wanted` defines an uncached check."""
 
     check: int
     wanted: BodyQuestions | None
@@ -36,9 +38,9 @@ class BodyToCheck(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CheckResult(msgspec.Struct, frozen=True, array_like=True):
-    """What was found: a refusal, or the body's messages, if it is many, and its events' names.
+    """Validation result: a rejection, or a bulk body's elements and its CloudEvent identities.
 
-    ``broken`` says what went wrong here.
+    `broken` describes an internal error in the helper process.
     """
 
     refused: Refused | None = None
@@ -49,7 +51,7 @@ class CheckResult(msgspec.Struct, frozen=True, array_like=True):
 
 
 def told(found: CheckedBody | Refused) -> CheckResult:
-    """Return what is sent of a check's result."""
+    """Convert the result of a check to its wire message."""
     if isinstance(found, Refused):
         return CheckResult(found)
     events = tuple(found.events)
@@ -60,13 +62,13 @@ def told(found: CheckedBody | Refused) -> CheckResult:
 
 
 class Checker:
-    """Answers with what a check finds. Checks are kept by their numbers."""
+    """Request handler of the helper process, which caches compiled checks by number."""
 
     def __init__(self) -> None:
         self._checks: dict[int, Check] = {}
 
     def answer(self, ask: BodyToCheck) -> CheckResult:
-        """Return what is found in a body."""
+        """Validate a body. Exceptions are reported in the result, not raised."""
         checks = self._checks
         try:
             if ask.wanted is not None:
@@ -75,7 +77,7 @@ class Checker:
                 checks[ask.check] = Check(ask.wanted)
             asked = Asked(ask.method, ask.headers, ask.body, b"", 0.0, 0.0)
             return told(checks[ask.check].look(asked))
-        except (Exception, MemoryError) as error:  # noqa: BLE001 - the node's log has it
+        except (Exception, MemoryError) as error:  # noqa: BLE001 - the parent logs it
             return CheckResult(broken=failure(error))
 
 

@@ -1,12 +1,13 @@
 # ruff: noqa: N802 - Twisted's names
-"""Bodies whose check costs much are checked in a process of their own, the producers in turn.
+"""Fair queue for expensive body validation, which runs in a helper process.
 
-Decides whose body is next, and what becomes of those that wait too long. A body of 16 MiB takes over a
-second, and so may some KB of gzip: in the reactor's thread all would stand for that time, and another
-thread holds the interpreter's lock. Leaves the check itself to ``crowd/producers/door``, and the other process to
-``crowd/producers/checker``, which is started when it is first needed.
+Validating a 16 MiB body takes over a second, and a few KB of gzip can expand to that size. This
+would stall the reactor, and a thread would not help because it would hold the GIL. Bodies are
+therefore sent to ``crowd.producers.checker``, which is started on first use. They are validated one
+at a time, round-robin by producer, and rejected if they wait too long. The checks themselves are in
+``crowd.producers.door``.
 
-What waits is held by its connection's part of `limits.in_flight`, which bounds it.
+Queued bodies count against `limits.in_flight`, which limits the size of the queue.
 """
 
 from __future__ import annotations
@@ -41,10 +42,14 @@ if TYPE_CHECKING:
     from crowd.producers.door.check import BodyQuestions, Check
 
 CHECK_S: Final = 10.0
-"""For one check; the worst 16 MiB take some 3 s. Then the process is ended, and another one started."""
+"""Timeout for one check; the worst 16 MiB body takes about 3 s. On timeout the process is killed
+and replaced.
+"""
 
 WAIT_S: Final = 2 * CHECK_S
-"""How long a body may wait for its turn: one that is without end is no other producer's trouble."""
+"""Maximum time in the queue. It exceeds `CHECK_S`, so one hanging check does not fail other
+producers' requests.
+"""
 
 _FULL: Final = "too many large bodies of this producer wait to be checked"
 _BROKEN: Final = "the body could not be checked"
@@ -58,21 +63,21 @@ class _Job(NamedTuple):
 
 
 class CheckerLink(Protocol):
-    """The connection to the other process, while there is one."""
+    """The parent's end of the connection to a helper process."""
 
     transport: Any
 
     def __init__(
         self, told: Callable[[Any], None], lost: Callable[[], None], kind: type[Any] = CheckResult
     ) -> None:
-        """Each answer is of this `kind`."""
+        """Pass each response, decoded as `kind`, to `told`; call `lost` on disconnection."""
         self._frames = FrameDecoder()
         self._told = told
         self._lost = lost
         self._decode = msgspec.msgpack.Decoder(kind).decode
 
     def dataReceived(self, data: bytes) -> None:
-        """Take an answer."""
+        """Decode responses, and abort the connection if one is malformed."""
         try:
             for frame in self._frames.feed(data):
                 self._told(self._decode(frame))
@@ -80,16 +85,16 @@ class CheckerLink(Protocol):
             self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Say that the process is gone."""
+        """Report that the helper process is gone."""
         del reason
         self._lost()
 
 
 class Checks:
-    """The large bodies that wait for their check. In the reactor's thread.
+    """Queue of large bodies that await validation. Reactor thread only.
 
-    `start` starts the other process, connects a `CheckerLink` to it, and returns what ends it at once. It
-    raises OSError if there can be no process now.
+    `start` spawns the helper process, connects a `CheckerLink` to it, and returns a function that
+    kills it. It raises OSError if the process cannot be started.
     """
 
     _log = Logger()
@@ -97,16 +102,17 @@ class Checks:
     def __init__(self, clock: Clock, start: Callable[[CheckerLink], Callable[[], None]]) -> None:
         self._clock = clock
         self._start = start
-        self._waiting: dict[str, deque[_Job]] = {}  # by producer; whose turn it is comes first
+        self._waiting: dict[str, deque[_Job]] = {}  # by producer, in round-robin order
         self._under_way: _Job | None = None
         self._late: Timer | None = None
         self._link: CheckerLink | None = None
         self._end: Callable[[], None] = lambda: None
-        self._known: dict[BodyQuestions, int] = {}  # by the other process, with their numbers
+        # checks cached by the helper, with their numbers
+        self._known: dict[BodyQuestions, int] = {}
         self._numbered = 0
 
     def look(self, check: Check, asked: Asked, producer: str) -> Deferred[CheckedBody | Refused]:
-        """Fire with what ``check.look(asked)`` returns; fail with RefusedError if that takes too long."""
+        """Queue ``check.look(asked)``; the Deferred fails with RefusedError on timeout or error."""
         done: Deferred[CheckedBody | Refused] = Deferred()
         job = _Job(check.wanted, asked, self._clock.seconds() + WAIT_S, done)
         self._waiting.setdefault(producer, deque()).append(job)
@@ -114,13 +120,13 @@ class Checks:
         return done
 
     def _next(self) -> None:
-        """Have the next producer's first body checked, if none is under way."""
+        """Start the next producer's oldest job, unless a job is in flight."""
         while self._waiting and self._under_way is None:
             producer, jobs = next(iter(self._waiting.items()))
             del self._waiting[producer]
             job = jobs.popleft()
             if jobs:
-                self._waiting[producer] = jobs  # behind the others
+                self._waiting[producer] = jobs  # move to the back of the round
             if job.by_s < self._clock.seconds():
                 job.done.errback(RefusedError(_FULL))
             else:
@@ -161,7 +167,7 @@ class Checks:
         self._next()
 
     def _lost(self) -> None:
-        """Go on with another process; what this one had may be why it ended."""
+        """Fail the job in flight, which may have killed the helper, and continue with a new one."""
         self._link = None
         self._known.clear()
         job = self._finished()
@@ -186,14 +192,14 @@ def _found(told: CheckResult) -> CheckedBody:
 
 
 def environment() -> dict[str, str]:
-    """Return this process's environment, with the way to this very package in it."""
+    """Return this process's environment, with this copy of crowd first on PYTHONPATH."""
     root = str(Path(crowd.__file__).parents[1])
     paths = [root, *filter(None, [os.environ.get("PYTHONPATH")])]
     return os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
 
 
 class _One(Factory):
-    """Gives the one connection of a socket pair its protocol."""
+    """Factory that supplies an existing protocol to one end of a socket pair."""
 
     noisy = False
 
@@ -208,12 +214,12 @@ class _One(Factory):
 def starter(
     reactor: Any, module: str = "crowd.producers.checker"
 ) -> Callable[[CheckerLink], Callable[[], None]]:
-    """Return what starts the real process. It ends with this one: its standard input does."""
+    """Return a function that spawns `module` as a helper process, which exits with this one."""
 
     def start(link: CheckerLink) -> Callable[[], None]:
         ours, theirs = socket.socketpair()
         with ours, theirs:
-            # -P: what lies in the directory where the node was started is not imported.
+            # -P prevents imports from the node's working directory.
             process = subprocess.Popen(  # noqa: S603 - the module is one of crowd's own
                 [sys.executable, "-P", "-m", module],
                 stdin=theirs.fileno(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment(),
@@ -224,7 +230,7 @@ def starter(
         def end() -> None:
             if process.returncode is None:
                 process.kill()
-                reactor.callInThread(process.wait)  # its memory may take a while to be given back
+                reactor.callInThread(process.wait)  # freeing its memory may take a while
 
         return end
 

@@ -1,4 +1,4 @@
-"""What requests say of their way here, which only trusted proxies are believed."""
+"""Filtering of forwarding headers, which are accepted only from trusted proxies."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Claims:
-    """What requests say of their way here, of which only `proxies` are believed."""
+    """Filter that removes forwarding headers unless the peer is one of the trusted `proxies`."""
 
     _log = Logger()
 
@@ -27,14 +27,15 @@ class Claims:
     def true_fields(
         self, request: Request, headers: list[Field], peer: bytes, *, event: bool = False
     ) -> list[Field]:
-        """Return `headers` as they travel on: without what is a trusted proxy's to say, if `peer` is none.
+        """Return the headers to forward, without the proxy-only ones if `peer` is not trusted.
 
-        A request that came by HTTP/1.0 says so, and so does one that says to be an `event`.
+        Marker headers are added if the request used HTTP/1.0, and if `event` says it is a
+        CloudEvent.
         """
         if self._proxies is None or not self._proxies.trusts(peer):
             true = without_claims(headers)
             if len(true) < len(headers) and not self._told:
-                self._told = True  # or anybody could fill the log
+                self._told = True  # warn only once, or any client could flood the log
                 self._log.warn(
                     "dropped what {peer} says of where a request was sent (X-Forwarded-Proto and the "
                     "like): name it in node.trusted_proxies if it is your proxy. This is said once",

@@ -1,7 +1,7 @@
-"""The pages that people see once they sent a form: one if it is stored, another if it is not.
+"""Redirects to a success or error page after an HTML form submission. No I/O.
 
-A browser shows whatever answers a form. So who asks for a page gets one, if the route has it, and programs get
-crowd's usual answer. Pure.
+A browser displays the response to a form. If the route configures these pages, browser navigations
+are redirected to them, while other clients get crowd's usual response.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class FormPages(NamedTuple):
-    """The answers that lead to a route's pages; None where the usual one is given."""
+    """A route's redirects for success (`thanks`) and failure (`sorry`); None if not configured."""
 
     thanks: Reply | None = None
     sorry: Reply | None = None
@@ -29,7 +29,7 @@ NO_PAGES: Final = FormPages()
 
 
 def form_pages(policies: Iterable[Policy]) -> dict[str, FormPages]:
-    """Return the pages by their routes' paths, of those that have any."""
+    """Return the redirects by route path, for the routes that have any."""
     found = {
         policy.path: FormPages(
             _leading_to(options.THANKS.of(policy)), _leading_to(options.SORRY.of(policy))
@@ -41,10 +41,11 @@ def form_pages(policies: Iterable[Policy]) -> dict[str, FormPages]:
 
 
 def wants_page(headers: Sequence[Field]) -> bool:
-    """Return whether a browser goes to the answer, as to a page.
+    """Return whether the request is a browser navigation, whose response is shown as a page.
 
-    New ones say so where the way is safe, also of what a script in a page asks for. All name XHTML, which programs
-    that would take HTML, too, do not.
+    In secure contexts, modern browsers send Sec-Fetch-Mode, which also tells scripts' requests
+    apart. The fallback is XHTML in Accept: all browsers list it, and programs that accept HTML do
+    not.
     """
     fields = {name.lower(): value.lower() for name, value in headers}
     mode = fields.get(b"sec-fetch-mode")

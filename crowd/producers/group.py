@@ -1,7 +1,7 @@
-"""Many messages in one request, from the door to the answer: a group. Pure.
+"""Bulk requests: encoding of the messages, their idempotency keys, and the response. No I/O.
 
-Decides what is stored of each element, which keys they have, and what the producer hears. Leaves
-what an element is to ``crowd/producers/door/elements``, and that all are stored or none to the proposer.
+``crowd.producers.door.elements`` splits the body. ``crowd.raft.proposer`` stores the messages as an
+atomic group.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
 assert ELEMENTS_MAX <= BATCH_MESSAGES_MAX, "what passes the door fits an entry"
 
-# Of a body that was taken apart these would be untrue: its form, its digests and its signatures.
-# And under a name that is the request's a consumer would take one element for the one before.
+# Headers that describe the whole body (encoding, digests, signatures) would be wrong for an
+# element. Request-level ids are dropped too, or a consumer would treat the elements as duplicates.
 _OF_THE_WHOLE: Final = frozenset({
     b"content-length", b"content-encoding", b"content-range",
     b"content-md5", b"content-digest", b"repr-digest", b"digest",
@@ -51,17 +51,19 @@ _COMMON: Final = (
 )
 _GZIP: Final = (b"Content-Encoding", b"gzip")
 _GZIP_LEVEL: Final = 1
-"""Ids differ in a few digits: the first level has them in a tenth, and more effort saves little."""
+"""Ids differ in only a few digits: level 1 compresses them to a tenth, and higher levels gain
+little.
+"""
 
 
 class GroupTooLargeError(Exception):
-    """A group is more than an entry holds; the text is for its producer."""
+    """A bulk request does not fit in one log entry. The text is sent to the producer."""
 
 
 def stored_forms(message: Message, elements: Elements) -> list[bytes]:
-    """Return the stored form of a message for each element, all else as `message` has it.
+    """Encode one message per element, taking everything but the body from `message`.
 
-    Raises TooLargeError, before anything was encoded, if one entry does not hold them.
+    Raises GroupTooLargeError, before encoding the elements, if they do not fit in one log entry.
     """
     fields = tuple(_about_element(message.headers, elements.content_type))
     stem = MessageStem(msgspec.structs.replace(message, headers=fields))
@@ -77,8 +79,8 @@ def stored_forms(message: Message, elements: Elements) -> list[bytes]:
 
 
 def _about_element(headers: Iterable[Field], content_type: bytes) -> Iterable[Field]:
-    """Yield the fields of an element: its request's, with its own type in the place of that one's."""
-    is_event = content_type == EVENT  # which says all of itself
+    """Yield the request headers that apply to an element, with the element's Content-Type."""
+    is_event = content_type == EVENT  # a structured event carries its attributes in its body
     for name, value in headers:
         lowered = name.lower()
         if lowered == _TYPE:
@@ -92,7 +94,7 @@ def _about_element(headers: Iterable[Field], content_type: bytes) -> Iterable[Fi
 def keys_of_events(
     path: str, credential: str, events: Sequence[tuple[bytes, bytes]], owner: bytes = b""
 ) -> bytes:
-    """Return what a group says of its keys where each of its messages is an event of that name."""
+    """Return the packed idempotency keys of a group, given each event's source and id."""
     if not events:
         return NO_KEY
     return b"".join(
@@ -104,8 +106,8 @@ def keys_of_events(
 
 
 def group_reply(ids: MessageIds, grouped: Grouped, encodings: bytes, status: int = 200) -> Reply:
-    """Return the answer, of this `status`, to a request whose messages were accepted, or known."""
-    # All ids at once in C: hexadecimal digits of eight bytes each, and what stands between two.
+    """Return the response that lists the ids of a group's accepted or duplicate messages."""
+    # Format all ids in C: hex-encode the 8-byte positions, then expand the separator.
     positions = grouped.positions()
     tag, numbers = ids.tag, array("Q", positions)
     if sys.byteorder == "little":
@@ -113,7 +115,7 @@ def group_reply(ids: MessageIds, grouped: Grouped, encodings: bytes, status: int
     names = f'"{tag}-' + numbers.tobytes().hex("|", 8).replace("|", f'", "{tag}-') + '"'
     if (
         ids.origins and min(positions) <= ids.origins[-1].through
-    ):  # a key of the cluster before this one
+    ):  # a duplicate of a message from a predecessor cluster
         names = ", ".join(f'"{ids.of(Position(position))}"' for position in positions)
     replayed = ""
     if grouped.replayed:

@@ -1,21 +1,23 @@
-"""``Idempotency-Key``: what a producer calls a request, and the digests that the log knows it by.
+"""Parsing of ``Idempotency-Key``, and the digests that identify keys and requests. No I/O.
 
-Decides what of the field is the key, and which requests are the same one. Leaves to the ledger
-whether a key is known (``crowd/ledger/keys``). Pure.
+The ledger detects duplicates by these digests (``crowd.ledger.keys``).
 
-The field is draft-ietf-httpapi-idempotency-key-header's: a string of RFC 9651 (section 3.3.3),
-in quotes. Most producers send it without, as any text that their API took: that is the same key as the one in quotes.
+draft-ietf-httpapi-idempotency-key-header defines the value as a quoted string (RFC 9651, section
+3.3.3). Most producers send arbitrary unquoted text, which is treated as the same key as its quoted
+form.
 
-A key is known by SHA-256 over the CBOR array of the route's path, the credential's name and the
-key; an array frames what is in it, so that no two triples are the same bytes. A request is
-known by SHA-256 over the CBOR array of method and target, and then the body; one that is many
-messages has their count in the array, too.
+The key digest is SHA-256 over the CBOR array of route path, credential name and key. The array's
+framing ensures that different triples have different encodings. The request digest is SHA-256 over
+the CBOR array of method and target, followed by the body. For a bulk request, the array also has
+the message count.
 
-Once the log tells producers' keys apart, a key's digest ends with two bytes that say whose it is: who proved to be
-whom on which route, or else whose address it came from. The same key from another address is the same key.
+If the log format records key owners, the last two bytes of the key digest identify the owner: the
+route and credential, or else the client's address. They do not affect matching, so the same key
+from another address is still a duplicate.
 
-An event that is its own key is known by the array of path, credential, source and id, which is
-longer than any other key's, and for no request: it is the same event, whatever it says.
+A CloudEvent that serves as its own key is hashed as the array of path, credential, source and id,
+whose length sets it apart from other keys. Its request digest is zero, because the event is a
+duplicate whatever its content.
 """
 
 from __future__ import annotations
@@ -37,10 +39,10 @@ _ESCAPED: Final = re.compile(rb'\\(["\\])')
 
 
 def read_key(values: Sequence[bytes]) -> bytes:
-    """Return the key that the fields of a request say; empty if they say none.
+    """Return the idempotency key from the header values, or empty bytes if there is none.
 
-    `values` are the values of all fields of that name, white space around them cut away. An empty one is no key:
-    it would be the same one for all requests of a producer that forgot to set it.
+    `values` are the trimmed values of all Idempotency-Key headers. An empty value is not a key: all
+    requests of a producer that forgot to set it would be duplicates.
     """
     value = values[0] if len(values) == 1 else b", ".join(filter(None, dict.fromkeys(values)))
     quoted = _STRING.match(value)
@@ -57,12 +59,12 @@ def digests_of(
     count: int = 0,
     owner: bytes = b"",
 ) -> bytes:
-    """Return the digests of a key and of its request, one after the other.
+    """Return the key digest followed by the request digest.
 
-    `path` is the route's, `credential` identifies the producer or the API's client, empty
-    for an anonymous one: other producers' keys, and another route's, are other keys. `count` is that
-    of its messages, 0 if it is one itself: what a node splits otherwise is another request.
-    `owner` is `owner_of` the key where the log tells producers' keys apart.
+    Keys are scoped by the route's `path` and by `credential`, which identifies the producer or the
+    API's client and is empty if anonymous. `count` is the number of messages in a bulk request,
+    otherwise 0, so a body that is split differently is a different request. `owner` is the result
+    of `owner_of`, if the log format records key owners.
     """
     request = sha256(_request_stem(method, target, count))
     request.update(body)
@@ -70,9 +72,9 @@ def digests_of(
     return _owned(of_key.digest(), owner) + request.digest()[:DIGEST_BYTES]
 
 
-@lru_cache(maxsize=4_096)  # The producers that come often; a bound for addresses without end.
+@lru_cache(maxsize=4_096)  # Holds the frequent producers; the set of addresses is unlimited.
 def owner_of(path: str, credential: str, client: bytes) -> bytes:
-    """Return two bytes that say whose a key is: the credential's, or else the address's."""
+    """Return a two-byte hash of the key's owner: the credential, or else the client's address."""
     whose = (path, credential) if credential else (neighbourhood(client),)
     return sha256(pack(whose)).digest()[: DIGEST_BYTES - NAME_BYTES]
 
@@ -81,21 +83,21 @@ def _owned(digest: bytes, owner: bytes) -> bytes:
     return digest[: DIGEST_BYTES - len(owner)] + owner
 
 
-@lru_cache(maxsize=256)  # Producers post to few targets; a bound for others.
+@lru_cache(maxsize=256)  # Producers post to few targets; the limit covers those that do not.
 def _request_stem(method: bytes, target: bytes, count: int) -> bytes:
-    """Return what stands before a request's body in what it is known by."""
+    """Return the bytes that precede the body in the input of the request digest."""
     return pack((method, target, count) if count else (method, target))
 
 
-@lru_cache(maxsize=256)  # The producers that post most often.
+@lru_cache(maxsize=256)  # Holds the most active producers.
 def _key_stem(path: str, credential: str) -> bytes:
-    """Return the array of path, credential and a key up to the key."""
+    """Return the CBOR array of path, credential and key, up to where the key begins."""
     return b"".join((b"\x83", pack(path), pack(credential)))
 
 
 def digests_of_event(
     path: str, credential: str, source: bytes, event: bytes, owner: bytes = b""
 ) -> bytes:
-    """Return the digests of an event by its source and id; `path`, `credential` and `owner` are as above."""
+    """Return the digests of a CloudEvent by source and id. Other arguments: see `digests_of`."""
     of_key = sha256(pack((path, credential, source, event))).digest()
     return _owned(of_key, owner) + bytes(DIGEST_BYTES)

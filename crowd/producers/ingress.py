@@ -1,8 +1,8 @@
-"""The producers' way in, of one process: the same in a node without workers, and in each worker.
+"""Assembly of one process's ingress, in a node without workers or in each worker.
 
-Decides what it is built of, from the configuration and whoever stands behind it. Leaves connections to
-``crowd/http/server``, requests to ``api``, a route's policy to ``door``, and to its owner who is behind and
-where connections are accepted.
+It builds the HTTP server (``crowd.http.server``), the route handlers (``crowd.producers.api``) and
+the admission checks (``crowd.producers.door``) from the configuration. The caller supplies the
+backend and the endpoints to listen on.
 """
 
 from __future__ import annotations
@@ -52,50 +52,51 @@ if TYPE_CHECKING:
     from crowd.producers.waiting import Waits
 
 DRAIN_S: Final = 10.0
-"""How long it waits for answers when it stops; longer than `acknowledge_within` by default."""
+"""How long shutdown waits for pending responses. Longer than the default `acknowledge_within`."""
 
 
 class Ingress(Protocol):
-    """What a node asks of its producers' way in, whoever takes the requests. In the reactor."""
+    """A node's interface to its ingress, in-process or in workers. Used in the reactor thread."""
 
     listening: Deferred[Any]
-    """Fires once it listens on every endpoint; fails with the first error."""
+    """Fires once all endpoints are listening, or fails with the first error."""
 
     @property
     def draining(self) -> bool:
-        """Whether it takes no new requests any more."""
+        """Whether the ingress has stopped accepting new requests."""
 
     @property
     def connections(self) -> int:
-        """How many producers are connected."""
+        """The number of open producer connections."""
 
     def counters(self) -> Mapping[str, float]:
-        """Return its metrics by their samples' names."""
+        """Return the ingress metrics by sample name."""
 
     def parts(self) -> list[tuple[str, bool, str]]:
-        """Return its own lines of ``/readyz``: a part's name, whether it is well, and how it is."""
+        """Return the ingress's ``/readyz`` checks as (name, is healthy, description)."""
 
     def workers(self) -> list[dict[str, Any]]:
-        """Return what ``/api/status`` says of its workers."""
+        """Return the workers' entries for ``/api/status``."""
 
     def prepare(self, configuration: Configuration) -> Callable[[], None]:
-        """Return what has it go on with other routes, to be called in the reactor.
+        """Build new routes; return a function that activates them, to be called in the reactor.
 
-        May be called in any thread, as a thousand routes take a second. Raises ConfigurationError.
+        May be called in any thread, because a thousand routes take a second to build. Raises
+        ConfigurationError.
         """
 
     def again(self) -> None:
-        """Have the files of its TLS read again. A problem is logged, and changes nothing."""
+        """Reload the TLS files. On error, log it and keep the current certificate."""
 
     def startService(self) -> None:  # noqa: N802  Twisted's name
-        """Listen."""
+        """Start listening."""
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
-        """Take no more, and answer what is under way."""
+        """Stop accepting requests, and finish those in flight."""
 
 
 class Behind(NamedTuple):
-    """Who stands behind an ingress: the engine, or whoever asks it."""
+    """The backend of an ingress: the Raft engine, or a worker's proxies for it."""
 
     message_log: MessageLog
     standings: Standings
@@ -103,12 +104,12 @@ class Behind(NamedTuple):
 
 
 def wall_us() -> int:
-    """Return the wall clock in microseconds since 1970."""
+    """Return the Unix time in microseconds."""
     return time.time_ns() // 1000
 
 
 def utc_now() -> datetime:
-    """Return the wall clock, in UTC."""
+    """Return the current time in UTC."""
     return datetime.now(UTC)
 
 
@@ -117,7 +118,7 @@ def keyrings(
     seconds: Callable[[], float],
     tell: Callable[[SecretUnreadableError], None] = lambda _: None,
 ) -> dict[str, Keyring[Verifier]]:
-    """Return the keyrings of the routes whose requests are signed, by their paths."""
+    """Return the keyrings of the routes that verify signatures, by route path."""
     return {
         policy.path: Keyring(
             policy.signature.secrets, seconds, parse=parser(policy.signature.form), tell=tell
@@ -128,9 +129,10 @@ def keyrings(
 
 
 def web_limits(configuration: Configuration, share: int = 1) -> WebLimits:
-    """Return the bounds of one of `share` processes that hold no more than one together.
+    """Return the limits for one of `share` processes that split the node's limits evenly.
 
-    One body always gets in, so with very many of them it may be more than `limits.in_flight`.
+    Each process can always hold one body, so with many processes the total may exceed
+    `limits.in_flight`.
     """
     limits, whole = configuration.limits, WebLimits()
     return WebLimits(
@@ -149,10 +151,11 @@ def _settings(configuration: Configuration) -> list[Hashable]:
 
 
 class Routes:
-    """Makes what answers a configuration's routes; what is counted outlives a reload.
+    """Builder of routers. It owns the counters and upstreams that survive a reload.
 
-    `name` is the node's in a read's Crowd-Through; `share` processes share the bound of reads.
-    `slots` limit pass-through requests; a process that only validates routes leaves them out.
+    `name` identifies the node in the Crowd-Through header of proxied reads. `reads_max` is split
+    among `share` processes. `slots` limits pass-through requests; a process that only validates
+    routes omits it.
     """
 
     _log = Logger()
@@ -170,11 +173,12 @@ class Routes:
         self._checks = Checks(reactor, starter(reactor))
 
     def router(self, configuration: Configuration) -> Router:
-        """Return the router; raise ConfigurationError for a route that cannot be one."""
+        """Build a router for `configuration`. Raises ConfigurationError for an invalid route."""
         routes, _ = definitions(configuration)
         node = configuration.node
         rings = keyrings(configuration, self._reactor.seconds, self._cannot_check)
-        for ring in rings.values():  # now, as they were just checked, in each process
+        for ring in rings.values():
+            # load the secrets in each process now, just after their validation
             with suppress(SecretUnreadableError):
                 ring.current()
         try:
@@ -218,10 +222,10 @@ class Routes:
 
 
 class OwnIngress(Service):
-    """An `Ingress` whose requests this process takes itself.
+    """An `Ingress` that serves requests in this process.
 
-    `endpoints` are those of `node.http`, in their order; what connections begin with before HTTP
-    comes around them here. It is one of `share` processes that keep the node's bounds together.
+    `endpoints` correspond to `node.http`, in order, and are wrapped here in PROXY protocol and TLS
+    as configured. The node's limits are split among `share` processes.
     """
 
     def __init__(
@@ -235,7 +239,7 @@ class OwnIngress(Service):
         *,
         share: int = 1,
     ) -> None:
-        """Build it; raises ConfigurationError for a route that cannot be one."""
+        """Build the ingress. Raises ConfigurationError for an invalid route."""
         self._reactor = reactor
         self._tls = tls
         self._balancers = configuration.node.balancers
@@ -256,16 +260,16 @@ class OwnIngress(Service):
 
     @property
     def draining(self) -> bool:
-        """Whether it takes no new requests any more."""
+        """Whether the ingress has stopped accepting new requests."""
         return self._producers.draining
 
     @property
     def connections(self) -> int:
-        """How many producers are connected."""
+        """The number of open producer connections."""
         return self._producers.connections
 
     def counters(self) -> dict[str, float]:
-        """Return its metrics by their samples' names."""
+        """Return the ingress metrics by sample name."""
         producers = self._producers
         refused = {
             f'crowd_door_refused_total{{reason="{reason.value}"}}': count
@@ -285,15 +289,15 @@ class OwnIngress(Service):
         }
 
     def parts(self) -> list[tuple[str, bool, str]]:
-        """Return no line: what there is to say of this process is said elsewhere."""
+        """Return no readiness checks: this process's health is reported elsewhere."""
         return []
 
     def workers(self) -> list[dict[str, Any]]:
-        """Return none."""
+        """Return an empty list: there are no workers."""
         return []
 
     def prepare(self, configuration: Configuration) -> Callable[[], None]:
-        """Return what has it go on with other routes; in any thread. Raises ConfigurationError."""
+        """Build new routes in any thread; see `Ingress.prepare`. Raises ConfigurationError."""
         router = self._routes.router(configuration)
 
         def use() -> None:
@@ -304,23 +308,23 @@ class OwnIngress(Service):
         return use
 
     def again(self) -> None:
-        """Have the files of its TLS read again. A problem is logged, and changes nothing."""
+        """Reload the TLS files. On error, log it and keep the current certificate."""
         if self._tls is not None:
             self._tls.again()
 
     def startService(self) -> None:  # noqa: N802  Twisted's name
-        """Listen."""
+        """Start listening."""
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
         self._listener.startService()
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
-        """Take no more, and answer what is under way within `DRAIN_S`."""
+        """Stop accepting requests, and finish those in flight within `DRAIN_S`."""
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         self._slots.retire_all_except(())
         return self._listener.stopService().addCallback(self._end_reads)
 
     def leave(self, within_s: float) -> Deferred[None]:
-        """Give the endpoints free at once, send the answers that there are, and close all."""
+        """Close the ports now, send the ready responses, and disconnect within `within_s`."""
         self._slots.retire_all_except(())
         return self._listener.leave(within_s).addCallback(self._end_reads)
 
@@ -328,9 +332,9 @@ class OwnIngress(Service):
         self._routes.upstreams.abort()
 
     def _port(self, text: str, endpoint: Any) -> Any:
-        """Return a producers' port: its endpoint, and what its connections begin with."""
+        """Wrap `endpoint` in the PROXY protocol and TLS layers that `text` configures."""
         door = split_port(text)
-        # From the network inwards: first the balancer's header, then TLS, then HTTP.
+        # From the network inwards: PROXY protocol header, then TLS, then HTTP.
         if door.is_proxied:
             endpoint = WrappedEndpoint(endpoint, self._announced)
         if door.is_tls:
@@ -350,7 +354,7 @@ class OwnIngress(Service):
 
 
 def _reads(tally: ReadTally) -> dict[str, float]:
-    """Return the metrics of reads."""
+    """Return the metrics of proxied reads by sample name."""
     answers = {
         f'crowd_read_answers_total{{status="{status}"}}': count
         for status, count in tally.answers.items()

@@ -1,11 +1,10 @@
-"""What became of a message, for whoever may post on its route: ``GET /.crowd/messages/ID``.
+"""Message status API for producers: ``GET /.crowd/messages/ID``.
 
-Decides the answer, and who gets one: the door of the message's route admits who asks as it admits
-who posts. Where it asks for no proof, knowing the id is enough. Leaves where a message stands to
-`Standings`, any node's own.
+A query must pass the admission checks of the message's route. If that route has no authentication,
+knowing the id is sufficient. The status comes from the local node's ledger, through `Standings`.
 
-Paths below ``/.crowd`` are no route's: the rules here stand before every route's, as Klein looks at
-a rule's fixed parts first, and the configuration refuses a route that begins so.
+Paths under ``/.crowd`` are reserved. These rules take precedence over all routes because Klein
+matches static segments first, and the configuration rejects routes with this prefix.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ _HEADERS: Final = (
 
 
 class ConsumerStanding(Protocol):
-    """Where a message stands with one consumer."""
+    """The delivery status of a message for one consumer."""
 
     @property
     def name(self) -> str:
@@ -58,50 +57,53 @@ class ConsumerStanding(Protocol):
 
     @property
     def attempts(self) -> int:
-        """Attempts known to have failed."""
+        """The number of attempts known to have failed."""
 
 
 class MessageStanding(Protocol):
-    """Where a message stands."""
+    """The delivery status of a message for all its consumers."""
 
     @property
     def route(self) -> str:
-        """The path of its route."""
+        """The path of the message's route."""
 
     @property
     def state(self) -> str:
-        """The worst of its consumers'."""
+        """The worst state among the message's consumers."""
 
     @property
     def consumers(self) -> tuple[ConsumerStanding, ...]:
-        """Those that take its route's messages."""
+        """The status for each consumer of the route."""
 
 
 class Absence(enum.Enum):
     """Why a message is not found."""
 
     UNKNOWN = "unknown"
-    """None was accepted at its position, as far as this node knows."""
+    """As far as this node knows, no message was accepted at that position."""
     RELEASED = "released"
-    """It was settled, and is kept no longer."""
+    """The message was settled and is no longer retained."""
 
 
 class Standings(Protocol):
-    """Who knows of messages: this node's ledger."""
+    """Lookup of message status in this node's ledger."""
 
     @property
     def ids(self) -> MessageIds:
-        """How messages are called."""
+        """The mapping between message ids and log positions."""
 
     def find(self, position: Position) -> Deferred[Any]:
-        """Fire with a message's `MessageStanding` or an `Absence`; fail with a RefusedError if nobody knows."""
+        """Look up a message; the Deferred fires with a `MessageStanding` or an `Absence`.
+
+        It fails with RefusedError if the status is unavailable.
+        """
 
 
 class MessagePages:
-    """Answers below ``/.crowd``. In the reactor's thread.
+    """Handlers for the paths under ``/.crowd``. Reactor thread only.
 
-    `routes` are the paths of this node's routes; of others' messages nobody hears here. On those in
-    `waits` consumers are named even where the route asks for no proof.
+    `routes` are this node's route paths; messages of other routes are reported as unknown. For
+    routes in `waits`, the response lists the consumers even if the route has no authentication.
     """
 
     def __init__(
@@ -119,7 +121,7 @@ class MessagePages:
         self._proxies = proxies
 
     def stand_in(self, app: Klein) -> None:
-        """Take what is below ``/.crowd``, whatever the method."""
+        """Register rules in `app` for all paths under ``/.crowd`` and all methods."""
         for place, rule in enumerate(("/.crowd", "/.crowd/", "/.crowd/<path:rest>")):
             app.route(rule, endpoint=f".crowd {place}", strict_slashes=False)(self._other)
         app.route(
@@ -133,7 +135,7 @@ class MessagePages:
             request.reply(problem_reply(NOT_FOUND))
 
     def _message(self, request: Request, name: str) -> Deferred[None] | None:
-        """Answer who asks for a message."""
+        """Handle a status query for the message id `name`."""
         position = self._position(name)
         if isinstance(position, Reply):
             request.reply(position)
@@ -143,7 +145,7 @@ class MessagePages:
     def _found(
         self, found: MessageStanding | Absence, request: Request, position: Position
     ) -> None:
-        """Answer who asks for a message that stands so."""
+        """Respond to a status query once the lookup has completed."""
         request.reply(*self._answer(found, request, position))
 
     def _answer(
@@ -175,7 +177,7 @@ class MessagePages:
         return _shown(self._standings.ids.of(position), position, found, named), extra
 
     def _position(self, name: str) -> Position | Reply:
-        """Return a message's position, or the answer of who asks for what is none."""
+        """Return a message id's position, or an error response if it is invalid or foreign."""
         try:
             position = self._standings.ids.position(name)
         except ValueError:
@@ -187,7 +189,7 @@ class MessagePages:
         return position
 
     def _preflight(self, door: Door | None, fields: Fields) -> Reply:
-        """Answer a browser that asks first: as the message's route would."""
+        """Respond to a CORS preflight with the policy of the message's route."""
         if door is not None and door.answers_browsers:
             asked = door.preflight(fields.kept)
             if not isinstance(asked, Refused):
@@ -204,7 +206,7 @@ _ABSENT: Final = {
 
 
 def _shown(name: str, position: Position, standing: MessageStanding, named: bool) -> Reply:  # noqa: FBT001
-    """Return the answer; with the consumers, if they may be `named`."""
+    """Build the status response. It lists the consumers only if `named` is true."""
     document: dict[str, Any] = {"id": name, "position": position, "state": standing.state}
     if named:
         document["consumers"] = [

@@ -1,14 +1,16 @@
 # ruff: noqa: N802 - Twisted's names
 """Pass-through routes (``store = false``): a reverse proxy for every method.
 
-Extends the read proxy in ``through`` with admission, streamed request bodies, WebSockets, and the orderly end
-of long-lived streams. Nothing here touches the log, so these routes work without a quorum.
+Extends the read proxy in ``crowd.producers.through`` with admission, streamed request bodies,
+WebSockets, and graceful closing of long-lived streams. Nothing here touches the log, so these
+routes work without a quorum.
 
 When the process stops, or a reload changes their route, long-lived streams are retired:
 
-    WebSocket               Close 1001 to the client after the current frame; its reply reaches the upstream
-    event stream of a GET   ends normally after the current event; the client reconnects
-    any other event stream  is the result of one request: it may finish within `RETIRE_S`, or is visibly incomplete
+- A WebSocket client gets Close 1001 after the current frame, and its reply reaches the upstream.
+- The event stream of a GET ends normally after the current event, and the client reconnects.
+- Any other event stream is the result of a single request. It may finish within `RETIRE_S`, and is
+  otherwise visibly truncated.
 """
 
 from __future__ import annotations
@@ -249,7 +251,7 @@ class PassThroughRequest(Passage):
             self._retirement.cancel()
         if self._upload is not None:
             self._upload.detach()
-        self._told |= self._is_long_lived  # a client that leaves is how a stream usually ends
+        self._told |= self._is_long_lived  # streams usually end with a client disconnect
         super().over(whole=whole)
         if whole and self._response is not None:
             self._response.original.stopProducing()

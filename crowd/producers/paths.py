@@ -1,10 +1,10 @@
-"""What a path may mean to a consumer, which need not be what it means here. Pure.
+"""Alternative interpretations of a request path, to prevent path traversal. No I/O.
 
-A path is matched percent-decoded and delivered as it came (I9). Consumers, and the proxies before
-them, may resolve its dot segments (RFC 3986 section 5.2.4), in whatever dress those come, and
-may see one slash in two. So a request for ``/leads/%2e%2e/admin`` would be accepted by the rule of
-``/leads/<path:rest>`` and be carried out as ``/admin``. Decides which other paths one might be
-taken for; leaves to ``router`` whether the same route takes those, too.
+A path is matched after percent-decoding, but delivered as received (I9). Consumers and their
+proxies may resolve dot segments (RFC 3986 section 5.2.4) in various encodings, and may merge double
+slashes. For example, ``/leads/%2e%2e/admin`` would match ``/leads/<path:rest>`` and then be
+executed as ``/admin``. This module lists the possible interpretations, and
+``crowd.producers.rules`` requires that all of them match the same route.
 """
 
 from __future__ import annotations
@@ -14,26 +14,28 @@ from typing import Final
 from urllib.parse import unquote, unquote_to_bytes
 
 _PLAIN: Final = re.compile(r"(?:/(?![./])[^/\\;%#\0\ufffd]*)*\Z")
-"""Every consumer takes such a path for itself. (One slash at its end is plain, too.)"""
+"""Paths that all consumers interpret literally. A single trailing slash is allowed."""
 
 _WIDE: Final = re.compile(r"%u([0-9A-Fa-f]{4})")
-"""An escape of IIS and of JavaScript's old ``escape``."""
+"""The ``%uXXXX`` escape of IIS and of JavaScript's legacy ``escape``."""
 
 _OVERLONG: Final = re.compile(
     rb"(?:[\xc0\xc1]|\xe0[\x80\x81]|\xf0\x80[\x80\x81]|\xf8\x80\x80[\x80\x81]|\xfc\x80\x80\x80[\x80\x81])[\x80-\xbf]"
 )
-"""ASCII in two to six octets (RFC 3629 section 10): no UTF-8, and taken for it by old decoders."""
+"""Overlong encodings of ASCII in two to six octets (RFC 3629 section 10). They are invalid UTF-8,
+but old decoders accept them.
+"""
 
 
 class BadPathError(ValueError):
-    """No consumer can be trusted to see the path that was matched."""
+    """A consumer might interpret the path as one outside the matched route."""
 
 
 def readings(path: bytes) -> tuple[str, ...]:
-    """Return `path` decoded, and behind it each other path that a consumer might take it for.
+    """Return the decoded `path`, followed by the other paths that a consumer might read it as.
 
-    Those have no dot segments. Octets that are no UTF-8 become U+FFFD, and an escape that is none stays as it
-    is. Raises BadPathError for dot segments that climb above the root.
+    The alternatives have their dot segments resolved. Invalid UTF-8 becomes U+FFFD, and invalid
+    escapes are left unchanged. Raises BadPathError if dot segments climb above the root.
     """
     octets = unquote_to_bytes(path) if b"%" in path else path
     text = octets.decode("utf-8", "replace")
@@ -48,17 +50,18 @@ def readings(path: bytes) -> tuple[str, ...]:
 
 
 def _forms(octets: bytes, text: str) -> list[str]:
-    """Return `text` as decoders and servers of several kinds would split it."""
+    """Return the variants of `text` that different decoders and servers would produce."""
     meant = _OVERLONG.sub(_shortest, octets).decode("utf-8", "replace")
     forms = [text, meant, unquote(text), unquote(meant)]
     forms += [_WIDE.sub(_character, form) for form in forms if "%u" in form]
     forms += [form.replace("\\", "/") for form in forms]
-    # Parameters of a segment (RFC 3986 section 3.3): servlets cut them off before they resolve.
+    # Servlet containers strip segment parameters (RFC 3986 section 3.3) before resolving the path.
     forms += ["/".join(part.partition(";")[0] for part in form.split("/")) for form in forms]
-    # To some a path ends with a NUL, or where a fragment begins.
+    # Some servers end the path at a NUL or at a fragment.
     for end in "\0#":
         forms += [form.partition(end)[0] for form in forms if end in form]
-    # Behind two slashes stands a host to those who take a target for a reference (RFC 3986 section 4.2).
+    # Servers that parse the target as a URI reference read a host after "//" (RFC 3986 section
+    # 4.2).
     return forms + [
         "/" + path for form in forms if form[:2] == "//" and (path := form[2:].partition("/")[2])
     ]
@@ -69,13 +72,13 @@ def _character(escape: re.Match[str]) -> str:
 
 
 def _shortest(overlong: re.Match[bytes]) -> bytes:
-    """Return the one octet that several mean: its seven bits are the lowest ones of the last two."""
+    """Decode an overlong sequence: the seven ASCII bits are the low bits of its last two octets."""
     *_, before, last = overlong[0]
     return bytes(((before & 0x01) << 6 | last & 0x3F,))
 
 
 def _resolved(text: str, *, merged: bool) -> str:
-    """Return `text` without dot segments, two slashes seen as one if `merged`."""
+    """Resolve the dot segments in `text`, and also merge repeated slashes if `merged`."""
     parts = text.split("/")[1:]
     kept: list[str] = []
     for part in parts:

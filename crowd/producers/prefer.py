@@ -1,7 +1,7 @@
-"""``Prefer: wait=N`` of a producer's request: how long it would wait for the consumer. Pure.
+"""Parsing of ``Prefer: wait=N`` (RFC 7240), the time a producer waits for the consumer.
 
-Decides what is read of the field (RFC 7240), and what of it travels on: all but ``wait``, which is
-this hop's. Leaves to ``waiting`` what becomes of it.
+The ``wait`` preference applies to this hop and is removed; other preferences are forwarded.
+``crowd.producers.waiting`` implements the wait.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _PREFER: Final = b"prefer"
 
 _ELEMENT: Final = re.compile(rb'(?:[^",]|"(?:[^"\\]|\\.)*"?)+', re.DOTALL)
-"""A preference with its parameters. A comma within quotes ends none."""
+"""One preference with its parameters. A comma inside quotes is not a separator."""
 
 _WAIT: Final = re.compile(
     rb'wait[ \t]*=[ \t]*(?:"([0-9]+)"|([0-9]+))[ \t]*(?:;.*)?\Z', re.IGNORECASE | re.DOTALL
@@ -26,14 +26,14 @@ _WAIT: Final = re.compile(
 
 _DIGITS_MAX: Final = 9
 SECONDS_MAX: Final = 10**_DIGITS_MAX - 1
-"""Thirty years: more is as good as this. Thousands of digits would be no number to Python."""
+"""About thirty years; larger values are clamped. Python's int() rejects thousands of digits."""
 
 
 def read_wait(headers: Iterable[Field]) -> tuple[int | None, list[Field]]:
-    """Return the seconds of the first ``wait`` among `headers`, if any, and the fields without one.
+    """Return the seconds of the first ``wait`` preference, if any, and `headers` without waits.
 
-    The seconds are `SECONDS_MAX` at most, whatever is asked for.
-    What cannot be read is no wait, and stays as it came; so does a field that has none.
+    The seconds are capped at `SECONDS_MAX`. A malformed preference is ignored and forwarded. A
+    header without ``wait`` is left unchanged.
     """
     wait_s: int | None = None
     kept: list[Field] = []
@@ -47,7 +47,7 @@ def read_wait(headers: Iterable[Field]) -> tuple[int | None, list[Field]]:
             found = _WAIT.match(element)
             if found is None:
                 others.append(element)
-            elif wait_s is None:  # of several, the first counts (section 2)
+            elif wait_s is None:  # the first occurrence wins (section 2)
                 digits = (found[1] or found[2]).lstrip(b"0")
                 wait_s = int(digits or b"0") if len(digits) <= _DIGITS_MAX else SECONDS_MAX
         if len(others) == len(elements):

@@ -1,7 +1,7 @@
-"""The doors of a node's routes, as requests meet them: the verdict becomes an answer.
+"""Adapter between HTTP requests and the admission checks of a node's routes.
 
-Decides which door a request meets and what is counted. Leaves the verdict to ``crowd/producers/door``.
-A route without a policy has no door, and none of this is called for it.
+It finds a request's checks (``crowd.producers.door``), turns rejections into responses, and counts
+them. Routes without a policy bypass it.
 """
 
 from __future__ import annotations
@@ -51,24 +51,24 @@ _NOTHING: Final[tuple[Field, ...]] = ()
 
 
 class RefusalTally:
-    """How many requests were refused, by reason. Outlives the doors, which a reload replaces."""
+    """Counts of rejected requests by reason. They survive a reload, which replaces the checks."""
 
     def __init__(self) -> None:
         self.refused = dict.fromkeys(Reason, 0)
 
 
 class BodyChecks(Protocol):
-    """Who checks the bodies that cost much."""
+    """Executor for expensive body checks."""
 
     def look(self, check: Check, asked: Asked, producer: str) -> Deferred[CheckedBody | Refused]:
-        """Fire with what ``check.look(asked)`` returns; fail with RefusedError if that takes too long."""
+        """Queue ``check.look(asked)``; the Deferred fails with RefusedError on timeout or error."""
 
 
 class RouteDoors:
-    """The doors by their routes' paths. `seconds` is monotonic. In the reactor's thread.
+    """The admission checks of all routes, by route path. Reactor thread only.
 
-    What `proxies`, if there are some, say of a producer's address is believed. Without `checks` all
-    bodies are checked at once.
+    `seconds` is a monotonic clock. The client addresses reported by `proxies` are trusted. Without
+    `checks`, all bodies are checked synchronously.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class RouteDoors:
         self._checks = checks
         self._doors = dict(doors)
         self._proxies = proxies
-        # Small bodies come with their head: no door is asked twice for them, or even looked for.
+        # Small bodies arrive with their head, so they skip the early check and its route lookup.
         self.unhurried_bytes = min([each.unhurried_bytes for each in doors.values()], default=0)
         self._wall_us = wall_us
         self._seconds = seconds
@@ -91,14 +91,14 @@ class RouteDoors:
         self._url_map: Map | None = None
 
     def stand_at(self, url_map: Map) -> None:
-        """Have requests find their doors by the rules of the routes."""
+        """Set the URL map that is used to find a request's route."""
         self._url_map = url_map
 
     def __bool__(self) -> bool:
         return bool(self._doors)
 
     def door(self, path: str) -> Door | None:
-        """Return the door of the route at `path`, or None if it stands open."""
+        """Return the admission checks of the route at `path`, or None if it has none."""
         return self._doors.get(path)
 
     def asked(
@@ -110,14 +110,14 @@ class RouteDoors:
         scheme: bytes,
         transport: Any,
     ) -> Asked:
-        """Return what a request shows that came over `transport`, by that `scheme`."""
+        """Build the input for the admission checks from a request and its connection."""
         return Asked(
             method, fields.kept, body, client, self._wall_us() / 1e6, self._seconds(),
             partial(certificate_names, transport), fields.found, scheme == b"https",
         )  # fmt: skip
 
     def admit(self, door: Door, asked: Asked) -> Verdict | Deferred[Verdict]:
-        """Return a door's verdict on a whole request; later, if its body costs much to check."""
+        """Check a complete request; return the verdict, or a Deferred if the body is expensive."""
         known = door.enter(asked)
         if isinstance(known, Refused):
             return known
@@ -130,7 +130,7 @@ class RouteDoors:
     def at_head(
         self, endpoint: str, connection: Any, method: bytes, fields: Fields, *, waits: bool
     ) -> Reply | None:  # fmt: skip
-        """Return the answer that a request gets before its body is read, or None."""
+        """Return a rejection to send before the body is read, or None."""
         door = self._doors.get(endpoint.removesuffix(ITSELF))
         if door is None:
             return None
@@ -143,9 +143,9 @@ class RouteDoors:
         return None if refused is None else self.refusal(refused)
 
     def preflight(self, target: bytes, headers: Sequence[Field]) -> Reply:
-        """Return the answer to OPTIONS: to a browser that asks first, or to whoever asks.
+        """Respond to a CORS preflight or a plain OPTIONS request, without touching the log.
 
-        It is that of the route which would take the request; its log is not touched.
+        A preflight uses the policy of the route that would handle the actual request.
         """
         method = asked_for(headers)
         if method is None:
@@ -160,7 +160,7 @@ class RouteDoors:
         return make_reply(NO_CONTENT, fields, b"")
 
     def shown(self, method: bytes, target: bytes, headers: Sequence[Field]) -> tuple[Field, ...]:
-        """Return the fields with which a browser shows an error's answer to the page that asked."""
+        """Return the CORS headers for an error response to this request."""
         if not any(name.lower() == b"origin" for name, _ in headers):
             return _NOTHING
         door = self._find(method, target)
@@ -169,12 +169,12 @@ class RouteDoors:
         return _NOTHING if door is None else door.shown(headers)
 
     def _find(self, method: bytes, target: bytes) -> Door | None:
-        """Return the door that a request would meet."""
+        """Return the admission checks of the route that matches `method` and `target`, if any."""
         assert self._url_map is not None, "the routes are there before their requests"
         return self._doors.get(route_of(self._url_map, method, target))
 
     def _allowed(self, target: bytes) -> tuple[str, ...]:
-        """Return the methods that the routes of a path take."""
+        """Return the methods that the routes matching `target` accept."""
         assert self._url_map is not None, "the routes are there before their requests"
         text = unquote_to_bytes(target.partition(b"?")[0]).decode("utf-8", "replace")
         adapter = self._url_map.bind("", path_info=text)
@@ -183,7 +183,7 @@ class RouteDoors:
         return allowed or (USUAL_METHODS if adapter.test(method="GET") else ())
 
     def refusal(self, refused: Refused) -> Reply:
-        """Return the answer to a request that may not pass, and count it."""
+        """Count a rejection and return its error response."""
         self._tally.refused[refused.reason] += 1
         return problems.problem_reply(
             _PROBLEMS[refused.reason],

@@ -1,13 +1,12 @@
-"""From a request to its Klein handler, with the match remembered.
+"""Dispatch of requests to Klein handlers, with a cache of route matches.
 
-Decides which handler a method and path belong to, by the Klein app's own rules, and calls it
-through ``Klein.execute_endpoint``. Werkzeug's match costs 10-20 us, so matches are kept, the
-least recently used of 1 024 going first: paths are the producers' to choose. What does not
-match is never kept.
+Requests are matched by the Klein app's own rules and run through ``Klein.execute_endpoint``. A
+Werkzeug match costs 10-20 us, so successful matches are cached. The cache is an LRU of 1,024
+entries, because producers choose the paths.
 
-A path that a consumer might take for one of another route, or of none, belongs to nobody: see
-``paths``. And where the names under which the node is reached are known, all others are refused
-(RFC 9110 section 15.5.20), so that a page whose name was pointed here posts nothing.
+A path is rejected if a consumer might interpret it as one outside its route
+(``crowd.producers.paths``). If the node's host names are configured, other hosts are rejected (RFC
+9110 section 15.5.20), which prevents DNS rebinding.
 """
 
 from __future__ import annotations
@@ -48,14 +47,15 @@ ROUTES_KEPT: Final = 1024
 
 
 class Router:
-    """Calls the handlers of `app`. In the reactor's thread.
+    """Dispatcher for the handlers of `app`. Reactor thread only.
 
-    A handler answers its request by ``request.reply``, or sees to it that this happens. What fails in it,
-    or in a Deferred that it returns, is answered here.
+    A handler must call ``request.reply``, or arrange for that call. If it raises or its Deferred
+    fails, the router sends the error response.
 
-    `hosts` are the names that it answers to, in lower case; any, where there are none. `at_head`
-    is None unless a route has a door in `route_doors`, and `shown` unless one has that, or pages in `forms`.
-    The handlers of the routes whose paths are in `streamed` get large bodies as a stream.
+    `hosts` are the accepted host names in lower case; if empty, any host is accepted. `at_head` is
+    None unless some route has admission checks in `route_doors`. `shown` is None unless some route
+    has those, or redirects in `forms`. The handlers of the routes whose paths are in `streamed` get
+    large bodies as a stream.
     """
 
     log = Logger()
@@ -78,7 +78,7 @@ class Router:
         self._match = lru_cache(maxsize=ROUTES_KEPT)(self._find)
 
     def handle(self, request: Request) -> None:
-        """Have `request` answered, now or later. Never raises: a failure is an answer, too."""
+        """Dispatch `request` to its handler. Never raises: exceptions become error responses."""
         if self._hosts and host_name(request.fields.host) not in self._hosts:
             request.reply(problem_reply(UNKNOWN_HOST))
             return
@@ -87,11 +87,11 @@ class Router:
             later = self._execute(endpoint, request, **arguments)
             if later is not None:
                 later.addErrback(self._late, request)
-        except Exception as error:  # noqa: BLE001 - any error of a handler is an answer
+        except Exception as error:  # noqa: BLE001 - every handler error becomes a response
             self._failed(request, error)
 
     def refusal(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
-        """Return the answer that a request is certain to get before its body is read."""
+        """Return the error response for an unknown host or an unroutable request, or None."""
         if self._hosts and host_name(host) not in self._hosts:
             return problem_reply(UNKNOWN_HOST)
         try:
@@ -113,7 +113,7 @@ class Router:
         self, connection: Channel, method: bytes, target: bytes, fields: Fields,
         *, waits: bool,
     ) -> Reply | None:  # fmt: skip
-        """Return the answer that a request's door has for it before its body is read, or None."""
+        """Run the route's admission checks on a request head; return a rejection or None."""
         route_doors = self._route_doors
         assert route_doors is not None, "there is a door"
         hurried = waits or fields.transfer is not None
@@ -122,13 +122,13 @@ class Router:
         try:
             endpoint, _ = self._match(method, target.partition(b"?")[0])
         except (BadPathError, HTTPException):
-            return None  # that is answered once the request is here
+            return None  # `handle` reports this once the request is complete
         return route_doors.at_head(endpoint, connection, method, fields, waits=waits)
 
     def _shown(
         self, method: bytes, target: bytes, headers: Sequence[Field], reply: Reply
     ) -> tuple[Reply, tuple[Field, ...]]:
-        """Return what a browser gets in an error's place, and the fields with which a page may read it."""
+        """Return the error response, or the route's error page redirect, and the CORS headers."""
         extra = self._route_doors.shown(method, target, headers) if self._route_doors else ()
         if self._forms and wants_page(headers):
             pages = self._forms.get(route_of(self._url_map, method, target), NO_PAGES)

@@ -1,7 +1,6 @@
-"""Which route takes a request: the Klein app's own rules, asked with the path as it may be read.
+"""Werkzeug URL rules for routes, and matching of request paths against them.
 
-Decides the names of a route's rules, and what a path matches. Leaves to ``paths`` in how many
-ways a path may be read, and to the router what becomes of a match.
+A path matches only if all its interpretations (``crowd.producers.paths``) belong to the same route.
 """
 
 from __future__ import annotations
@@ -18,30 +17,31 @@ if TYPE_CHECKING:
     from werkzeug.routing import Map
 
 ITSELF: Final = " itself"
-"""Ends the endpoint of a route's second rule, for the top of what it takes."""
+"""Endpoint suffix of a wildcard route's second rule, which matches the bare prefix."""
 
 READS: Final = " reads"
-"""Ends the endpoint of a route's reads."""
+"""Endpoint suffix of a route's proxied reads."""
 
 USUAL_METHODS: Final = ("DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT")
-"""What ``Allow`` lists for a route that takes every method."""
+"""The methods that ``Allow`` lists for a route that accepts every method."""
 
 
 def rules_of(path: str, endpoint: str) -> Sequence[tuple[str, str]]:
-    """Return the rules under which a route stands in the Klein app, each with its endpoint."""
+    """Return the (rule, endpoint) pairs to register in the Klein app for a route."""
     front, converter, _ = path.rpartition("<path:")
     if converter and front.endswith("/") and path.endswith(">"):
-        # "all below" includes the top itself, which Werkzeug's converter leaves out.
+        # A trailing wildcard also matches the bare prefix, which Werkzeug's path converter does
+        # not.
         return ((path, endpoint), (front, endpoint + ITSELF))
     return ((path, endpoint),)
 
 
 def match(url_map: Map, method: bytes, path: bytes) -> tuple[str, dict[str, Any]]:
-    """Return the endpoint of a request and its path's variables; raises what Werkzeug does.
+    """Return a request's endpoint and path variables, or raise Werkzeug's routing exception.
 
-    Only the match sees the decoded path. One that is not UTF-8 is delivered as it came, if a
-    route takes it (I9); Klein's own resource would refuse it. Raises BadPathError for a path that
-    a consumer might take for one of another route, or of none.
+    The path is decoded for matching only. A matching path that is not UTF-8 is delivered as
+    received (I9), although Klein's own resource would reject it. Raises BadPathError if a consumer
+    might interpret the path as one outside the matched route.
     """
     text, *others = readings(path)
     endpoint, arguments = _rule(url_map, method, text)
@@ -58,7 +58,7 @@ def match(url_map: Map, method: bytes, path: bytes) -> tuple[str, dict[str, Any]
 
 
 def route_of(url_map: Map, method: bytes, target: bytes) -> str:
-    """Return the path of the route that would take a request; "" if there is none."""
+    """Return the path of the route that matches a request, or "" if there is none."""
     try:
         endpoint, _ = match(url_map, method, target.partition(b"?")[0])
     except (BadPathError, HTTPException, UnicodeDecodeError):
@@ -67,11 +67,11 @@ def route_of(url_map: Map, method: bytes, target: bytes) -> str:
 
 
 def _rule(url_map: Map, method: bytes, path: str) -> tuple[str, dict[str, Any]]:
-    # Werkzeug's patterns take any character but a line's end.
+    # Werkzeug's patterns do not match a newline, so substitute another character.
     adapter = url_map.bind("", path_info=path.replace("\n", "\v"))
     if (
         method != b"HEAD" and method.upper() == b"HEAD"
-    ):  # some servers answer it with a body, some without
+    ):  # servers disagree on whether the response to "head" has a body
         raise MethodNotAllowed(list(adapter.allowed_methods()))
     rule, arguments = adapter.match(method=method.decode("ascii"), return_rule=True)
     return rule.endpoint, dict(arguments)

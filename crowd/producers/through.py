@@ -1,10 +1,10 @@
 # ruff: noqa: N802 - Twisted's names
-"""Reads that go straight through: asked of a route's upstream, and answered piece by piece.
+"""Reverse proxy for reads: forwards them to the route's upstream and streams the response.
 
-Decides which reads are asked at all, and what a reader hears when the upstream fails. They
-touch neither the log nor the engine: any node passes them on, with or without a quorum. Leaves
-the heads to ``crowd/http/client``, and the way out to ``crowd/http/server/stream``.
-``pass_through`` extends this proxy to every method.
+Reads touch neither the log nor the Raft engine, so any node can proxy them, with or without a
+quorum. This module detects loops and maps upstream failures to error responses.
+``crowd.http.client`` builds and parses the heads, and ``crowd.http.server.stream`` sends the
+response. ``crowd.producers.pass_through`` extends this proxy to every method.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 _ALLOWED: Final = b"access-control-allow-origin"
 
 HOPS_MAX: Final = 32
-"""Nodes that a read may have come through: no real chain is as long, and the list is bounded."""
+"""Maximum number of nodes that a read may pass through. No real chain is this long."""
 
 _PROBLEMS: Final[dict[str, Problem]] = {
     FailureKind.CONNECT: problems.UPSTREAM_UNREACHABLE,
@@ -58,7 +58,9 @@ _PROBLEMS: Final[dict[str, Problem]] = {
     FailureKind.LOOP: problems.LOOP,
     FailureKind.STOPPED: problems.DRAINING,
 }
-"""What a reader hears; not why exactly, as that would tell of the network behind."""
+"""Error response for each upstream failure. Details are omitted so as not to reveal the internal
+network.
+"""
 
 
 def origin_of_request(request: Request, proxies: Proxies | None) -> tuple[bytes, bytes]:
@@ -70,22 +72,23 @@ def origin_of_request(request: Request, proxies: Proxies | None) -> tuple[bytes,
 
 
 class Through:
-    """Makes the handlers of routes whose reads are passed on. In the reactor's thread."""
+    """Factory of the handlers that proxy reads. Reactor thread only."""
 
     methods: Final = ("GET", "HEAD", "OPTIONS")
 
     def __init__(self, upstreams: Upstreams, node: bytes) -> None:
-        """Pass reads on as `node`, a name that is this process's alone."""
+        """Use `node`, a name unique to this process, for loop detection."""
         self._upstreams = upstreams
         self._node = node
 
     def handler(
         self, route: RouteDefinition, proxies: Proxies | None = None, door: Door | None = None
     ) -> Callable[..., Any]:
-        """Return the Klein handler of a route's reads; ValueError if its upstream is none.
+        """Return the Klein handler for a route's reads. Raises ValueError for a bad upstream.
 
-        What `proxies` say of a reader's address is believed, as it is of a producer's. A page that may post
-        by `door` may read, too, unless the upstream's answer says itself who may.
+        The client addresses reported by `proxies` are trusted, as for writes. The CORS policy of
+        `door` also applies to reads, unless the upstream's response has its own
+        Access-Control-Allow-Origin.
         """
         upstream = self._upstreams.of(route)
         allowed = ", ".join(sorted({*route.methods, *self.methods})).encode("ascii")
@@ -104,7 +107,10 @@ class Through:
         self, request: Request, headers: list[Field], proxies: Proxies | None, ours: Reply,
         passage: Passage, stream: Stream,
     ) -> None:  # fmt: skip
-        """Send a request upstream with `headers`, or respond why not. `ours` answers OPTIONS that end here."""
+        """Send a request upstream with `headers`, or respond with an error.
+
+        `ours` is the response to an OPTIONS request whose Max-Forwards is exhausted.
+        """
         reader = request.connection
         client, scheme = origin_of_request(request, proxies)
         came = came_through(request.raw_headers)
@@ -121,20 +127,20 @@ class Through:
 
 
 class Passage:
-    """One read on its way: a `stream.Source`, and who takes the upstream's body."""
+    """One proxied read: the protocol for the upstream's body, and the client's `stream.Source`."""
 
     _log = Logger()
-    _what = "a read of"  # in the log
+    _what = "a read of"  # for log messages
 
     def __init__(self, upstream: Upstream, shown: tuple[Field, ...] = ()) -> None:
-        """`shown` are the fields with which a browser shows an answer to the page that asked."""
+        """Add the CORS headers `shown` to the response, unless the upstream sends its own."""
         self._upstream = upstream
         self._shown = shown
         self._begun_s: float | None = None
         self._stream: Stream | None = None
         self._asked: Deferred[Any] | None = None
         self._response: Any = None
-        self._told = False  # that it failed, and why
+        self._told = False  # whether a failure has been reported
 
     def acquire(self, stream: Stream) -> bool:
         """Take a slot until `over`, or respond 503 and return False."""
@@ -157,18 +163,18 @@ class Passage:
         return self._upstream.ask(message, through, reader)
 
     def refuse(self, stream: Stream, reply: Reply) -> None:
-        """Answer without asking."""
+        """Send crowd's own `reply` instead of an upstream response, and count it."""
         self._upstream.tally.answered(reply.status)
         stream.reply(reply, self._shown)
 
     def fail(self, stream: Stream, error: AttemptFailedError) -> None:
-        """Answer that the read failed."""
+        """Report `error` and send the corresponding error response."""
         self._told = True
         self._upstream.tell(error, self._what)
         kind = _PROBLEMS[error.kind]
         self.refuse(stream, problem_reply(kind, retry_after_s=1 if kind.status == 503 else None))
 
-    # --- The upstream's answer ------------------------------------------------------------------
+    # --- The upstream's response ------------------------------------------------------------------
 
     def _answered(self, response: Any) -> None:
         self._asked = None
@@ -184,7 +190,7 @@ class Passage:
     def _failed(self, failure: Failure) -> None:
         self._asked = None
         stream, error = self._stream, failure.value
-        if stream is None:  # whoever asked is gone, and this is the cancelling
+        if stream is None:  # the client is gone, and this failure is the cancellation
             return
         if isinstance(error, AttemptFailedError):
             self.fail(stream, error)
@@ -196,16 +202,16 @@ class Passage:
             stream.cut()
 
     def makeConnection(self, transport: Any) -> None:
-        """Do nothing: the answer is known."""
+        """Do nothing: flow control goes through the stored response."""
 
     def dataReceived(self, data: bytes) -> None:
-        """Pass a piece of the body on."""
+        """Relay a chunk of the response body."""
         if self._stream is not None:
             self._upstream.tally.body_bytes += len(data)
             self._stream.write(data)
 
     def connectionLost(self, reason: Failure) -> None:
-        """Pass the body's end on: as an end only if it was whole."""
+        """End the client's response if the body is complete; otherwise abort the connection."""
         stream = self._stream
         if stream is None:
             return
@@ -217,22 +223,22 @@ class Passage:
             self._upstream.tell(reason.value, self._what)
         stream.cut()
 
-    # --- The stream's calls (`stream.Source`) ---------------------------------------------------
+    # --- Stream callbacks (`stream.Source`) -------------------------------------------------------
 
     def go(self) -> None:
-        """Take the body."""
+        """Start relaying the response body."""
         self._response.deliverBody(self)
 
     def pauseProducing(self) -> None:
-        """Do not read the upstream's connection."""
+        """Stop reading from the upstream."""
         self._response.original.pauseProducing()
 
     def resumeProducing(self) -> None:
-        """Read it again."""
+        """Resume reading from the upstream."""
         self._response.original.resumeProducing()
 
     def over(self, *, whole: bool) -> None:
-        """Give the place back; end what is still under way."""
+        """Release the slot, and cancel the upstream request if the response is incomplete."""
         asked, self._asked = self._asked, None
         self._stream = None
         if self._begun_s is not None:

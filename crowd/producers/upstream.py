@@ -1,7 +1,7 @@
-"""One upstream that reads go to: where it is, how many at once, and what is counted of them.
+"""Upstreams of proxied requests: destination, concurrency limit and metrics.
 
-Decides whether one more read may be asked of it now. Leaves a read's course to whoever asks,
-who says when it is over, and connections to ``crowd/http/client/pool``.
+The caller takes a slot with `Upstream.begin` and releases it with `Upstream.finish`.
+``crowd.http.client.pool`` manages the connections.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from crowd.model.message import Message
 
 TELL_EVERY_S: Final = 10.0
-"""An upstream that is down fails each read: one line of the log tells of many."""
+"""Minimum interval between failure log lines, because an upstream that is down fails every read."""
 
 _WHY: Final[dict[str, str]] = {
     FailureKind.CONNECT: "unreachable",
@@ -53,7 +53,7 @@ _WHY: Final[dict[str, str]] = {
 
 
 class ReadTally:
-    """What became of reads since the start. All of a node's upstreams share one."""
+    """Counters of proxied reads since startup, shared by all upstreams of a node."""
 
     def __init__(self) -> None:
         self.in_flight = 0
@@ -63,18 +63,18 @@ class ReadTally:
         self.failures: dict[str, int] = dict.fromkeys(_WHY.values(), 0)
 
     def answered(self, status: int) -> None:
-        """Count an answer, the upstream's or crowd's own."""
+        """Count a response by status class, whether it came from the upstream or from crowd."""
         # An accepted WebSocket (101) is a success, and a status above 599 a failure.
         name = f"{max(2, min(status // 100, 5))}xx"
         self.answers[name] += 1
 
     def failed(self, kind: str) -> None:
-        """Count a read without an answer of the upstream's, or without all of it."""
+        """Count a read for which the upstream's response was missing or incomplete."""
         self.failures[_WHY[kind]] += 1
 
 
 class Upstream:
-    """Somewhere to read from: at most `reads_max` reads at once."""
+    """Client for one upstream, limited to `reads_max` concurrent reads."""
 
     _log = Logger()
 
@@ -82,7 +82,7 @@ class Upstream:
         self, clock: Clock, route: RouteDefinition, endpoint: ClientEndpoint, reads_max: int,
         tally: ReadTally,
     ) -> None:  # fmt: skip
-        """Connect to nothing yet. ValueError if the route's upstream is no address."""
+        """Create the client without connecting. Raises ValueError for an invalid upstream URL."""
         assert route.upstream is not None, "a route whose reads are passed on has an upstream"
         self.url = route.upstream
         self.tally = tally
@@ -101,17 +101,17 @@ class Upstream:
 
     @property
     def full(self) -> bool:
-        """Whether no more reads may be asked of it now."""
+        """Whether the limit on concurrent reads is reached."""
         return self._under_way >= self._reads_max
 
     def begin(self) -> float:
-        """Take a place for a read; returns the time, for `finish`."""
+        """Take a slot for a read; return the start time to pass to `finish`."""
         self._under_way += 1
         self.tally.in_flight += 1
         return self._clock.seconds()
 
     def finish(self, begun_s: float) -> None:
-        """Give the place back: the read is over on both sides."""
+        """Release the slot, once the read has ended for both the client and the upstream."""
         self._under_way -= 1
         self.tally.in_flight -= 1
         self.tally.seconds += self._clock.seconds() - begun_s
@@ -120,12 +120,14 @@ class Upstream:
         self, read: Message, through: Iterable[bytes], reader: object = None,
         hop: Iterable[bytes] = (), exchange: Callable[[bytes, bytes, object], Read] = Read,
     ) -> Deferred[Any]:  # fmt: skip
-        """Ask for `read`, which came through those nodes, over the connection `reader`.
+        """Send the request `read` upstream.
 
-        `hop` are header lines for this hop only. `exchange` is called with the head, body and login.
+        `through` lists the nodes that it has passed through, and `reader` identifies the client's
+        connection. `hop` are header lines for this hop only. `exchange` is called with the head,
+        body and login.
 
-        Fires with treq's response, whose ``original`` is a StreamedAnswer, once the answer's
-        head is there; fails with AttemptFailedError. Cancelling it ends the read.
+        The Deferred fires when the response head arrives, with a treq response whose ``original``
+        is a StreamedAnswer. It fails with AttemptFailedError. Cancelling it aborts the request.
         """
         try:
             own = self._credentials.fields()
@@ -138,7 +140,7 @@ class Upstream:
         return self._client.ask(exchange(head, read.body, login))
 
     def tell(self, error: AttemptFailedError, what: str = "a read of") -> None:
-        """Count a failed read, and say so in the log now and then."""
+        """Count a failed read, and log it at most once per `TELL_EVERY_S`."""
         self.tally.failed(error.kind)
         self._untold += 1
         now_s = self._clock.seconds()
@@ -151,22 +153,22 @@ class Upstream:
             self._untold = 0
 
     def close(self) -> None:
-        """Take no new reads; those under way go on."""
+        """Stop accepting new reads, and let those in flight finish."""
         self._pool.close()
 
     def abort(self) -> None:
-        """End all reads."""
+        """Abort all reads."""
         self._pool.abort()
 
 
 class Upstreams:
-    """The upstreams of a node's routes. Routes that name the same one, the same way, share it."""
+    """Registry of a node's upstreams. Routes with the same URL and settings share one."""
 
     def __init__(
         self, reactor: Any, reads_max: int,
         connecting: Callable[[Any, RouteDefinition], ClientEndpoint] | None = None,
     ) -> None:  # fmt: skip
-        """Take at most `reads_max` for each; `connecting` makes a route's endpoint."""
+        """Allow `reads_max` reads per upstream. `connecting` builds a route's client endpoint."""
         self.tally = ReadTally()
         self._reactor = reactor
         self._connecting = connecting or endpoint_to
@@ -174,7 +176,7 @@ class Upstreams:
         self._by_key: dict[tuple[Any, ...], Upstream] = {}
 
     def of(self, route: RouteDefinition) -> Upstream:
-        """Return the upstream of a route; ValueError if it can be none."""
+        """Return a route's upstream, creating it if needed. Raises ValueError if it is invalid."""
         key = _key(route)
         if key not in self._by_key:
             endpoint = self._connecting(self._reactor, route)
@@ -184,13 +186,13 @@ class Upstreams:
         return self._by_key[key]
 
     def keep(self, routes: Iterable[RouteDefinition]) -> None:
-        """Let go of the upstreams that are none of these routes' any more."""
+        """Close the upstreams that none of `routes` uses."""
         kept = {_key(route) for route in routes if route.upstream is not None}
         for key in [key for key in self._by_key if key not in kept]:
             self._by_key.pop(key).close()
 
     def abort(self) -> None:
-        """End all reads."""
+        """Abort all reads."""
         for upstream in self._by_key.values():
             upstream.abort()
 
@@ -200,7 +202,7 @@ def _key(route: RouteDefinition) -> tuple[Any, ...]:
 
 
 def endpoint_to(reactor: Any, route: RouteDefinition) -> ClientEndpoint:
-    """Return the endpoint of a route's upstream; ValueError if its host or networks make no sense."""
+    """Return the endpoint of a route's upstream. Raises ValueError for a bad host or network."""
     assert route.upstream is not None, "a route whose reads are passed on has an upstream"
     destination = parse_destination(route.upstream, None)
     host = destination.host

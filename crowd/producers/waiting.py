@@ -1,11 +1,13 @@
-"""Producers that wait for what the consumer says: by ``Prefer: wait=N`` (RFC 7240, section 4.3), a condition, or route.
+"""Synchronous writes: delaying a producer's response until the consumer has responded.
 
-A conditional write (RFC 9110, section 13) is there against lost updates, and only the consumer knows
-whether it was done. So its producer waits without asking, and does not hear 200 before that.
+A producer waits if it sends ``Prefer: wait=N`` (RFC 7240, section 4.3), if its write is
+conditional, or if the route requires it. A conditional write (RFC 9110, section 13) guards against
+lost updates, and only the consumer knows whether it was applied. Its producer therefore waits
+implicitly, and never gets 200 before delivery.
 
-Decides who may wait and for how long, and what a producer hears in the end: the consumer's own
-answer, or the usual one with the place to ask. Leaves whether a message is accepted, which a wait
-never changes, to `api`; and the waiting to `Waits`.
+The producer receives either the consumer's response, or crowd's usual response with the status URL.
+Waiting never affects whether a message is accepted (``crowd.producers.api``). `Waits` supplies the
+consumers' responses.
 """
 
 from __future__ import annotations
@@ -36,21 +38,24 @@ if TYPE_CHECKING:
 
 _STATE: Final = b"Crowd-State"
 _CORS: Final = b"access-control-"
-"""What a consumer says to browsers is dropped where the route's door says it."""
+"""Prefix of the consumer's CORS headers, which are dropped if the route has its own CORS policy."""
 
 GONE_S: Final = 3.0
-"""How long a producer waits on who sends no more: as long as a read's reader (`WebLimits.gone_s`)."""
+"""How long a wait continues after the client half-closes. The same as for reads
+(`WebLimits.gone_s`).
+"""
 
 CONDITIONAL_S: Final = 10
-"""How long a conditional write waits on a route without waits: an API that is up has answered by then, and
-clients and balancers mostly wait for 30 seconds and more."""
+"""Timeout of a conditional write on a route with no configured wait. A healthy API responds by
+then, and most clients and load balancers wait 30 s or more.
+"""
 
 _RESET: Final = 205
-"""Its answer has no content (RFC 9110, 15.3.6), whatever a consumer sends."""
+"""A 205 response has no content (RFC 9110, 15.3.6), whatever the consumer sends."""
 
 
 class AwaitedEnding(Protocol):
-    """How a message ended for the consumer that is waited for."""
+    """The delivery result of a message for the awaited consumer."""
 
     @property
     def state(self) -> State:
@@ -58,35 +63,36 @@ class AwaitedEnding(Protocol):
 
     @property
     def status(self) -> int:
-        """Of the answer that is passed back; 0 if none is."""
+        """The status of the response to return to the producer, or 0 if there is none."""
 
     @property
     def headers(self) -> tuple[Field, ...]:
-        """Its end-to-end fields, without its length."""
+        """The response's end-to-end headers, without Content-Length."""
 
     @property
     def body(self) -> bytes:
-        """Its body."""
+        """The response body."""
 
 
 class Waits(Protocol):
-    """Who knows what consumers answer. All calls in the reactor's thread."""
+    """Source of consumers' responses for waiting producers. Reactor thread only."""
 
     def consumer_of(self, route: RouteId) -> ConsumerId | None:
-        """Return the consumer that is waited for on a route, or None without any."""
+        """Return the consumer whose response is awaited on `route`, or None if there is none."""
 
     def wait(self, position: Position, consumer: ConsumerId, within_s: float) -> Deferred[Any]:
-        """Fire with the message's `AwaitedEnding`, or None if that is not known in time. Never fails."""
+        """Return a Deferred of the `AwaitedEnding`, or of None on timeout. It never fails."""
 
     def leave(self, position: Position, consumer: ConsumerId, ended: Deferred[Any]) -> None:
-        """End a wait whose producer is gone. `ended`, of `wait`, does not fire any more."""
+        """Cancel the wait of a disconnected producer. Its Deferred `ended` will not fire."""
 
 
 class Wait(NamedTuple):
-    """One producer's wait: for whom (nobody, if no consumer takes the route), and how long.
+    """The parameters of one producer's wait.
 
-    ``preferred``: it asked for that. ``conditional``: its message is a conditional write. Who is
-    neither waits because of the route.
+    `consumer` is None if there is no consumer to wait for. `preferred` means that the producer sent
+    ``Prefer: wait``, and `conditional` that the write is conditional. If both are false, the route
+    requires the wait.
     """
 
     consumer: ConsumerId | None
@@ -97,19 +103,20 @@ class Wait(NamedTuple):
     """Whether the route has ``answer = "upstream"``."""
 
     def applied(self) -> tuple[Field, ...]:
-        """Return the field that says for how long the producer waits, if it asked."""
+        """Return the Preference-Applied header, if the producer requested the wait."""
         return ((b"Preference-Applied", b"wait=%d" % self.within_s),) if self.preferred else ()
 
     def is_done(self, ending: AwaitedEnding | None) -> bool:
-        """Tell whether a producer that is not told the consumer's answer may hear 200."""
+        """Return whether crowd may respond 200: for a conditional write, only once delivered."""
         return not self.conditional or (ending is not None and ending.state == "delivered")
 
 
 class Producer:
-    """Whether the producer of a request is still there. To be made before anything is awaited.
+    """Tracker of a waiting producer's connection. Create it before any asynchronous step.
 
-    A wait of one that is gone would keep its place among the others until its time is over. Who closes
-    his connection, and who only sends no more, look alike: his wait ends soon, and he is answered.
+    Without it, the wait of a disconnected client would occupy a slot until its timeout. A close
+    looks the same as a half-close, so both end the wait after `GONE_S`, and a response is still
+    sent.
     """
 
     __slots__ = ("_clock", "_ended", "_leave", "is_gone")
@@ -123,7 +130,7 @@ class Producer:
         request.half_closed = self._half_closed
 
     def begin(self, ended: Deferred[Any], leave: Callable[[Deferred[Any]], None]) -> None:
-        """Take note of the wait that `ended` ends, or `leave`, after which it does not fire."""
+        """Register the wait's Deferred `ended`, and the function `leave` that cancels it."""
         self._ended, self._leave = ended, leave
 
     def _lost(self) -> bool:
@@ -142,9 +149,10 @@ class Producer:
 
 
 class Waiting:
-    """The waits on a node's routes: `within_s` are the longest ones, by the routes' paths.
+    """Synchronous writes for a node's routes. `within_s` is the maximum wait by route path.
 
-    On those in `own`, which have one, all producers wait: their answer is the consumer's own.
+    On the routes in `own`, which must also be in `within_s`, every producer waits and gets the
+    consumer's response.
     """
 
     def __init__(
@@ -163,9 +171,9 @@ class Waiting:
     def begin(
         self, path: str, route: RouteId, kept: list[Field], *, conditional: bool
     ) -> tuple[Wait | None, list[Field]]:
-        """Return what the producer would wait for, and the fields that are stored of its request.
+        """Return the request's wait, if any, and the headers to store with its message.
 
-        On a route without waits all travels on as it came.
+        On a route with no configured wait, the Prefer header is forwarded unchanged.
         """
         longest_s = self._within_s.get(path)
         asked_s, rest = (None, kept) if longest_s is None else read_wait(kept)
@@ -181,10 +189,10 @@ class Waiting:
         return Wait(consumer, within_s, asked_s is not None, conditional, is_own), rest
 
     def usual(self, ending: AwaitedEnding | None, wait: Wait, name: bytes) -> tuple[Field, ...]:
-        """Return the fields of the usual answer to a producer that waited; `name` is the id.
+        """Return the extra headers for crowd's own response after a wait on message id `name`.
 
-        Who did not ask for anything is not told where to ask: its client may take any ``Location`` for
-        the API's.
+        ``Location`` is omitted if only the route required the wait, because such a client might
+        mistake it for the API's.
         """
         state = (_STATE, b"accepted" if ending is None else ending.state.encode("ascii"))
         if not (wait.preferred or wait.conditional):
@@ -217,16 +225,16 @@ class Waiting:
         return True
 
     def producer(self, request: Request) -> Producer:
-        """Return whose request it is, as `wait` wants to know."""
+        """Start tracking the request's connection; the result is an argument of `wait`."""
         return Producer(request, self._clock)
 
     def wait(
         self, wait: Wait, position: Position, request: Request, producer: Producer
     ) -> Deferred[Any] | None:
-        """Wait for the consumer; None if there is nothing to wait for, or nobody who waits.
+        """Wait for the consumer; return None if there is no consumer or the producer is gone.
 
-        The message is stored, so the request need not hold its body any longer. The Deferred does
-        not fire once the producer is gone.
+        The request's body is released, because the message is already stored. The Deferred does not
+        fire after the producer disconnects.
         """
         if wait.consumer is None or producer.is_gone:
             return None
@@ -237,9 +245,10 @@ class Waiting:
 
 
 def passed_back(ending: AwaitedEnding, wait: Wait, *, for_browsers: bool) -> Reply:
-    """Return a consumer's answer as its producer hears it.
+    """Build the producer's response from the consumer's.
 
-    `for_browsers`: the route's door says itself what browsers are to know.
+    If `for_browsers` is true, the route has its own CORS policy, and the consumer's CORS headers
+    are dropped.
     """
     headers = [
         field

@@ -1,1 +1,1 @@
-"""What sockets of every kind need: certificates and keys, and file descriptors."""
+"""Shared socket utilities: TLS material, file descriptor limits, DNS and error text."""

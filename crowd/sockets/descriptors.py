@@ -1,11 +1,11 @@
-"""File descriptors: how many this process may have, and who gets the last of them.
+"""File descriptor limit, and reserves for files, peers and the admin port.
 
-A log that cannot open its next file ends the node, so whoever connects never gets the last
-descriptors. The system gives the lowest number that is free: while connections are made only as
-long as that is below a bound, the numbers from there on stay free for files and peers.
+The node exits if the log cannot open its next file, so clients must never get the last descriptors.
+The kernel allocates the lowest free number. Connections are accepted only while that number is
+below a threshold, which keeps the higher numbers free for files and peers.
 
-As most servers do, a node raises its own limit to what it is allowed. Where that is still too
-little, producers wait in the system's queue, and idle ones make room (``crowd/http/server/listener``).
+Like most servers, a node raises its soft limit to the hard limit. If that is still too low,
+producers wait in the accept queue and idle connections are closed (``crowd.http.server.listener``).
 """
 
 from __future__ import annotations
@@ -18,31 +18,35 @@ from pathlib import Path
 from typing import Final
 
 FILES: Final = 128
-"""The log's open files (some 50), letters, checkpoints, and peers: 31 members and 64 strangers."""
+"""Reserve for log files (about 50), letters, checkpoints and peers (31 members, 64 unidentified
+connections).
+"""
 
 OPERATORS: Final = 64
-"""The admin port has these to itself, so that it answers while there are too few for others."""
+"""Reserve for the admin port, so that it stays responsive when descriptors are low."""
 
 QUEUED: Final = 128
-"""The reactor accepts 100 connections or more in one turn before it can be told to stop."""
+"""Headroom for the 100 or more connections that the reactor accepts in one turn before it can be
+paused.
+"""
 
 
 def raise_limit() -> None:
-    """Have this process, and those that it starts, use as many as the system allows them."""
+    """Raise the soft descriptor limit to the hard limit, for this process and its children."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):  # "unlimited" is more than some systems can do
+    with suppress(ValueError, OSError):  # some systems reject "unlimited"
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def limit() -> int:
-    """Return how many this process may have open."""
+    """Return the soft limit on open file descriptors."""
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 def are_short(reserved: int = FILES + OPERATORS) -> bool:
-    """Return whether the next one would be among the last `reserved`. Takes 2 us.
+    """Return whether the next descriptor would be among the last `reserved`. Takes 2 us.
 
-    Where there are very few, half of them are for files.
+    The reserve is capped at half of the limit.
     """
     most = limit()
     if most == resource.RLIM_INFINITY:
@@ -56,14 +60,14 @@ def are_short(reserved: int = FILES + OPERATORS) -> bool:
 
 
 class Descriptors:
-    """What the producers' ports ask: whether to accept more."""
+    """Descriptor checks by which the producer ports pause and resume accepting."""
 
     def are_few(self) -> bool:
-        """Return whether to accept no more for now: those on their way still have a place."""
+        """Return whether to pause accepting, with headroom for connections already queued."""
         return are_short(FILES + OPERATORS + QUEUED)
 
     def are_back(self) -> bool:
-        """Return whether so many are free again that others can come. Counts them."""
+        """Return whether enough descriptors are free to resume. Counts them in /proc/self/fd."""
         most = limit()
         reserved = min(FILES + OPERATORS + QUEUED, most // 2)
         used = sum(1 for _ in Path("/proc/self/fd").iterdir())

@@ -1,7 +1,7 @@
-"""Names are looked up in threads of their own.
+"""DNS resolution in a dedicated pool of daemon threads.
 
-A lookup takes a minute or two where a name server is silent, and nothing can end it. So whoever has to do with such
-names keeps neither other lookups nor other work waiting, nor the process from ending.
+A lookup blocks for a minute or two if the name server does not respond, and cannot be cancelled.
+The dedicated pool keeps it from delaying other lookups, other threaded work, or process exit.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from functools import partial
 from threading import Thread
 from typing import Any, Final
 
-from twisted.internet._resolver import GAIResolver  # Twisted's own default; it has no public name
+from twisted.internet._resolver import GAIResolver  # Twisted's default, which has no public name
 from twisted.python.threadpool import ThreadPool
 
 THREADS_MAX: Final = 1_024
-"""They are started when they are wanted: one for each consumer, and some for each peer that is away."""
+"""Threads start on demand: one per consumer, and a few per unreachable peer."""
 
 
 def look_up_apart(reactor: Any) -> None:
-    """Have a reactor look names up so."""
+    """Install a resolver in `reactor` that uses a dedicated thread pool."""
     pool = ThreadPool(0, THREADS_MAX, "lookups")
     pool.threadFactory = partial(Thread, daemon=True)  # type: ignore[assignment]
     pool.start()

@@ -1,7 +1,7 @@
-"""What each of crowd's ports gives OpenSSL: certificates to show, a key, authorities to believe.
+"""TLS helpers for all of crowd's ports: loading certificates, keys and trusted CAs.
 
-Decides which PEM is of use, and says in words why another is not. Leaves to the ports which files
-these are, the versions of TLS, and whether the other end is who it should be.
+Unusable PEM data is reported with a readable reason. The callers choose the files and TLS versions,
+and verify the peer's identity.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _USABLE: Final = (
     rsa.RSAPrivateKey, ec.EllipticCurvePrivateKey, ed25519.Ed25519PrivateKey,
     ed448.Ed448PrivateKey,
 )  # fmt: skip
-"""The kinds of key that a handshake in TLS 1.2 and 1.3 can be signed with."""
+"""Key types that can sign a TLS 1.2 or 1.3 handshake."""
 
 _NOT_TRUSTED: Final = "is not of an authority that is trusted"
 _FLAWS: Final = {
@@ -37,11 +37,11 @@ _FLAWS: Final = {
     18: _NOT_TRUSTED, 19: _NOT_TRUSTED, 20: _NOT_TRUSTED, 21: _NOT_TRUSTED, 23: "is revoked",
     26: "is not made for a server",
 }  # fmt: skip
-"""What the more frequent of OpenSSL's results of verification mean (X509_V_ERR_...)."""
+"""Descriptions of OpenSSL's common verification errors (X509_V_ERR_...)."""
 
 
 def read_certificates(pem: bytes) -> list[x509.Certificate]:
-    """Return the certificates in `pem`, one at least; ValueError says what was found."""
+    """Return the certificates in `pem`. Raises ValueError if there are none."""
     try:
         return x509.load_pem_x509_certificates(pem)
     except ValueError:
@@ -49,7 +49,7 @@ def read_certificates(pem: bytes) -> list[x509.Certificate]:
 
 
 def read_key(pem: bytes) -> Any:
-    """Return the private key in `pem`; ValueError says what was found."""
+    """Return the private key in `pem`. Raises ValueError if missing, encrypted or unsupported."""
     try:
         key = serialization.load_pem_private_key(pem, password=None)
     except (ValueError, TypeError):  # TypeError: the key is encrypted
@@ -62,7 +62,7 @@ def read_key(pem: bytes) -> Any:
 
 
 def belongs(key: Any, certificate: x509.Certificate) -> bool:
-    """Tell whether a private key is that of a certificate, whose own may be of any kind."""
+    """Return whether the private `key` matches `certificate`, whose key may be of any type."""
     try:
         return bool(certificate.public_key() == key.public_key())
     except (UnsupportedAlgorithm, ValueError):
@@ -70,7 +70,7 @@ def belongs(key: Any, certificate: x509.Certificate) -> bool:
 
 
 def untimely(certificate: x509.Certificate, now: datetime) -> str:
-    """Return what is wrong with a certificate that does not hold `now`, in UTC; nothing if it does."""
+    """Return an error if `certificate` is expired or not yet valid at `now` (UTC), otherwise ""."""
     if certificate.not_valid_after_utc <= now:
         return "found one that has ended; expected a newer one"
     if certificate.not_valid_before_utc > now:
@@ -80,24 +80,24 @@ def untimely(certificate: x509.Certificate, now: datetime) -> str:
 
 
 def flaw_words(flaw: int, depth: int) -> str:
-    """Return the words for a result of OpenSSL's verification."""
+    """Describe OpenSSL's verification error code `flaw` at chain depth `depth`."""
     which = "an authority's certificate" if depth else "the certificate"
     return f"{which} {_FLAWS.get(flaw, f'does not hold (verify error {flaw} of OpenSSL)')}"
 
 
 @implementer(IOpenSSLServerConnectionCreator, IOpenSSLClientConnectionCreator)
 class NewestContext:
-    """Begins each connection with the context that `context` returns then."""
+    """TLS connection creator that calls `context` for each connection, so reloads take effect."""
 
     def __init__(self, context: Callable[[], SSL.Context]) -> None:
         self._context = context
 
     def serverConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:  # noqa: N802, N803  Twisted's names
-        """Return what does the accepting side's handshake for `tlsProtocol`."""
+        """Return a new OpenSSL connection that uses the current context."""
         del tlsProtocol
         return SSL.Connection(self._context(), None)
 
-    clientConnectionForTLS = serverConnectionForTLS  # noqa: N815  the other side's begins alike
+    clientConnectionForTLS = serverConnectionForTLS  # noqa: N815  the same for clients
 
 
 def make_options(
@@ -106,21 +106,22 @@ def make_options(
     authorities: Sequence[x509.Certificate] | None = None,
     **others: Any,
 ) -> Any:
-    """Return Twisted's options of connections that show `chain`, if any, and believe `authorities`.
+    """Return Twisted CertificateOptions that present `chain`, if any, and trust `authorities`.
 
-    `others` go to Twisted's CertificateOptions, whose defaults have neither tickets nor a session
-    cache: each connection is proved. ValueError says why OpenSSL refuses the certificate.
+    `others` are passed to CertificateOptions. Its defaults disable session tickets and the session
+    cache, so every connection is fully authenticated. Raises ValueError if OpenSSL rejects the
+    certificate.
     """
     if authorities is not None:
-        trust_root: Any = trustRootFromCertificates  # neither of Twisted's two is annotated
+        trust_root: Any = trustRootFromCertificates  # this and `Certificate` are untyped
         wrapped: Any = Certificate
         others["trustRoot"] = trust_root(
             [wrapped(X509.from_cryptography(each)) for each in authorities]
         )
     options = CertificateOptions(**others)
     if chain:
-        # Given to the context and not to the options, which hand on pyOpenSSL's own kinds of
-        # certificate and key; pyOpenSSL asks for those of cryptography.
+        # Set these on the context, not the options: the options pass on pyOpenSSL's certificate and
+        # key types, while pyOpenSSL expects those of cryptography.
         context = options.getContext()
         try:
             context.use_certificate(chain[0])

@@ -1,4 +1,4 @@
-"""Why a connection came to nothing, or ended, in words that fit into a sentence."""
+"""Short descriptions of connection failures, for use inside log and error messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def reason_words(failure: Failure) -> str:
-    """Return what happened, without what only Twisted's own developers want to know."""
+    """Describe a connection failure without Twisted's internal details."""
     error = failure.value
     if isinstance(error, ConnectingCancelledError | TimeoutError | defer.TimeoutError):
         return "no answer in time"
@@ -30,6 +30,6 @@ def reason_words(failure: Failure) -> str:
     if type(error) is ConnectionLost:
         return "the connection was lost"
     entries = error.args[0] if error is not None and error.args else None
-    if isinstance(entries, list):  # OpenSSL's: library, function and reason
+    if isinstance(entries, list):  # OpenSSL errors: (library, function, reason)
         return ", ".join(entry[-1] for entry in entries) or "it ended TLS"
     return failure.getErrorMessage().rstrip(".") or type(error).__name__

@@ -1,4 +1,4 @@
-"""Tells `twistd` about crowd: ``twistd -n crowd`` builds what `crowd.service` makes."""
+"""twistd plugin: ``twistd -n crowd`` runs the service that `crowd.service` builds."""
 
 from twisted.application.service import ServiceMaker
 

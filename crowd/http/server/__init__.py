@@ -1,1 +1,1 @@
-"""Connections of producers, their requests and answers, and the bounds of each."""
+"""HTTP server for producers: connections, request parsing, responses and resource limits."""

@@ -1,12 +1,14 @@
 # ruff: noqa: N802 - Twisted's names
-"""The PROXY protocol: a balancer says in front of a connection whose connection it is.
+"""PROXY protocol, versions 1 and 2 (HAProxy's ``doc/proxy-protocol.txt``).
 
-Decides what such a header may be (version 1 and 2 of the specification that comes with HAProxy,
-``doc/proxy-protocol.txt``), who may send one, and that a connection without one is none: whoever could choose to
-send it could choose his address. Leaves the connection behind it to the factory that it wraps, TLS or HTTP.
+A load balancer sends the client's address in a header at the start of each connection. Only
+configured networks may connect, and the header is mandatory: a client that could choose whether to
+send one could spoof its address. The bytes after the header go to the wrapped factory (TLS or
+HTTP).
 
-Twisted has a wrapper too. It tells its protocol of the connection before the header is there, which is when
-`Channel` looks at its peer; it takes the header from anybody, and needs its first 16 bytes in one piece.
+Twisted's own wrapper does not fit. It connects the inner protocol before the header has arrived,
+which is when `Channel` reads its peer address. It also accepts the header from any peer, and needs
+the first 16 bytes in a single read.
 """
 
 from __future__ import annotations
@@ -35,32 +37,33 @@ if TYPE_CHECKING:
 
 SIGNATURE: Final = b"\r\n\r\n\x00\r\nQUIT\n"
 LINE_BYTES_MAX: Final = 107
-"""The specification's bound for version 1."""
+"""Maximum size of a version 1 header, from the specification."""
 HEADER_BYTES_MAX: Final = 4096
-"""For version 2: addresses take 36 bytes, and what balancers add of TLS some hundred."""
+"""Limit for version 2: addresses take 36 bytes, and TLS extensions a few hundred."""
 PENDING_MAX: Final = 1024
-"""Connections without a header yet: balancers send it at once."""
+"""Limit on connections that have not sent their header yet. Load balancers send it at once."""
 
 _FIRST: Final = b"PROXY "
 _LINE: Final = re.compile(
     rb"PROXY (?:(TCP[46]) ([0-9A-Fa-f.:]+) ([0-9A-Fa-f.:]+) (0|[1-9][0-9]{0,4}) (0|[1-9][0-9]{0,4})|UNKNOWN[^\r\n]*)\r\n"
 )
 _ADDRESS_BYTES: Final = {0x11: 4, 0x21: 16}
-"""Families with the transport: TCP over IPv4 and over IPv6."""
+"""Address size by family and transport byte: TCP over IPv4 and TCP over IPv6."""
 _UNNAMED: Final = (0x00, 0x31)
-"""Families whose addresses say nothing to a consumer: none, and UNIX sockets."""
+"""Families without an address that is useful to a consumer: unspecified and UNIX sockets."""
 _TLV_TLS: Final = 0x20
 _TLS_FLAG: Final = 0x01
 
 
 class MalformedHeaderError(MalformedError):
-    """What a connection began with is no header of the PROXY protocol."""
+    """The connection does not start with a valid PROXY protocol header."""
 
 
 class ProxyHeader(msgspec.Struct, frozen=True):
-    """`size` bytes were the header. Without addresses the connection is the balancer's own.
+    """A parsed PROXY protocol header of `size` bytes.
 
-    ``over_tls``: the balancer says that the producer came over TLS.
+    Without addresses, the connection is the load balancer's own. `over_tls` is true if the load
+    balancer reports that the client connected over TLS.
     """
 
     size: int
@@ -70,9 +73,9 @@ class ProxyHeader(msgspec.Struct, frozen=True):
 
 
 def read_header(data: bytes) -> ProxyHeader | None:
-    """Return the header with which `data` begins, or None if there must be more of it.
+    """Parse the header at the start of `data`; return None if more bytes are needed.
 
-    Raises MalformedHeaderError as soon as it can be none.
+    Raises MalformedHeaderError as soon as `data` cannot be the start of a valid header.
     """
     if data[:12] == SIGNATURE[: len(data)]:
         return _binary(data)
@@ -118,7 +121,7 @@ def _binary(data: bytes) -> ProxyHeader | None:
     size = 16 + length
     if len(data) < size:
         return None
-    if command == 0 or family in _UNNAMED:  # a balancer's probe, or one that says nothing
+    if command == 0 or family in _UNNAMED:  # a health check (LOCAL), or no usable address
         return ProxyHeader(size)
     width = _ADDRESS_BYTES.get(family)
     if width is None or length < 2 * width + 4:
@@ -131,7 +134,7 @@ def _binary(data: bytes) -> ProxyHeader | None:
 
 
 def _says_tls(rest: bytes) -> bool:
-    """Look for the balancer's word on TLS among the header's extensions."""
+    """Return whether the header's TLV extensions report that the client used TLS."""
     while rest:
         length = int.from_bytes(rest[1:3], "big")
         value = rest[3 : 3 + length]
@@ -144,10 +147,10 @@ def _says_tls(rest: bytes) -> bool:
 
 
 class Balancers(Factory):
-    """Wraps `factory`: connections come from `networks` alone, and each begins with a header.
+    """Factory wrapper that accepts only `networks`, and requires a PROXY protocol header.
 
-    `header_s` is how long a header may take. `refused` is called for each connection that is
-    refused. A UNIX socket's permissions say who may connect to it.
+    `header_s` is the timeout for the header. `refused` is called for each refused connection.
+    Access to a UNIX socket is controlled by its file permissions instead of `networks`.
     """
 
     noisy = False
@@ -164,7 +167,7 @@ class Balancers(Factory):
         self._networks = [ipaddress.ip_network(network) for network in networks]
 
     def buildProtocol(self, addr: IAddress | None) -> _Announced | None:
-        """Return what waits for a header, or None if it would be nobody's."""
+        """Return a protocol that reads the header, or None to refuse the connection."""
         is_known = self._is_balancer(getattr(addr, "host", None))
         if self.pending >= PENDING_MAX or are_short() or not is_known:
             self.refused()
@@ -181,7 +184,7 @@ class Balancers(Factory):
 
 @implementer(IHalfCloseableProtocol)
 class _Announced(TwistedProtocol):
-    """A connection that begins with a header; everything behind it goes to another protocol."""
+    """Protocol that reads the PROXY header and passes all later bytes to an inner protocol."""
 
     transport: Any
 
@@ -192,18 +195,18 @@ class _Announced(TwistedProtocol):
         self._late: Timer | None = None
 
     def connectionMade(self) -> None:
-        """Wait for the header, not for ever."""
+        """Start the header timeout."""
         self._balancers.pending += 1
         late = self._balancers.clock.callLater(self._balancers.header_s, self._refuse)
         self._late = late
 
     def dataReceived(self, data: bytes) -> None:
-        """Read the header, or hand on what comes behind it."""
+        """Parse the header, or forward the bytes that follow it."""
         if self._inner is not None:
             self._inner.dataReceived(data)
             return
         if self._late is None:
-            return  # refused
+            return  # already refused
         self._head += data
         try:
             header = read_header(self._head)
@@ -239,32 +242,32 @@ class _Announced(TwistedProtocol):
                 late.cancel()
 
     def readConnectionLost(self) -> None:
-        """Tell who is behind the header, if he can do something with half a connection."""
+        """Forward the half-close if the inner protocol supports it; otherwise close."""
         if IHalfCloseableProtocol.providedBy(self._inner):
             self._inner.readConnectionLost()
         else:
             self.transport.loseConnection()
 
     def writeConnectionLost(self) -> None:
-        """Tell who is behind the header."""
+        """Forward the half-close if the inner protocol supports it."""
         if IHalfCloseableProtocol.providedBy(self._inner):
             self._inner.writeConnectionLost()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Forget the connection."""
+        """Cancel the header timeout and notify the inner protocol."""
         self._settle()
         if self._inner is not None:
             self._inner.connectionLost(reason)
 
 
 class _Told:
-    """A transport whose ends are those that a header named; in all else the transport."""
+    """Transport proxy that reports the addresses from the PROXY header."""
 
     def __init__(self, transport: Any, header: ProxyHeader) -> None:
         self._transport = transport
         self._header = header
         self.over_tls = header.over_tls
-        provided: Any = directlyProvides  # zope.interface has no types
+        provided: Any = directlyProvides  # zope.interface is untyped
         provided(self, providedBy(transport))
 
     def __getattr__(self, name: str) -> Any:

@@ -1,13 +1,13 @@
-"""The bodies held for unanswered requests, over all connections (invariant I7). Pure.
+"""Memory budget for the bodies of unanswered requests on all connections (invariant I7).
 
-Decides who may read on. What came counts, not what was announced, so bodies that hardly come hold
-hardly anything. A body of at most one slice of input never waits. A larger one is read slice by
-slice while half of the bound is free; beyond that it asks once for room for all of its rest, and
-waits for it in the order in which others asked. Whoever has that room can finish.
+The budget counts bytes received, not bytes announced, so a slow body uses little of it. A body of
+at most one input slice never waits. A larger body is read slice by slice while half of the budget
+is free. Beyond that it reserves its whole remainder at once, waiting in FIFO order if necessary. A
+body that has its reservation can always finish.
 
-Bodies that came in part could fill the bound and wait for each other for ever. So one at a time goes
-on past it, and the next one when that request is answered. `Standstill` finds those that hold room
-and do not use it.
+Partial bodies could fill the budget and deadlock. To prevent that, one body at a time may exceed
+the limit; the next may do so once that request has its response. `Standstill` detects bodies that
+hold budget without making progress. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -22,43 +22,48 @@ if TYPE_CHECKING:
 Body = TypeVar("Body")
 
 LOOKS: Final = 4
-"""So many looks in a row, of half a second each, a body may bring less than a slice while others wait:
-8 KiB/s, half of what the smallest default body needs to come in its time."""
+"""Consecutive checks, 0.5 s apart, in which a body may grow by less than one slice while others
+wait. This equals 8 KiB/s: half the rate that a body of the smallest default size limit needs to
+arrive in time.
+"""
 
 
 class RoomWaiter(Protocol):
-    """Who waits for room."""
+    """A connection that is waiting for a budget reservation."""
 
     def admitted(self) -> None:
-        """There is room now, and it was taken. Called from within `give`."""
+        """Handle a granted reservation, which is already counted. Called from `Budget.give`."""
 
 
 class Budget:
-    """`used` bytes of `bytes_max`, and who waits for room.
+    """Byte accounting for request bodies, with a FIFO queue of pending reservations.
 
-    At most one body more is held than `bytes_max`, and two slices for each connection.
-    Invariant: while anyone waits, somebody is `ahead`, whose end admits the first.
+    `used` exceeds `bytes_max` by at most one body, plus two slices per connection.
+
+    Invariant: while there are waiters, `ahead` is set, and its release admits the first waiter.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.used = 0
         self.ahead: object | None = None
-        """Who went on past the bound: a waiter while its body comes, then its request."""
+        """The one holder that may exceed the limit: a waiter while its body arrives, then its
+        request.
+        """
         self.waiting: dict[RoomWaiter, int] = {}
-        """Who waits, in its order, and for how much."""
+        """Bytes requested by each waiter, in arrival order."""
 
     @property
     def is_tight(self) -> bool:
-        """Whether large bodies have to ask for room."""
+        """Whether over half of the budget is used, so that large bodies need a reservation."""
         return self.used * 2 > self.bytes_max
 
     def take(self, amount: int) -> None:
-        """Count `amount` bytes that are held whatever the bound says."""
+        """Count `amount` bytes as used, regardless of the limit."""
         self.used += amount
 
     def give(self, amount: int, holder: object) -> None:
-        """Give back `amount` bytes, the last that `holder` held; admits those who waited for them."""
+        """Release the last `amount` bytes of `holder`, and admit the waiters that now fit."""
         self.used -= amount
         assert self.used >= 0, "gave back more than was taken"
         if self.ahead is not None:
@@ -67,19 +72,22 @@ class Budget:
             self._admit()
 
     def ask(self, waiter: RoomWaiter, amount: int) -> bool:
-        """Take `amount` bytes and return True, or call ``waiter.admitted()`` once they were taken."""
+        """Reserve `amount` bytes and return True, or queue `waiter` and return False.
+
+        `waiter.admitted()` is called once a queued reservation is granted.
+        """
         if not self.waiting and self._fits(waiter, amount):
             return True
         self.waiting[waiter] = amount
         return False
 
     def pass_on(self, holder: object, heir: object) -> None:
-        """Have `heir` hold what `holder` held."""
+        """Transfer the right to exceed the limit from `holder` to `heir`, if `holder` has it."""
         if self.ahead is holder:
             self.ahead = heir
 
     def forget(self, waiter: RoomWaiter) -> None:
-        """Stop waiting. Nothing happens if `waiter` did not wait."""
+        """Remove `waiter` from the queue, if it is there."""
         self.waiting.pop(waiter, None)
 
     def _fits(self, waiter: RoomWaiter, amount: int) -> bool:
@@ -100,19 +108,20 @@ class Budget:
 
 
 class Standstill(Generic[Body]):
-    """Which bodies hardly come while others wait for room. Pure.
+    """Detector of bodies that barely progress while other requests wait for budget.
 
-    Looks are counted and not seconds: after a pause of the process nothing was read for long, and
-    that is no producer's fault.
+    It counts checks instead of seconds. If the process is paused, nothing is read for a long time,
+    and producers must not be penalized for that.
     """
 
     def __init__(self) -> None:
         self._seen: dict[Body, tuple[int, int]] = {}
 
     def look(self, came: Mapping[Body, int]) -> list[Body]:
-        """Return which of the bodies that are being read brought too little since `LOOKS` looks.
+        """Record progress; return the bodies that grew by under a slice in over `LOOKS` checks.
 
-        `came` has the bytes of each, and is empty while nobody waits.
+        `came` maps each body being read to its bytes received. It is empty if no request is
+        waiting.
         """
         seen: dict[Body, tuple[int, int]] = {}
         for body, now_bytes in came.items():

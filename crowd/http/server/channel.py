@@ -1,18 +1,20 @@
-"""One producer's connection: requests in, answers out in their order.
+"""One producer's HTTP/1.1 connection: flow control, response ordering and timeouts.
 
-Decides when the connection is read, when answers leave, and when a silent or slow producer is
-let go. Leaves to ``request_parser`` what a request is, to ``crowd/producers/router`` who answers it, and to
-``listener`` the clock and the sockets.
+``crowd.http.server.request_parser`` parses the requests, ``crowd.producers.router`` dispatches
+them, and ``crowd.http.server.listener`` owns the clock and the listening sockets.
 
-Invariants: answers leave in the order of their requests. A deadline is absolute: more bytes do
-not renew it. What the connection holds is bounded: requests unanswered, bodies by the budget,
-answers unread by the transport's buffer; at a bound it is not read.
+Invariants:
 
-A streamed body (``upload``) is outside the budget, and its deadline is renewed by every read. It belongs to
-the last request in the queue, and is read even while the client does not read the response: a client that
-reads only after it has sent everything would deadlock otherwise.
+- Responses are sent in request order.
+- Deadlines are absolute: receiving more bytes does not renew them.
+- Memory is limited: unanswered requests by the pipeline depth, bodies by the shared budget, and
+  unread responses by the transport's buffer. Reading pauses at any of these limits.
 
-This is the hot path: plain calls, no Deferred of its own, one object for a request.
+A streamed body (``crowd.http.server.upload``) is outside the budget, and its deadline is renewed by
+every read. It belongs to the last request in the queue, and is read even while the client does not
+read the response: a client that reads only after it has sent everything would deadlock otherwise.
+
+This is the hot path, so it uses plain calls, no Deferreds, and one object per request.
 ``docs/internals/decisions/0002-llhttp-under-klein.md`` has the measurements.
 """
 
@@ -54,29 +56,31 @@ _INF: Final = float("inf")
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _TRUNCATED: Final = "the client closed the connection before the end of the body"
 DRAIN_IDLE_S: Final = 3.0
-"""How long a kept connection may still bring a request while the node drains. Whoever posts more
-often than that hears "Connection: close" with an answer, and loses no request that was on its way
-when the connection ended."""
+"""How long an idle keep-alive connection stays open while the node drains. A client that sends more
+often than this gets "Connection: close" on a response, and so does not lose a request that is in
+transit when the connection closes.
+"""
 
 
 class Pause(enum.Flag):
-    """Why a connection is not read."""
+    """Reasons why reading from a connection is paused."""
 
     NONE = 0
     PIPELINE = enum.auto()
-    """Too many of its requests are unanswered."""
+    """Too many pipelined requests are unanswered."""
     BUDGET = enum.auto()
-    """The bodies of all connections together fill their bound: a large one waits for room, and who
-    has requests unanswered for their answers."""
+    """The shared body budget is exhausted. A large body waits for its reservation, and a connection
+    with unanswered requests waits for their responses.
+    """
     UNREAD = enum.auto()
-    """The producer does not read its answers."""
+    """The client is not reading its responses."""
     UPLOAD = enum.auto()
     """The upstream is not ready for more of a streamed body."""
 
 
 @implementer(IHalfCloseableProtocol, IHandshakeListener)
 class Channel(TwistedProtocol):
-    """A connection. `deadline_s` is when `expired` is due."""
+    """Protocol for one HTTP connection. The listener calls `expired` at `deadline_s`."""
 
     log = Logger()
     transport: Any
@@ -91,17 +95,18 @@ class Channel(TwistedProtocol):
         self._lost = False
         self._read_lost = False
         self._hung_up = False
-        self._write: Any = None  # the transport's writeSomeData, while everything went out
+        self._write: Any = None  # the transport's writeSomeData, until a write is partial
         self._pause = Pause.NONE
-        self._rest: list[bytes] = []  # input that waits for the end of a pause
-        self._announced = 0  # bytes of the body that is being read, at most
-        self._held = 0  # bytes of the budget for it, if it comes in pieces
-        self._watched: Stage | None = None  # what is read of a request, a head or a body, if any
-        self._read_by_s = _INF  # when that is to be there
-        self._waits = False  # for room: Pause.BUDGET, cheaper to ask
-        self._left_s: float | None = None  # what a request that waited has left of its time
-        self._came = 0  # bytes of the body when that was last put off
-        self._expecting: tuple[bytes, bytes, bytes] | None = None  # who waits for 100 (Continue)
+        self._rest: list[bytes] = []  # input buffered while reading is paused
+        self._announced = 0  # maximum size of the current body
+        self._held = 0  # budget held by the current body, if it arrives in several reads
+        self._watched: Stage | None = None  # the part being read under a deadline: head or body
+        self._read_by_s = _INF  # deadline for that part
+        self._waits = False  # same as Pause.BUDGET, but cheaper to test
+        self._left_s: float | None = None  # time left for a request that was paused for budget
+        self._came = 0  # body bytes received when the deadline was last extended
+        # request that awaits 100 (Continue)
+        self._expecting: tuple[bytes, bytes, bytes] | None = None
         self._shakes_hands = False
         self.upload: Upload | None = None  # the streamed body that is being read
         self.is_unread = False  # whether the transport's write buffer is full
@@ -112,13 +117,13 @@ class Channel(TwistedProtocol):
 
     @property
     def date(self) -> bytes:
-        """The line of the ``Date`` field, now."""
+        """The current ``Date`` header line."""
         return self._shared.date
 
-    # --- The transport's calls -------------------------------------------------------------------
+    # --- Transport callbacks ----------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Start to watch the connection."""
+        """Set up the transport, start the first deadline and register with the listener."""
         transport = self.transport
         self.client = plain(str(getattr(transport.getPeer(), "host", "")))
         if ISSLTransport.providedBy(transport) or INegotiated.providedBy(transport):
@@ -127,30 +132,30 @@ class Channel(TwistedProtocol):
         elif ITCPTransport.providedBy(transport):
             transport.setTcpNoDelay(True)
             self._write = getattr(transport, "writeSomeData", None)
-        if getattr(transport, "over_tls", False):  # as far as the balancer
+        if getattr(transport, "over_tls", False):  # the load balancer terminated TLS
             self.scheme = b"https"
         transport.registerProducer(self, True)
         self.deadline_s = self._shared.idle_by_s
-        if self._shakes_hands:  # as absolute as a head's
+        if self._shakes_hands:  # the handshake has the same deadline as a request head
             self.deadline_s = self._shared.now_s + self._limits.head_s
         self._shared.opened(self)
 
     def handshakeCompleted(self) -> None:
-        """Wait for a request: TLS is there."""
+        """Replace the TLS handshake deadline with the idle timeout."""
         self._shakes_hands = False
         if self._request_parser.stage is Stage.BETWEEN:
             self.deadline_s = self._shared.idle_by_s
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is due on it, from either side."""
+        """Whether no handshake, request or response is in progress."""
         request_parser = self._request_parser
-        if request_parser.is_full:  # there may be more that it goes on with in a moment
+        if request_parser.is_full:  # buffered input may hold more requests
             return False
         return request_parser.stage is Stage.BETWEEN and not (self._queue or self._shakes_hands)
 
     def dataReceived(self, data: bytes) -> None:
-        """Take what the producer sent."""
+        """Parse input slice by slice, or buffer it while reading is paused."""
         if self._pause or len(data) > SLICE_BYTES:
             self._rest.append(data)
             self._feed_rest()
@@ -158,10 +163,10 @@ class Channel(TwistedProtocol):
             self._feed(data)
 
     def readConnectionLost(self) -> None:
-        """Answer what is complete, then close: the producer sends no more.
+        """Handle the client's half-close: respond to the complete requests, then close.
 
-        A reader that does so is gone, or else waits for nothing more than an answer that comes
-        soon: not for long is an upstream kept busy for it.
+        A client that half-closes during a proxied request is either gone or expects a prompt
+        response, so the upstream gets only a short deadline.
         """
         self._read_lost = True
         self._feed_rest()
@@ -174,12 +179,13 @@ class Channel(TwistedProtocol):
             self._due_by(self.deadline_s if stream.due_s == _INF else stream.due_s)
 
     def writeConnectionLost(self) -> None:
-        """Nothing to do: after a refusal we only wait for the producer to go, or the sweep."""
+        """Do nothing: after a refusal, the client's close or the sweep ends the connection."""
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Forget the connection. Requests that were handed on are decided without it.
+        """Release the connection's resources. Dispatched requests still run to completion.
 
-        They keep their part of the budget until then: their messages are still held.
+        Those requests keep their share of the budget until then, because their messages are still
+        in memory.
         """
         del reason
         self._lost = True
@@ -198,7 +204,7 @@ class Channel(TwistedProtocol):
         self._queue.clear()
 
     def pauseProducing(self) -> None:
-        """Stop reading: the producer does not read its answers."""
+        """Apply backpressure: the write buffer is full because the client is not reading."""
         self.is_unread = True
         if self.upload is None:
             self._pause_for(Pause.UNREAD)
@@ -208,7 +214,7 @@ class Channel(TwistedProtocol):
             self._due_by(stream.due_s)
 
     def resumeProducing(self) -> None:
-        """Read again: the answers went out."""
+        """Resume reading and streaming: the write buffer has drained."""
         self.is_unread = False
         self._pause &= ~Pause.UNREAD
         self._shared.soon(self)
@@ -221,12 +227,12 @@ class Channel(TwistedProtocol):
     def stopProducing(self) -> None:
         """Nothing to do: connectionLost follows."""
 
-    # --- The request parser's calls -----------------------------------------------------------------
+    # --- Request parser callbacks -----------------------------------------------------------------
 
     def head(
         self, body_bytes: int, method: bytes, target: bytes, fields: Fields, *, expects: bool
     ) -> Reply | None:
-        """Take note of a body before it is read, unless its sender may not pass."""
+        """Run admission checks on a request head; return a rejection, or None to read the body."""
         at_head = self._shared.at_head
         if at_head is not None:
             reply = at_head(self, method, target, fields, waits=expects)
@@ -239,9 +245,9 @@ class Channel(TwistedProtocol):
 
     def request(
         self, method: bytes, target: bytes, headers: list[Field], fields: Fields,
-        body: bytes, alive: bool,  # noqa: FBT001 - the hot path passes it by position
+        body: bytes, alive: bool,  # noqa: FBT001 - positional for speed
     ) -> None:  # fmt: skip
-        """Have a request answered."""
+        """Charge a complete request to the budget, queue it and dispatch it."""
         held = len(body) + self._limits.request_bytes
         self._budget.take(held)
         shared = self._shared
@@ -263,7 +269,7 @@ class Channel(TwistedProtocol):
         shared.handle(request)
 
     def refused(self, reply: Reply) -> None:
-        """Send `reply` when its turn comes, and end the connection."""
+        """Send the error `reply` after all earlier responses, then close the connection."""
         if self.upload is not None:
             self._fail_upload(reply)
             return
@@ -301,7 +307,7 @@ class Channel(TwistedProtocol):
         return upload
 
     def tunnel(self, request: Request) -> Upload:
-        """Return all input behind `request` as its body. Call it from the request's handler."""
+        """Return all input after `request` as its body. Call it from the request's handler."""
         request.keep_alive = False
         self._request_parser.is_full = False
         upload = self.upload = Upload(self, None, keep_alive=False, expects=False)
@@ -319,9 +325,9 @@ class Channel(TwistedProtocol):
             self._shared.soon(self)
 
     def send_continue(self) -> None:
-        """Send 100 (Continue) for the request whose turn it is."""
+        """Send 100 (Continue) for the request at the front of the queue."""
         self._send(_CONTINUE)
-        self._shared.soon(self)  # which starts the body's deadline
+        self._shared.soon(self)  # the next turn starts the body's deadline
 
     def upload_ended(self, *, keep_alive: bool) -> None:
         """Go on to the next request, unless the response has already announced the connection's end."""
@@ -367,10 +373,7 @@ class Channel(TwistedProtocol):
     # --- Reading ------------------------------------------------------------------------------------
 
     def _feed(self, data: bytes) -> None:
-        """Hand on at most one slice, as far as there is a place for its requests.
-
-        Then send what was answered meanwhile.
-        """
+        """Parse at most one slice, up to the pipeline limit, then flush the ready responses."""
         request_parser = self._request_parser
         if request_parser.stage is Stage.REFUSED or request_parser.stage is Stage.ENDED:
             self._linger()
@@ -394,14 +397,14 @@ class Channel(TwistedProtocol):
             self._wait()
 
     def _stop_at(self, data: bytes, taken: int) -> None:
-        """Keep what of a slice came behind the last request for which there was a place."""
+        """Buffer the unparsed rest of a slice and pause, because the pipeline is full."""
         if taken < len(data):
             self._rest.insert(0, data[taken:])
         self._pause_for(Pause.PIPELINE)
-        self._shared.soon(self)  # some may be answered by now
+        self._shared.soon(self)  # some responses may already be ready
 
     def _feed_rest(self) -> None:
-        """Go on with the input that waits, until it is used up or the connection pauses."""
+        """Parse buffered input until it is exhausted or reading pauses."""
         rest = self._rest
         while rest and not self._pause:
             data = rest.pop(0)
@@ -413,7 +416,7 @@ class Channel(TwistedProtocol):
             self._last_request()
 
     def _last_request(self) -> None:
-        """Close once everything that was read is answered."""
+        """Stop parsing, and close the connection after the pending responses."""
         if self.upload is not None and self._request_parser.stage is Stage.TUNNEL:
             self.upload.finish()
         elif self.upload is not None:
@@ -421,16 +424,16 @@ class Channel(TwistedProtocol):
         self._request_parser.end()
         if self._queue:
             self._queue[-1].keep_alive = False
-            if self._watched is not None:  # what was begun is nobody's
+            if self._watched is not None:  # abandon the incomplete request
                 self._watched = None
                 self._due_by(self._shared.answer_by_s)
         else:
             self._hang_up()
 
     def _partial(self, stage: Stage) -> None:
-        """Set the deadline of a request that is not complete, once for its head and its body.
+        """Track an incomplete request: start its deadline and charge its body to the budget.
 
-        And see that there is room for the rest of a body.
+        The deadline is set once for the head and once for the body.
         """
         if self.upload is not None:
             self._watch_upload(self.upload)
@@ -451,10 +454,10 @@ class Channel(TwistedProtocol):
                 self._continue(*self._expecting)
 
     def _due_by(self, by_s: float) -> None:
-        """Be looked at by then, or when what is read or what is taken is due, if that is sooner.
+        """Set `deadline_s` to the earliest of `by_s`, the read deadline and the stream's deadline.
 
-        Neither moves the other: an answer that flows gives a request behind it no more time, nor
-        does a request give more to a reader that takes nothing.
+        The last two are independent. A streaming response gives the request after it no extra time,
+        and a new request gives no extra time to a client that is not reading.
         """
         if self._watched is not None:
             by_s = min(by_s, self._read_by_s)
@@ -464,7 +467,7 @@ class Channel(TwistedProtocol):
         self.deadline_s = by_s
 
     def _continue(self, method: bytes, target: bytes, host: bytes) -> None:
-        """Ask for the body, unless the answer is certain without it."""
+        """Send 100 (Continue), unless the request can be rejected without its body."""
         self._expecting = None
         reply = self._shared.refusal(method, target, host)
         if reply is None:
@@ -472,15 +475,15 @@ class Channel(TwistedProtocol):
         else:
             self._request_parser.refuse(reply)
 
-    # --- Back-pressure ------------------------------------------------------------------------------
+    # --- Backpressure -----------------------------------------------------------------------------
 
     def admitted(self) -> None:
-        """Go on: there is room for all that is announced, and it was taken."""
+        """Resume reading: the budget has reserved the full announced body size."""
         self._held = self._announced + self._limits.request_bytes
         self._go_on()
 
     def _weigh(self) -> None:
-        """Hold what came of a body, and ask for room for the rest of a large one if that is short."""
+        """Charge the bytes received; if the budget is tight, reserve the rest of a large body."""
         budget, came = self._budget, self._request_parser.body_bytes
         whole = self._announced + self._limits.request_bytes
         if self._held == whole or self in budget.waiting:
@@ -496,13 +499,13 @@ class Channel(TwistedProtocol):
                 self._wait()
 
     def _hand_on(self, request: Request) -> None:
-        """Have a request, which holds what it needs, end what was held while it came in pieces."""
+        """Release the budget held for the partial body, now that `request` has its own share."""
         held, self._held = self._held, 0
         self._budget.pass_on(self, request)
         self._budget.give(held, self)
 
     def _wait(self) -> None:
-        """Stop reading until there is room. That time is not the producer's."""
+        """Pause reading until budget is free. The wait does not count against the read deadline."""
         if not self._waits:
             self._waits = True
             self._pause_for(Pause.BUDGET)
@@ -512,7 +515,7 @@ class Channel(TwistedProtocol):
                 self._due_by(_INF)
 
     def _go_on(self) -> None:
-        """Read again after `_wait`, once nothing else stands against it."""
+        """End the pause of `_wait`. Reading resumes unless it is paused for another reason."""
         self._waits = False
         self._watched = None
         self._pause &= ~Pause.BUDGET
@@ -520,13 +523,13 @@ class Channel(TwistedProtocol):
 
     @property
     def coming(self) -> tuple[float, int] | None:
-        """The large body that is being read, if any: when it is to be there, and what came of it."""
+        """The deadline and bytes received of the large body being read, or None."""
         if self._pause or self._held <= SLICE_BYTES + self._limits.request_bytes:
             return None
         return self._read_by_s, self._request_parser.body_bytes
 
     def make_room(self) -> None:
-        """Refuse the request that is being read: it hardly comes, and others wait."""
+        """Reject the request being read, because it is too slow while others wait for budget."""
         self._request_parser.refuse(problems.in_flight_full())
 
     def _pause_for(self, why: Pause) -> None:
@@ -535,7 +538,7 @@ class Channel(TwistedProtocol):
         self._pause |= why
 
     def turn(self) -> None:
-        """Send what is ready, and read on if nothing stands against it. See `Shared.soon`."""
+        """Flush ready responses, and resume reading if possible. Scheduled by `Shared.soon`."""
         if self._lost:
             return
         self._flush()
@@ -551,10 +554,10 @@ class Channel(TwistedProtocol):
         if not (self._pause or self._read_lost or self._hung_up):
             self.transport.resumeProducing()
 
-    # --- Answers --------------------------------------------------------------------------------------
+    # --- Responses --------------------------------------------------------------------------------
 
     def answered(self, request: Request, wire: bytes) -> None:
-        """Send an answer now if it is the only one due, or else when its turn has come."""
+        """Send the response `wire` now if no other request is queued, otherwise in order."""
         self._budget.give(request.held, request)
         queue = self._queue
         if len(queue) == 1 and not self._feeding:
@@ -564,10 +567,10 @@ class Channel(TwistedProtocol):
         elif not self._lost:
             request.wire = wire
             if queue[0] is request and not self._feeding:
-                self._shared.soon(self)  # the others' answers come in the same turn
+                self._shared.soon(self)  # batch with other responses of this reactor turn
 
     def _flush(self) -> None:
-        """Send all answers whose turn has come, in one write."""
+        """Send all ready responses at the front of the queue in one write."""
         queue = self._queue
         out: list[bytes] = []
         done: list[Request] = []
@@ -583,10 +586,10 @@ class Channel(TwistedProtocol):
             queue[0].stream.turn()
 
     def _send(self, data: bytes) -> None:
-        """Write, at once where the transport can.
+        """Write directly to the socket if the transport allows it.
 
-        That saves two epoll_ctl and a turn of the reactor, 9 us for an answer. What does not
-        go out at once, and everything after it, goes through the transport's buffer.
+        This saves two epoll_ctl calls and a reactor turn, 9 us per response. After a partial write,
+        the remainder and all later data go through the transport's buffer.
         """
         if self._write is not None:
             sent = self._write(data)
@@ -598,7 +601,7 @@ class Channel(TwistedProtocol):
         self.transport.write(data)
 
     def _after(self, request: Request) -> None:
-        """See what an answer that went out means for the connection."""
+        """Close the connection or prepare for the next request, after a response was sent."""
         if not request.keep_alive:
             self._close()
         elif not self._queue:
@@ -609,10 +612,10 @@ class Channel(TwistedProtocol):
             elif self._expecting is not None:
                 self._partial(self._request_parser.stage)
 
-    # --- An answer in pieces (`stream.Stream`) --------------------------------------------------------
+    # --- Streamed responses (`stream.Stream`) -----------------------------------------------------
 
     def last(self) -> None:
-        """Take no more requests."""
+        """Accept no further requests on this connection."""
         if self.upload is None:
             self._request_parser.end()
 
@@ -621,7 +624,7 @@ class Channel(TwistedProtocol):
         return self._queue[0] is request
 
     def ready(self, request: Request) -> None:
-        """Have an answer in pieces begin now, or when its turn comes."""
+        """Start the streamed response of `request` if it is at the front of the queue."""
         if self._queue and self._queue[0] is request:
             if self._feeding:
                 self._shared.soon(self)
@@ -629,18 +632,18 @@ class Channel(TwistedProtocol):
                 request.stream.turn()
 
     def release(self, request: Request) -> None:
-        """Give back what a request held of the budget: its body was passed on."""
+        """Drop the body of `request`, which has been forwarded, and release its budget."""
         request.body = b""
         self._budget.give(request.held, request)
         request.held = 0
 
     def pass_on(self, data: bytes) -> None:
-        """Send bytes of the answer whose turn it is."""
+        """Send bytes of the current streamed response, and renew the response deadline."""
         self._due_by(self._shared.answer_by_s)
         self._send(data)
 
     def ended(self, request: Request) -> None:
-        """Go on with the answers after one in pieces, all of which went out."""
+        """Dequeue `request`, whose streamed response is fully sent, and continue with the next."""
         if self._queue and self._queue[0] is request:
             self._queue.popleft()
             self._after(request)
@@ -651,13 +654,13 @@ class Channel(TwistedProtocol):
         return self._shared.now_s + self._limits.gone_s
 
     def unread_until_s(self) -> float:
-        """Return when a reader is to have taken what the transport holds from now on."""
+        """Return the deadline by which the client must drain the write buffer."""
         return self._shared.now_s + self._limits.unread_s
 
-    # --- The end --------------------------------------------------------------------------------------
+    # --- Closing ----------------------------------------------------------------------------------
 
     def _close(self) -> None:
-        """Close, giving a refused producer, which may still be sending, time to read why."""
+        """Close, lingering so that a rejected client that is still sending can read the error."""
         self.deadline_s = self._shared.now_s + self._limits.linger_s
         if self.upload is not None and self._request_parser.stage is not Stage.TUNNEL:
             self._discard_upload()
@@ -674,9 +677,10 @@ class Channel(TwistedProtocol):
             self._hang_up()
 
     def _hang_up(self) -> None:
-        """Close when everything that was written has gone out. Nothing happens after the first time.
+        """Close once the write buffer is flushed.
 
-        One turn may find two reasons: the last answer went out, and the producer sends no more.
+        Idempotent, because one turn can trigger it twice: for the last response, and for the
+        client's half-close.
         """
         if not self._hung_up:
             self._hung_up = True
@@ -684,9 +688,9 @@ class Channel(TwistedProtocol):
             self.transport.loseConnection()
 
     def drain(self) -> None:
-        """Close after the answers that are due; an idle connection a moment later.
+        """Close after the pending responses, or within `DRAIN_IDLE_S` if the connection is idle.
 
-        A request may be on its way already: it is answered, as the connection's last.
+        A request that is already in transit is served as the connection's last.
         """
         if self._request_parser.stage is Stage.BETWEEN and not self._rest:
             if self._queue:
@@ -695,7 +699,7 @@ class Channel(TwistedProtocol):
                 self.deadline_s = min(self.deadline_s, self._shared.now_s + DRAIN_IDLE_S)
 
     def expired(self) -> None:
-        """End what took too long: the connection, or the request that is being read."""
+        """Handle a timeout: close the connection, reject the request, or allow more time."""
         now_s, stage = self._shared.now_s, self._request_parser.stage
         stream = self._queue[0].stream if self._queue else None
         if stage is Stage.BETWEEN and not self._queue:
@@ -723,16 +727,16 @@ class Channel(TwistedProtocol):
             self._due_by(self._shared.answer_by_s)
             self._partial(stage)
         elif stream is not None:
-            self._due_by(self._shared.answer_by_s)  # its upstream has deadlines of its own
+            self._due_by(self._shared.answer_by_s)  # the upstream request has its own timeouts
         else:
             self.abort()
 
     def _flows(self) -> bool:
-        """Tell whether enough of a body came since this was asked last, or since it began."""
+        """Return whether the body kept the minimum rate since the last call, or since it began."""
         came, before = self._request_parser.body_bytes, self._came
         self._came = came
         return came - before >= self._limits.body_bytes_per_s * self._limits.body_s
 
     def abort(self) -> None:
-        """End the connection at once."""
+        """Abort the connection without flushing."""
         self.transport.abortConnection()

@@ -1,8 +1,9 @@
-"""Whether more connections are accepted: not faster than they are served (invariant I7). Pure.
+"""Backpressure on accepting connections (invariant I7). No I/O.
 
-Who connects to a node that is full, or late with all it does, waits in the system's queue, or
-tries again, and those who are there are served. Accepting him to close him at once would
-cost him a request, and accepting him to make everybody wait longer would cost all of them theirs.
+While the node is at its connection limit or its reactor is lagging, new clients wait in the
+kernel's accept queue or retry, and existing clients are served. Accepting a connection only to
+close it would lose that client's request, and accepting more than can be served would make all
+clients time out.
 """
 
 from __future__ import annotations
@@ -10,33 +11,33 @@ from __future__ import annotations
 from typing import Final
 
 LATE_S: Final = 0.5
-"""The reactor came so much later than it should have: some 10 000 requests wait in it."""
+"""Reactor lag above which accepting pauses. It corresponds to about 10,000 queued requests."""
 
 
 class ConnectionLimit:
-    """Decides between `connections_max` connections and none. Times in seconds.
+    """State that determines whether the listener accepts connections (`goes_on`).
 
     Invariant: `goes_on` changes only in `count`, `came` and `lack`.
     """
 
     def __init__(self, connections_max: int) -> None:
         self._stop_at = connections_max
-        # Not at each end of a connection: that would be two system calls for every one.
+        # Hysteresis: resuming after every close would cost two system calls per connection.
         self._resume_at = connections_max - max(1, connections_max // 20)
         self._is_full = False
         self._is_late = False
         self.is_short = False
         self.pauses = 0
-        """How often it stopped, for the metrics."""
+        """Number of times accepting was paused, for metrics."""
         self.goes_on = True
 
     @property
     def is_full(self) -> bool:
-        """Whether there are as many connections as may be."""
+        """Whether the connection limit is reached or file descriptors are low."""
         return self._is_full or self.is_short
 
     def count(self, connections: int) -> bool:
-        """Take note of how many there are; return whether that changes anything."""
+        """Record the number of open connections; return whether `goes_on` changed."""
         if connections >= self._stop_at:
             self._is_full = True
         elif connections <= self._resume_at:
@@ -44,12 +45,12 @@ class ConnectionLimit:
         return self._decide()
 
     def came(self, late_s: float) -> bool:
-        """Take note of how late the reactor came; return whether that changes anything."""
+        """Record the reactor's lag; return whether `goes_on` changed."""
         self._is_late = late_s > LATE_S
         return self._decide()
 
     def lack(self, *, is_short: bool) -> bool:
-        """Take note of whether there are too few descriptors; return whether that changes anything."""
+        """Record whether file descriptors are low; return whether `goes_on` changed."""
         self.is_short = is_short
         return self._decide()
 

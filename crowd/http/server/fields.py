@@ -1,9 +1,9 @@
-"""What the header fields of a producer's request mean to a proxy. Pure.
+"""Classification of request headers for proxying. No I/O.
 
-Decides which fields travel on to consumers (invariant I9: all that are end-to-end, as they
-came) and which end here: the hop-by-hop ones of RFC 9110 section 7.6.1, those that
-``Connection`` names, and ``Crowd-*``, which only crowd may say, in whatever spelling a
-consumer might take for it. Decides as well which of them are a proxy's to say. Leaves framing to llhttp.
+All end-to-end headers are forwarded to consumers unchanged (invariant I9). These are dropped:
+hop-by-hop headers (RFC 9110 section 7.6.1), headers named in ``Connection``, and the reserved
+``Crowd-*`` headers, in any spelling that a consumer could mistake for one. The module also
+identifies the forwarding headers that only a trusted proxy may set. llhttp handles framing.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Field = tuple[bytes, bytes]
 
 
 class FieldKind(enum.Enum):
-    """What a field is to us."""
+    """How the server treats a header, by its name."""
 
     PLAIN = 0
     DROPPED = 1
@@ -47,7 +47,7 @@ class FieldKind(enum.Enum):
     VIA = 17
 
 
-# An enumeration's member takes three times as long to look up as a module's name.
+# Looking up an enum member takes three times as long as looking up a module global.
 _PLAIN, _DROPPED, _HOST, _LENGTH = (
     FieldKind.PLAIN,
     FieldKind.DROPPED,
@@ -72,37 +72,41 @@ _KINDS: Final = {
     b"if-match": FieldKind.CONDITION,
     b"if-none-match": FieldKind.CONDITION,
     b"if-unmodified-since": FieldKind.CONDITION,
-    # llhttp keeps a connection alive for it, whatever the version: `request_parser` is to look at that.
+    # llhttp treats this header as keep-alive in any HTTP version, so the request parser must check
+    # it.
     b"proxy-connection": FieldKind.PROXY,
     b"keep-alive": FieldKind.DROPPED,
     b"te": FieldKind.DROPPED,
-    # Trailers are not kept, so what announces them would not be true any more.
+    # Trailers are discarded, so the header that announces them would be wrong.
     b"trailer": FieldKind.DROPPED,
-    # RFC 9110 section 11.7.2: for the proxy that it reached, which is this one.
+    # RFC 9110 section 11.7.2: it applies only to the next proxy, which is crowd.
     b"proxy-authorization": FieldKind.DROPPED,
 }
 
-# Many consumers see Crowd_Position, or Crowd.Position, as Crowd-Position: CGI's rule (RFC 3875,
-# section 4.1.18) has one letter for all that is none in a variable's name.
+# Many consumers read Crowd_Position or Crowd.Position as Crowd-Position: CGI (RFC 3875, section
+# 4.1.18) maps the separators in a header name to the same character.
 _CROWDS: Final = re.compile(rb"crowd[^a-z0-9]")
 
-# X_Forwarded_For as well, and no proxy writes it so: who does would have it read in place of the true one.
+# Likewise for X_Forwarded_For. No proxy uses that spelling, and it could override the real header.
 _FORWARDING_TWIN: Final = re.compile(rb"(?!x-forwarded-[a-z0-9-]*\Z)x[^a-z0-9]forwarded[^a-z0-9]")
 
-# Where a request was sent is a proxy's to say: APIs build links and redirects from it.
+# Only a trusted proxy may state the original host and scheme: APIs build links and redirects from
+# them.
 _CLAIMS: Final = re.compile(
     rb"forwarded\Z|x-forwarded-(?:host|port|prefix|proto|protocol|scheme|ssl)\Z"
 )
 
-# The same servers would frame a message by these, and llhttp would not.
+# CGI-style servers would frame a message by these spellings, but llhttp would not.
 _FRAMING: Final = re.compile(rb"(?:content[^a-z0-9-]length|transfer[^a-z0-9-]encoding)\Z")
 
 _OWN_VIA: Final = re.compile(rb"(?i) crowd *(?=,|\Z)")
 
 _NO_HOST: Final = re.compile(rb"[\x00-\x20/\\?#@,]")
-"""In a URL that is built of a Host, these begin another part; and a list has several. All else is odd at most."""
+"""Characters that would start another component of a URL built from Host, or make it a list. Other
+characters are unusual at worst.
+"""
 
-# A Content-Length or a Host that Connection names still stands: consumers get their own.
+# Content-Length and Host are kept even if Connection names them: consumers get their own values.
 _NEVER_NAMED: Final = frozenset((b"close", b"keep-alive", b"host", b"content-length"))
 
 
@@ -112,9 +116,9 @@ _HOST_FLAW: Final = (
 )
 
 
-@lru_cache(maxsize=2048)  # Producers send the same few names over and over; a bound for others.
+@lru_cache(maxsize=2048)  # Producers repeat a few names; the limit covers those that do not.
 def kind_of(name: bytes) -> FieldKind:
-    """Return what the field called `name` is, in whatever case."""
+    """Classify a header by its name, ignoring case."""
     lowered = name.lower()
     if _CROWDS.match(lowered):
         return FieldKind.DROPPED
@@ -128,24 +132,27 @@ def kind_of(name: bytes) -> FieldKind:
 
 
 PACKED_BYTES_MAX: Final = 2048
-"""More than this is packed anew for each request: it would be held for every idle connection."""
+"""Larger encoded headers are not cached, because every idle connection would retain them."""
 
 
 class Fields(msgspec.Struct, gc=False):
-    """A request's header fields, sorted once.
+    """The classified headers of a request.
 
-    ``kept`` are those that travel on, in their order. ``length`` is the Content-Length, and
-    ``transfer`` the Transfer-Encoding, if the request has one. ``hosts`` counts different Host fields,
-    ``host`` is the value of the last one.
-    ``claims``: some of those kept are only a trusted proxy's to say.
-    ``encodings`` is the value of Accept-Encoding. ``idempotency`` are the values of Idempotency-Key,
-    which travels on as well, and so does Prefer, if ``prefers``. ``conditional``: a write is to be done only
-    if the resource is as its producer knows it. ``event``: it says to be a CloudEvent. ``passes`` counts how often
-    crowd delivered or read it on its way here, by Via. ``unusual``: any of the fields below it, or Proxy-Connection.
-    ``flaw`` says why a request with these fields is none, and is empty where nothing is wrong.
+    Consecutive requests on a connection share one instance while their headers are equal.
 
-    A connection's requests share one of these while they have the same fields. ``key_place`` is
-    where the one Idempotency-Key stands among those kept, -1 if there is none, or several.
+    - `kept`: the headers to forward, in their original order.
+    - `length`, `transfer`, `encodings`: Content-Length, Transfer-Encoding and Accept-Encoding.
+    - `hosts`, `host`: the number of different Host headers, and the last value.
+    - `claims`: `kept` includes headers that only a trusted proxy may set.
+    - `idempotency`: the Idempotency-Key values. The header is also forwarded.
+    - `key_place`: index of Idempotency-Key in `kept`, or -1 unless there is exactly one.
+    - `prefers`: there is a Prefer header, which is also forwarded.
+    - `conditional`: the write has a precondition such as If-Match.
+    - `event`: the request declares itself a CloudEvent.
+    - `passes`: how often crowd has already delivered or proxied the request, according to Via.
+    - `unusual`: `connection`, `transfer`, `expect`, `upgrade` or `flaw` is set, or there is a
+      Proxy-Connection header.
+    - `flaw`: why these headers make the request invalid, or empty.
     """
 
     kept: list[Field]
@@ -167,14 +174,16 @@ class Fields(msgspec.Struct, gc=False):
     flaw: str = ""
     key_place: int = -1
     found: dict[object, Any] = {}
-    """What a door found in them, by what found it: one at most (see `crowd.producers.door.asked.Asked`)."""
+    """Cached result of an admission check on these headers, keyed by the check. It has at most one
+    entry (see `crowd.producers.door.asked.Asked`).
+    """
     _packed_of: list[Field] | None = None
     _packed: bytes = b""
     _behind_key: bytes = b""
-    """What stands behind the key's value; `_packed` is then what stands before it."""
+    """Encoded bytes after the idempotency key's value; `_packed` then holds the bytes before it."""
 
     def packed(self, headers: list[Field]) -> bytes:
-        """Return `pack_headers` of what travels on of these: mostly the same, but for a key's value."""
+        """Return `pack_headers(headers)`, cached while only the idempotency key's value changes."""
         before = self._packed_of
         if self.key_place >= 0:
             return self._packed_with_key(headers, before)
@@ -186,7 +195,7 @@ class Fields(msgspec.Struct, gc=False):
         return packed
 
     def _packed_with_key(self, headers: list[Field], before: list[Field] | None) -> bytes:
-        """Return the same where one of `headers` is a key, unless a door has taken that away."""
+        """Encode `headers` around the idempotency key, unless admission has removed that header."""
         field = self.kept[self.key_place]
         if field not in headers:
             return pack_headers(headers)
@@ -201,7 +210,7 @@ class Fields(msgspec.Struct, gc=False):
 
 
 def sort_fields(headers: Iterable[Field]) -> Fields:
-    """Return what `headers` say. A Content-Length that is no number raises ValueError."""
+    """Classify `headers`. Raises ValueError if Content-Length is not a number."""
     kept: list[Field] = []
     fields = Fields(kept)
     kinds = kind_of
@@ -211,14 +220,15 @@ def sort_fields(headers: Iterable[Field]) -> Fields:
             kept.append(field)
         elif kind is _HOST:
             if fields.hosts and field[1] == fields.host:
-                continue  # the same once more
+                continue  # an identical duplicate
             fields.hosts += 1
             fields.host = field[1]
             if not is_host(field[1]):
                 fields.unusual, fields.flaw = True, _HOST_FLAW
             kept.append(field)
         elif kind is _LENGTH:
-            # Without the zeros before it: there may be any number, and int() has a bound on digits.
+            # Strip leading zeros: any number of them is valid, but int() limits the number of
+            # digits.
             fields.length = int(field[1].lstrip(b"0") or field[1][-1:])
             kept.append(field)
         elif kind is _ENCODINGS:
@@ -236,15 +246,15 @@ def sort_fields(headers: Iterable[Field]) -> Fields:
 
 
 def without_claims(headers: Iterable[Field]) -> list[Field]:
-    """Return the fields that anybody may say."""
+    """Return `headers` without those that only a trusted proxy may set."""
     return [field for field in headers if kind_of(field[0]) is not _CLAIM]
 
 
 def sort_next(last: Fields, before: list[Field], headers: list[Field]) -> Fields:
-    """Return what `headers` say, where `before`, of the request before them, said `last`.
+    """Classify `headers`, reusing the result `last` for the previous request's headers `before`.
 
-    A producer with idempotency keys sends the same fields each time but for that one's value, on
-    which nothing else here depends.
+    A producer that uses idempotency keys repeats the same headers except for the key's value, which
+    does not affect the rest of the classification.
     """
     if last.key_place < 0:
         return sort_fields(headers)
@@ -255,14 +265,14 @@ def sort_next(last: Fields, before: list[Field], headers: list[Field]) -> Fields
 
 
 def with_key(last: Fields, field: Field) -> Fields:
-    """Return what `last`, which has a key, says with `field` in that one's place."""
+    """Return a copy of `last` with its Idempotency-Key header replaced by `field`."""
     kept = last.kept.copy()
     kept[last.key_place] = field
     return msgspec.structs.replace(last, kept=kept, idempotency=(field[1],))
 
 
 def _differs_at_most(before: list[Field], headers: list[Field], place: int) -> bool:
-    """Tell whether two lists of fields are the same but for the value of the one at `place`."""
+    """Return whether two header lists are equal except for the value at index `place`."""
     if len(headers) != len(before) or headers[place][0] != before[place][0]:
         return False
     expected = before.copy()
@@ -271,7 +281,7 @@ def _differs_at_most(before: list[Field], headers: list[Field], place: int) -> b
 
 
 def _note(fields: Fields, kind: FieldKind, value: bytes) -> bool:
-    """Take note of a field; return whether it travels on."""
+    """Record a header in `fields`; return whether it is forwarded."""
     if kind is FieldKind.TYPE:
         fields.event |= value.lower().startswith(EVENT)
     elif kind is FieldKind.EVENT:
@@ -315,22 +325,22 @@ def _drop_named(fields: Fields, connection: bytes) -> None:
         fields.key_place = -1
 
 
-@lru_cache(maxsize=256)  # Few values are in use; a bound for inventive producers.
+@lru_cache(maxsize=256)  # Few distinct values occur in practice; the limit covers the rest.
 def is_host(value: bytes) -> bool:
-    """Tell whether all servers read the same host in `value`, be it one or not."""
+    """Return whether all servers would parse this Host value alike, even if it is not valid."""
     return _NO_HOST.search(value) is None
 
 
 @lru_cache(maxsize=256)  # As above.
 def host_name(value: bytes) -> bytes:
-    """Return the name in a Host, in lower case, without its port and a dot at its end."""
+    """Return the name in a Host value, in lower case and without port or trailing dot."""
     name = value if value[-1:] == b"]" else re.sub(rb":[0-9]*\Z", b"", value)
     return name.lower().rstrip(b".")
 
 
 @lru_cache(maxsize=256)  # As above.
 def accepts_gzip(encodings: bytes) -> bool:
-    """Tell whether an Accept-Encoding allows gzip (RFC 9110 section 12.5.3), q=0 respected."""
+    """Return whether Accept-Encoding allows gzip, honoring q=0 (RFC 9110 section 12.5.3)."""
     verdicts: dict[bytes, bool] = {}
     for part in encodings.lower().split(b","):
         coding, *parameters = (piece.strip() for piece in part.split(b";"))
@@ -347,7 +357,7 @@ def _is_zero_weight(parameter: bytes) -> bool:
 
 
 def asked_for(headers: Sequence[Field]) -> bytes | None:
-    """Return the method that a browser asks about before it sends a request, or None."""
+    """Return the Access-Control-Request-Method of a CORS preflight request, or None."""
     return next(
         (value for name, value in headers if name.lower() == b"access-control-request-method"), None
     )

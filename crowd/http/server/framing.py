@@ -1,8 +1,8 @@
-"""Where heads and chunked bodies end, and what llhttp lets pass in them. Pure.
+"""Request framing checks that complement llhttp. No I/O.
 
-The second reader of what comes: `request_parser` cuts its input by it, and gives llhttp one piece after
-the other. It knows no more than that a head and a chunked body end with an empty line
-(RFC 9112 sections 2.1 and 7.1).
+``crowd.http.server.request_parser`` uses these helpers to split its input at message boundaries
+before llhttp sees it. The splitting relies only on the fact that a head and a chunked body end with
+an empty line (RFC 9112 sections 2.1 and 7.1).
 """
 
 from __future__ import annotations
@@ -16,16 +16,17 @@ if TYPE_CHECKING:
 END: Final = b"\r\n\r\n"
 
 METHOD_BYTES_MAX: Final = 64
-"""Registered ones have at most 17 letters. What begins with more has no request line."""
+"""Registered methods have at most 17 letters. A longer token is not treated as a request line."""
 
 REQUEST_LINE: Final = re.compile(
     rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64})[ \t]+([!-\xff]+)[ \t]+HTTP/([0-9])\.([0-9]{1,2}) *\r\n"
 )
-"""Method, target and version (RFC 9112 section 3), with what nginx and HAProxy let pass: several blanks, and
-octets of UTF-8 or Latin-1 in a target."""
+"""Method, target and version (RFC 9112 section 3). Like nginx and HAProxy, it tolerates repeated
+whitespace, and UTF-8 or Latin-1 octets in the target.
+"""
 
 BEGINNING: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}(?:[ \t]|\Z)")
-"""What a request line may be that is not all there."""
+"""Matches a possible prefix of a request line."""
 
 _OLD_LINE: Final = re.compile(rb"[A-Z]+ +/[!-\xff]*\r\n")
 
@@ -53,12 +54,12 @@ _IN_WORDS: Final = {
 
 
 def in_words(reason: str) -> str:
-    """Return llhttp's `reason` for a refusal so that the producer's programmer can mend it."""
+    """Translate llhttp's error `reason` into a message that the client's developer can act on."""
     return _IN_WORDS.get(reason, reason)
 
 
 def line_flaw(raw: bytes) -> str:
-    """Return why `raw`, which has no request line, will never begin with one; empty if it still may."""
+    """Return why `raw` cannot become a valid request line, or "" if it still can."""
     if raw[:1] == b"\x16":
         return "found the beginning of TLS; expected plain HTTP on this port"
     line, ended, _ = raw.partition(b"\n")
@@ -70,20 +71,21 @@ def line_flaw(raw: bytes) -> str:
 
 
 def has_no_version(raw: bytes) -> bool:
-    """Tell whether `raw` begins as HTTP/0.9 does, in which nothing says where a request ends."""
+    """Return whether `raw` starts like an HTTP/0.9 request, which has no framing."""
     return _OLD_LINE.match(raw) is not None
 
 
 def has_controls(raw: bytes) -> bool:
-    """Tell whether there are control characters in a part of a head.
+    """Return whether this part of a request head contains control characters.
 
-    In a field's value they harm nobody, and llhttp takes them only if it is lenient in more than that.
+    They are harmless in a header value, but llhttp accepts them only in a lenient mode that also
+    relaxes other checks.
     """
-    return len(raw.translate(None, _CONTROLS)) != len(raw)  # a tenth of what a pattern takes
+    return len(raw.translate(None, _CONTROLS)) != len(raw)  # ten times as fast as a regex
 
 
 def lenient_flaw(raw: bytes) -> str:
-    """Return what of a head a lenient llhttp lets pass and others read otherwise; empty if there is nothing."""
+    """Return an error if `raw` has ambiguous syntax that lenient llhttp accepts, otherwise ""."""
     if _LENIENT.search(raw):
         return "found a NUL, a CR or LF alone, a blank before a colon, or a field that goes on in a second line, which servers read in different ways"
     return ""
@@ -93,13 +95,13 @@ _UNTRAILED: Final = frozenset((
     b"connection", b"content-length", b"expect", b"host", b"te", b"trailer",
     b"transfer-encoding", b"upgrade",
 ))  # fmt: skip
-"""RFC 9110 section 6.5.1: what frames or routes a message comes before its content, or is a trap."""
+"""Framing and routing headers, which are forbidden in trailers (RFC 9110 section 6.5.1)."""
 
 
 def after_end(known: bytes, data: bytes, start: int) -> int:
-    """Return where in `data` the first empty line from `start` on ends, or `data` does.
+    """Return the offset after the first empty line in `data[start:]`, or `len(data)` if none.
 
-    `known` is what came just before, at most three bytes: the line may have begun in it.
+    `known` holds up to three preceding bytes, because the terminator may span two reads.
     """
     across = (known + data[start : start + 3]).find(END)
     if across >= 0:
@@ -109,5 +111,5 @@ def after_end(known: bytes, data: bytes, start: int) -> int:
 
 
 def misplaced(trailers: list[Field]) -> bool:
-    """Tell whether any of `trailers` belongs before the content."""
+    """Return whether `trailers` includes a header that is only allowed before the body."""
     return any(name.lower() in _UNTRAILED for name, _ in trailers)

@@ -1,10 +1,11 @@
 # ruff: noqa: N802 - Twisted's names
-"""Where producers connect: the listening ports, and what all their connections share.
+"""Listening ports for producers, and the state shared by their connections.
 
-Decides when connections are looked at (one timer for all of them, every 0.5 s, instead of one
-for each request), has no more accepted while there are too many (``connection_limit``), and how they end when the node stops: no new ones,
-idle ones are closed, those with a request are answered first. Leaves the requests to
-``crowd/producers/router`` and each connection's own course to ``channel``.
+A single timer checks all connection deadlines every 0.5 s, instead of one timer per request.
+Accepting pauses under overload (``crowd.http.server.connection_limit``). On shutdown the listener
+stops accepting, closes idle connections, and lets requests in flight finish.
+``crowd.http.server.channel`` implements each connection, and ``crowd.producers.router`` handles the
+requests.
 """
 
 from __future__ import annotations
@@ -38,19 +39,20 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock
 
 ACCEPT_QUEUED_S: Final = 0.05
-"""For the reactor to accept the connections that the system has made already: when a listening
-socket closes, those that nobody accepted are reset, with the requests that they brought."""
+"""Time at shutdown for the reactor to accept connections already in the kernel's queue. Closing a
+listening socket resets them, which loses the requests they carry.
+"""
 
 IDLE_WHEN_FULL_S: Final = 5.0
-"""How long a connection may be idle while others wait to be accepted."""
+"""Idle timeout while the connection limit is reached and other clients are waiting."""
 
 SWEEP_S: Final = 0.5
-"""Deadlines are of seconds; looking at 20 000 connections takes 2 ms."""
+"""Interval of deadline checks. Deadlines span seconds; checking 20,000 connections takes 2 ms."""
 
 
 @implementer(IProtocolNegotiationFactory)
 class Producers(Factory):
-    """All connections of producers. Implements `crowd.http.server.shared.Shared`."""
+    """Factory of producer connections. Implements `crowd.http.server.shared.Shared`."""
 
     noisy = False
     log = Logger()
@@ -72,24 +74,24 @@ class Producers(Factory):
         self.streams_body = router.streams_body
         self.draining = False
         self.connections_refused = 0
-        self.requests = 0  # `Channel` counts them
+        self.requests = 0  # incremented by `Channel`
         self.connection_limit = ConnectionLimit(limits.connections_max)
         self.on_connection_limit: Callable[[], None] = lambda: None
-        """Called when `connection_limit` changed its mind."""
+        """Called when `connection_limit` pauses or resumes accepting."""
         self._standstill: Standstill[tuple[Channel, float]] = Standstill()
         self._swept_s = clock.seconds()
         self._clock = clock
         self._wall_s = wall_s
         self._router = router
         self._open: set[Channel] = set()
-        self._due: dict[Channel, None] = {}  # whose turn comes, in order
+        self._due: dict[Channel, None] = {}  # ordered set of channels scheduled by `soon`
         self._empty: Deferred[None] | None = None
         self._sweep = LoopingCall(self.sweep)
         self._sweep.clock = cast("Any", clock)
         self._tell_time()
 
     def use(self, router: Answering) -> None:
-        """Have requests from here on answered by another router; those under way go on."""
+        """Send new requests to `router`. Requests in flight are not affected."""
         self._router = router
         self.handle = router.handle
         self.at_head = router.at_head
@@ -97,7 +99,7 @@ class Producers(Factory):
         self.streams_body = router.streams_body
 
     def buildProtocol(self, addr: IAddress | None) -> Channel | None:
-        """Return a connection's protocol, or None if there are too many of them."""
+        """Return a new channel, or None if draining or out of connections or file descriptors."""
         del addr
         connections_max = self.limits.connections_max + self.limits.connections_over
         if self.draining or len(self._open) >= connections_max or are_short():
@@ -106,24 +108,24 @@ class Producers(Factory):
         return Channel(self)
 
     def acceptableProtocols(self) -> list[bytes]:
-        """Return what TLS clients that ask for several protocols get (RFC 7301).
+        """Return the protocols offered through ALPN (RFC 7301).
 
-        Without an answer Twisted fails the handshake of a client that asks, as curl does.
+        Without this, Twisted fails the handshake of clients that use ALPN, such as curl.
         """
         return [b"http/1.1"]
 
     def refuse(self) -> None:
-        """Count a connection that was refused before it came here."""
+        """Count a connection that a wrapping factory refused."""
         self.connections_refused += 1
 
     def start(self) -> None:
-        """Start the timer."""
+        """Start the sweep timer."""
         self._tell_time()
         self._swept_s = self.now_s
         self._sweep.start(SWEEP_S, now=False)
 
     def drain(self) -> Deferred[None]:
-        """Close what is idle; fires when the last answer went out and all are closed."""
+        """Close all connections gracefully; the Deferred fires when the last one has closed."""
         self.draining = True
         done: Deferred[None] = Deferred()
         self._empty = done
@@ -133,17 +135,17 @@ class Producers(Factory):
         return done
 
     def abort(self) -> None:
-        """Close all connections at once."""
+        """Abort all connections."""
         for channel in list(self._open):
             channel.abort()
 
     def stop(self) -> None:
-        """Stop the timer."""
+        """Stop the sweep timer."""
         if self._sweep.running:
             self._sweep.stop()
 
     def sweep(self) -> None:
-        """See whose deadline is over, and how late this node is with all that it does."""
+        """Enforce connection deadlines, measure reactor lag, and shed stalled or idle clients."""
         self._tell_time()
         now_s = self.now_s
         if self.connection_limit.came(now_s - self._swept_s - SWEEP_S):
@@ -161,7 +163,7 @@ class Producers(Factory):
                     channel.expired()
 
     def _make_room(self) -> None:
-        """Refuse the bodies that hardly come while others wait for room."""
+        """Reject bodies that barely progress while other requests wait for budget."""
         came = {}
         for channel in self._open if self.budget.waiting else ():
             if (coming := channel.coming) is not None:
@@ -171,13 +173,13 @@ class Producers(Factory):
 
     @property
     def connections(self) -> int:
-        """How many connections are open."""
+        """The number of open connections."""
         return len(self._open)
 
-    # --- What connections ask for ---------------------------------------------------------------
+    # --- Services for channels (`Shared`) ---------------------------------------------------------
 
     def refusal(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
-        """Return the answer that is certain before the body is read."""
+        """Return the rejection that can be determined before the body is read, if any."""
         return self._router.refusal(method, target, host)
 
     def soon(self, channel: Channel) -> None:
@@ -187,7 +189,7 @@ class Producers(Factory):
         self._due[channel] = None
 
     def opened(self, channel: Channel) -> None:
-        """Watch a connection."""
+        """Register a new connection, and pause accepting if a limit is reached."""
         self._open.add(channel)
         if self.connection_limit.count(len(self._open)):
             self.on_connection_limit()
@@ -195,7 +197,7 @@ class Producers(Factory):
             self._lack(is_short=True)
 
     def closed(self, channel: Channel) -> None:
-        """Forget a connection."""
+        """Unregister a connection, and resume accepting if possible."""
         self._open.discard(channel)
         if not self.connection_limit.goes_on and self.connection_limit.count(len(self._open)):
             self.on_connection_limit()
@@ -207,7 +209,7 @@ class Producers(Factory):
             self.on_connection_limit()
         if is_short and not self._told_short:
             self._told_short = True
-            self.log.warn(  # noqa: G010  Twisted's
+            self.log.warn(  # noqa: G010  Twisted's logger
                 "found {connections} producers and {limit} file descriptors; expected more of these "
                 "(ulimit -n, LimitNOFILE=): producers wait until idle ones are closed. Told once",
                 connections=len(self._open), limit=limit(),
@@ -232,24 +234,25 @@ class Producers(Factory):
 
 
 class WrappedEndpoint(msgspec.Struct, frozen=True):
-    """One of Twisted's endpoints on which connections begin with something before HTTP.
+    """Twisted endpoint whose connections have a layer below HTTP, such as TLS or PROXY protocol.
 
-    ``wrapped`` returns the factory that does that beginning around the one it is given.
+    `wrapped` takes a factory and returns it wrapped in that layer.
     """
 
     endpoint: Any
     wrapped: Callable[[Any], Any]
 
     def listen(self, factory: Any) -> Deferred[Any]:
-        """Listen, as an endpoint does."""
+        """Listen with the wrapped `factory`."""
         listening: Deferred[Any] = self.endpoint.listen(self.wrapped(factory))
         return listening
 
 
 class ProducerListener(Service):
-    """Listens for producers while it runs.
+    """Twisted service that listens for producers.
 
-    `listening` fires with the ports once all endpoints listen, and fails with the first error.
+    `listening` fires with the ports once all endpoints are listening, or fails with the first
+    error.
     """
 
     log = Logger()
@@ -282,9 +285,10 @@ class ProducerListener(Service):
         return Deferred.fromCoroutine(self._stop())
 
     def leave(self, within_s: float) -> Deferred[None]:
-        """Give the ports free at once, and close all connections within `within_s`.
+        """Close the listening ports immediately, and all connections within `within_s`.
 
-        Answers that there are go out. For a process whose messages nobody takes any more.
+        Responses that are ready are still sent. This is for a process that can no longer submit
+        messages.
         """
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         self._drain_s = within_s
@@ -315,7 +319,7 @@ class ProducerListener(Service):
         self.producers.stop()
 
     def _accept_or_not(self) -> None:
-        """Have the system queue connections while there are too many, and take them up again."""
+        """Pause or resume accepting. While paused, new connections wait in the kernel's queue."""
         for port in self._ports:
             if self.producers.connection_limit.goes_on:
                 port.startReading()
@@ -333,9 +337,9 @@ class ProducerListener(Service):
 
 
 def narrow(port: Any) -> None:
-    """Have the system make no new connections for a port that is about to close.
+    """Set the listen backlog to zero on a port that is about to close.
 
-    A producer's handshake is not answered then; it tries again, and finds the port closed.
+    The kernel then ignores new TCP handshakes. The client retries and finds the port closed.
     """
     listening = getattr(port, "socket", None)
     if listening is not None:

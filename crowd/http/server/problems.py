@@ -1,7 +1,7 @@
-"""Every error that a producer or an operator can meet, as an answer: RFC 9457 problem details. Pure.
+"""Error responses for producers and operators, as RFC 9457 problem details. No I/O.
 
-One table maps errors to answers; ``docs/reference/http-api.md`` has an entry for each
-`type`. The types are relative references, and names to hold on to: scripts branch on them.
+One table maps exceptions to problems, and ``docs/reference/http-api.md`` documents each `type`. The
+types are relative URI references and must stay stable, because scripts branch on them.
 """
 
 from __future__ import annotations
@@ -32,12 +32,13 @@ if TYPE_CHECKING:
 CONTENT_TYPE: Final = (b"Content-Type", b"application/problem+json")
 
 _KEPT_BY_CACHES: Final = frozenset({404, 405, 410, 414, 501})
-"""Statuses that a cache may keep unless it is told otherwise (RFC 9110 section 15.1): a message or a route that is
-unknown may be known in a moment."""
+"""Statuses that are cacheable by default (RFC 9110 section 15.1). They are sent with ``no-store``,
+because an unknown message or route may exist a moment later.
+"""
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """A kind of error: its status, the last part of its ``type``, and its title."""
+    """A problem type: its HTTP status, the last segment of its ``type`` URI, and its title."""
 
     status: int
     name: str
@@ -127,7 +128,7 @@ PROBLEMS: Final = (
     KEY_REUSED, UNKNOWN_MESSAGE, MESSAGE_GONE, RESPONSE_UNAVAILABLE, DEAD_LETTER, NO_RESPONSE,
 )  # fmt: skip
 
-# The first class that fits decides, so the special ones stand before the general ones.
+# The first matching class wins, so subclasses come before their bases.
 _OF_ERRORS: Final[tuple[tuple[type[CrowdError], Problem], ...]] = (
     (NoQuorumError, NO_QUORUM),
     (BacklogFullError, BACKLOG_FULL),
@@ -146,12 +147,12 @@ def problem_reply(
     facts: tuple[tuple[str, int | str], ...] = (),
     headers: tuple[Field, ...] = (),
 ) -> Reply:
-    """Return the answer for `problem`; `detail` says what was found in this request.
+    """Return the response for `problem`; `detail` describes this occurrence.
 
-    `facts` are members of the answer beside those of RFC 9457, for programs; `headers` are
-    further fields of it. An answer without facts is the same one each time.
+    `facts` are machine-readable extension members of the JSON body, and `headers` are extra
+    response headers. Responses without `facts` are cached.
     """
-    # What has facts is about one request: it would only be kept for nobody.
+    # A response with facts is specific to one request, so caching it would be useless.
     make = _made if facts else _made_once
     return make(problem, detail, retry_after_s, allow, facts, headers)
 
@@ -184,22 +185,21 @@ def _made(
     return make_reply(problem.status, tuple(fields), json.dumps(document).encode("ascii"))
 
 
-# In an outage all producers get the same answer: make it once.
+# During an outage all producers get the same response, so build it only once.
 _made_once: Final = lru_cache(maxsize=256)(_made)
 
 
 def in_flight_full() -> Reply:
-    """Return the answer for a request that never got room for its body."""
+    """Return the 503 response for a request whose body did not fit in the memory budget."""
     return problem_reply(
         NOT_STORED, "too many bodies of unanswered requests are held", retry_after_s=1
     )
 
 
 def reply_to_error(error: BaseException) -> Reply:
-    """Return the answer for an error of crowd's own or of the router's.
+    """Map an exception from crowd or from URL routing to its error response.
 
-    Anything else is a defect of crowd's: 500, without a word about what it was; whoever calls
-    this logs it.
+    Any other exception is a bug and yields a 500 without details. The caller must log it.
     """
     if isinstance(error, RefusedError | OutcomeUnknownError):
         for kind, problem in _OF_ERRORS:
@@ -222,5 +222,5 @@ def failure_value(failure: Failure) -> BaseException:
 
 
 def is_expected(error: BaseException) -> bool:
-    """Tell whether an error has an answer of its own, so that it needs no log line."""
+    """Return whether `error` has a specific error response, and so need not be logged."""
     return isinstance(error, RefusedError | OutcomeUnknownError | KeyReusedError | HTTPException)

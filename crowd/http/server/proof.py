@@ -1,7 +1,7 @@
-"""The names in the certificate that a producer showed in its TLS handshake.
+"""Extraction of names from a producer's TLS client certificate.
 
-The port between the transport and ``crowd/producers/door/certificates.py``: what a name is called there, and
-which are read. That a certificate is good was decided in the handshake.
+``crowd.producers.door.certificates`` authorizes requests by these names. The certificate itself was
+already verified in the handshake.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from twisted.internet.interfaces import ISSLTransport
 
 
 def certificate_names(transport: Any) -> tuple[str, ...] | None:
-    """Return the names of a transport's peer, alternative names first; None without a certificate.
+    """Return the names in the peer's certificate, SANs first; None if there is no certificate.
 
-    They are ``dns:NAME``, ``uri:URI``, ``email:ADDRESS``, ``ip:ADDRESS`` and ``cn:NAME``.
+    Each has the form ``dns:NAME``, ``uri:URI``, ``email:ADDRESS``, ``ip:ADDRESS`` or ``cn:NAME``.
     """
     if not ISSLTransport.providedBy(transport):
         return None
@@ -29,7 +29,7 @@ def certificate_names(transport: Any) -> tuple[str, ...] | None:
     except (
         x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, ValueError
     ):  # fmt: skip
-        pass  # or one that cannot be read: then it names nobody
+        pass  # a missing or unreadable extension contributes no names
     else:
         kinds: dict[type[Any], str] = {x509.DNSName: "dns", x509.UniformResourceIdentifier: "uri",
                  x509.RFC822Name: "email", x509.IPAddress: "ip"}  # fmt: skip

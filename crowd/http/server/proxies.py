@@ -1,10 +1,9 @@
-"""Who a producer is behind proxies that are trusted. Pure.
+"""Client address and scheme of a request that came through trusted proxies. No I/O.
 
-Each proxy adds, at the right end of a list, who came to it (``X-Forwarded-For`` by custom,
-``Forwarded`` by RFC 7239). What stands there can be believed as far as proxies can: from the
-right, up to the first address that is no trusted proxy's. That one is the producer; what stands to the left of
-it, it may have written itself. Only one of the two fields is read: the other one a proxy would pass on as it
-came, and anybody could write it.
+Each proxy appends its peer's address to ``X-Forwarded-For`` or ``Forwarded`` (RFC 7239). The list
+is read from the right, and the first address that is not a trusted proxy is the client. Entries to
+its left may be forged. Only the configured header is read: proxies pass the other one through
+unchanged, so any client could set it.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
     from crowd.http.server.fields import Field
 
 HOPS_MAX: Final = 32
-"""Proxies before a node. There are two or three; a longer list is somebody's invention."""
+"""Maximum list entries examined. Real chains have two or three proxies; longer ones are forged."""
 
 FORWARDED: Final = "Forwarded"
 
@@ -32,17 +31,19 @@ _SCHEMES: Final = {
     b"x-forwarded-protocol": {b"http": b"http", b"https": b"https", b"ssl": b"https"},
     b"x-forwarded-ssl": {b"off": b"http", b"on": b"https"},
 }
-"""How proxies say by which scheme they were asked. Servers behind them refuse requests in which two of these differ."""
+"""Headers in which proxies report the original scheme. Backend servers reject requests in which two
+of them disagree.
+"""
 
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
-_PORT = r"(?::(?:[0-9]{1,5}|_[A-Za-z0-9._-]{1,64}))?\Z"  # RFC 7239, section 6.2: or a hidden one
+_PORT = r"(?::(?:[0-9]{1,5}|_[A-Za-z0-9._-]{1,64}))?\Z"  # RFC 7239, section 6.2: may be obfuscated
 _NODE = re.compile(rf"\[([0-9a-fA-F:.]+)\]{_PORT}|([0-9.]+){_PORT}")
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"|[^",;]+|[",;]')
 _FOR = re.compile(r"[ \t]*for[ \t]*=[ \t]*(\S*)", re.IGNORECASE)
 
 
 class Proxies:
-    """The proxies that are trusted, and the field in which they say who came to them."""
+    """The trusted proxy networks, and the header in which they report the client's address."""
 
     def __init__(self, networks: Sequence[str], field: str) -> None:
         self._networks = tuple(ipaddress.ip_network(each) for each in networks if each != UNIX)
@@ -51,9 +52,9 @@ class Proxies:
         self._elements = _forwarded if field == FORWARDED else _listed
 
     def client(self, peer: bytes, headers: Sequence[Field]) -> bytes:
-        """Return the producer's address, where `peer` is who made the connection.
+        """Return the client's address for a connection from `peer`.
 
-        A list that makes no sense is believed up to there, from the right.
+        A malformed list is trusted from the right up to its first invalid entry.
         """
         if not self.trusts(peer):
             return peer
@@ -69,7 +70,7 @@ class Proxies:
         return b"" if found is None else str(found).encode("ascii")
 
     def scheme(self, peer: bytes, headers: Sequence[Field], scheme: bytes) -> bytes:
-        """Return by which scheme a request was sent that came by `scheme`: a trusted proxy may have ended TLS."""
+        """Return the scheme reported by a trusted proxy, or else the connection's own `scheme`."""
         said = {
             _SCHEMES[name.lower()].get(value.lower())
             for name, value in headers
@@ -79,7 +80,7 @@ class Proxies:
         return meant if meant is not None and self.trusts(peer) else scheme
 
     def trusts(self, peer: bytes) -> bool:
-        """Return whether who made the connection is a trusted proxy. A UNIX socket's peer is empty."""
+        """Return whether `peer` is a trusted proxy. `peer` is empty for a UNIX socket."""
         address = _peer(peer)
         return self._by_unix and not peer if address is None else self._trusts(address)
 
@@ -88,9 +89,10 @@ class Proxies:
 
 
 def plain(host: str) -> bytes:
-    """Return a peer's address as all are to see it.
+    """Return a peer's address in canonical form.
 
-    A socket for both families names an IPv4 peer by an address of IPv6 (RFC 4291, 2.5.5.2).
+    A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses (RFC 4291, 2.5.5.2), which
+    are converted back to IPv4.
     """
     if host.startswith(_MAPPED):
         mapped = ipaddress.IPv6Address(host).ipv4_mapped
@@ -103,15 +105,15 @@ def _peer(peer: bytes) -> _Address | None:
 
 
 def _listed(text: str) -> Iterator[str]:
-    """Yield the elements of an X-Forwarded-For, the last one first."""
+    """Yield the elements of an X-Forwarded-For header, last first."""
     return (part.strip() for part in reversed(text.rsplit(",", HOPS_MAX)[-HOPS_MAX:]))
 
 
 def _forwarded(text: str) -> Iterator[str]:
-    """Yield what each element of a Forwarded says it is for, the last one first.
+    """Yield the ``for`` parameter of each element of a Forwarded header, last first.
 
-    A quote without its end makes all of the list unbelievable: a producer that opens one has
-    everything that proxies add read as text of its own, and one of theirs is then left over.
+    An unbalanced quote invalidates the whole list. A client could open a quote to make the entries
+    that proxies append part of its own value, which leaves one of their quotes unmatched.
     """
     elements: list[list[str]] = [[""]]
     for piece in _QUOTED.findall(text):
@@ -129,9 +131,10 @@ def _forwarded(text: str) -> Iterator[str]:
 
 
 def _address(text: str) -> _Address | None:
-    """Return the address that a text is, with or without a port, or None.
+    """Parse an IP address with an optional port; return None if it is invalid.
 
-    One with a zone is None: it means something to one machine alone, and a zone may be any text.
+    An address with a zone is rejected: a zone has meaning on one machine only, and can be arbitrary
+    text.
     """
     node = _NODE.match(text)
     if node is not None:

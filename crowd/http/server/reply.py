@@ -1,7 +1,7 @@
-"""An answer as a value: made once where it is constant, sent with one join. Pure.
+"""Pre-serialized HTTP responses. No I/O.
 
-Decides the bytes of an answer's head. Leaves to ``request`` and ``channel`` when they go out,
-and to whoever sends it the ``Date``.
+A constant response is built once and sent with a single join. The ``Date`` and ``Connection``
+headers are added at send time, by ``crowd.http.server.request``.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ if TYPE_CHECKING:
 NO_CONTENT: Final = 204
 
 LENGTHLESS: Final = frozenset({NO_CONTENT, 304})
-"""They have no body, and say no length: RFC 9110, 8.6, forbids it to the one, and what the other would
-say is not that of the nothing that it sends."""
+"""Statuses sent without a body or Content-Length. RFC 9110, 8.6, forbids the header on 204; on 304
+it would describe the resource, not the empty body.
+"""
 
 
 class Reply(msgspec.Struct, frozen=True, gc=False):
-    """A whole answer. ``head`` is its status line and header fields as they go out."""
+    """A complete response. `head` is the serialized status line and headers."""
 
     status: int
     headers: tuple[Field, ...]
@@ -32,7 +33,7 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
 
 
 def phrase(status: int) -> bytes:
-    """Return the reason phrase of a status, empty for one without a name."""
+    """Return the reason phrase of `status`, or empty bytes if the status is unknown."""
     try:
         return HTTPStatus(status).phrase.encode("ascii")
     except ValueError:
@@ -40,10 +41,7 @@ def phrase(status: int) -> bytes:
 
 
 def make_reply(status: int, headers: tuple[Field, ...], body: bytes) -> Reply:
-    """Return the answer of `status` with `headers` and `body`; its length is added.
-
-    But to those that are `LENGTHLESS`.
-    """
+    """Build a response, adding Content-Length unless `status` is in `LENGTHLESS`."""
     lines = [b"HTTP/1.1 %d %s\r\n" % (status, phrase(status))]
     lines += [b"%s: %s\r\n" % field for field in headers]
     if status not in LENGTHLESS:

@@ -1,7 +1,7 @@
-"""A producer's request, and how it is answered.
+"""A producer's HTTP request, and the serialization of its response.
 
-Decides what an answer's bytes are. Leaves to ``channel`` their order among pipelined answers
-and the socket. The hot path creates this one object for a request and touches its slots.
+``crowd.http.server.channel`` orders pipelined responses and writes them to the socket. This is the
+one object that the hot path creates per request, so it uses slots.
 """
 
 from __future__ import annotations
@@ -21,13 +21,15 @@ _CLOSE = b"Connection: close\r\n\r\n"
 
 
 class Request:
-    """One request, and its answer.
+    """A parsed request and the state of its response.
 
-    Read: `method`, `uri` (the request-target as it came), `path` (without the query),
-    `raw_headers` (in their order and case), `fields` (the same, sorted), `body`.
-    `held` is what the in-flight budget holds for it. `stream`: it is answered in pieces.
-    `old_version`: it came as HTTP/1.0. Who waits may set what is called until the answer went out:
-    `half_closed` when the producer sends no more, `lost` when the connection is gone.
+    - `uri`: the request target as received. `path` is the target without its query.
+    - `raw_headers`: the headers in their original order and case. `fields` classifies them.
+    - `held`: bytes charged to the in-flight budget.
+    - `stream`: set if the response is streamed.
+    - `old_version`: the request is HTTP/1.0.
+    - `half_closed`, `lost`: callbacks that a waiting handler may set. Until the response is sent,
+      they are called when the client half-closes and when the connection is lost.
     """
 
     __slots__ = (
@@ -44,7 +46,7 @@ class Request:
         fields: Fields,
         body: bytes,
         held: int,
-        keep_alive: bool,  # noqa: FBT001 - the one caller is the hot path; keywords cost there
+        keep_alive: bool,  # noqa: FBT001 - positional for speed: the only caller is the hot path
     ) -> None:
         self.connection = connection
         self.method = method
@@ -64,7 +66,7 @@ class Request:
         self.stream: Stream | None = None
 
     def reply(self, reply: Reply, extra: Sequence[Field] = ()) -> None:
-        """Send a whole answer, with `extra` header fields. Once for each request."""
+        """Send a complete response with `extra` headers. Call at most once per request."""
         assert not self.finished, "a request is answered once"
         self.finished = True
         connection = self.connection

@@ -1,34 +1,36 @@
-"""From bytes to requests, on llhttp: the one place that names httptools.
+"""HTTP/1.1 request parser on llhttp, and the server's only user of httptools.
 
-Decides what is refused before a handler sees it. Leaves to ``channel`` when there is more to
-read, how long that may take, and the answers. No I/O and no clock: bytes in, calls out.
+It rejects malformed requests before a handler sees them. It has no I/O and no clock: it takes bytes
+and makes callbacks. ``crowd.http.server.channel`` handles flow control, timeouts and responses.
 
-`RequestParser.stage` moves with llhttp's callbacks:
+llhttp's callbacks advance `RequestParser.stage`:
 
     BETWEEN -> HEAD -> BODY -> BETWEEN   a request was read
     BODY -> ENDED                        it was the connection's last one; the rest is dropped
-    any -> REFUSED                       what came is refused; the rest is dropped
+    any -> REFUSED                       the input is rejected; the rest is dropped
     BETWEEN -> TUNNEL                    a WebSocket handshake was read; the rest is not HTTP
 
-A body is collected and handed on with its request, unless it is large or of unknown length and
-`stream_body` returns an `Upload` for it. Then it has no size limit, and goes there chunk by chunk.
+A body is buffered and passed on with its request, unless it is large or of unknown length and
+`stream_body` returns an `Upload` for it. Then it has no size limit, and is passed on chunk by
+chunk.
 
-llhttp refuses what smuggles requests past proxies: Content-Length beside
-Transfer-Encoding, a second Content-Length, bare CR and LF, bad chunk sizes
-(RFC 9112 sections 5 to 7 and 11.2). What it leaves open is refused in `on_headers_complete`.
+llhttp rejects request smuggling vectors: Content-Length with Transfer-Encoding, duplicate
+Content-Length, bare CR or LF, and bad chunk sizes (RFC 9112 sections 5 to 7 and 11.2).
+`on_headers_complete` rejects those that llhttp allows.
 
-Two readers frame the input: ``framing`` cuts it where a head or a body ends, and llhttp reads piece
-by piece. Where the two do not end a head at the same byte, the request is refused. The request line is read
-here alone, as llhttp knows some methods only and no target in UTF-8; it gets another one in its place.
+The input is framed twice: ``crowd.http.server.framing`` splits it at the end of each head and body,
+and llhttp parses those parts. If the two disagree on where a head ends, the request is rejected.
+This module parses the request line itself and gives llhttp a placeholder, because llhttp accepts
+only a fixed set of methods and no UTF-8 in the target.
 
-A connection's requests mostly have the head of the one before, byte for byte or but for the value of
-their Idempotency-Key. llhttp would find in it what it found then, so it is not asked again: such a
-request, if all of it is there, is taken by `_take_known`.
+Consecutive requests on a connection usually have identical heads, except perhaps for the
+Idempotency-Key value. If such a request has arrived in full, `_take_known` reuses the previous
+parse and bypasses llhttp.
 
-Invariant: at most one slice of input is looked at past any bound.
+Invariant: at most one slice of input is examined beyond any limit.
 
-This is the hot path: llhttp's callbacks cost about 0.1 us each, so there is one attribute
-write in most of them, and whatever ordinary requests do not have is checked off that path.
+This is the hot path. Each llhttp callback costs about 0.1 us, so most of them only write one
+attribute, and checks for unusual requests are kept out of the common path.
 """
 
 from __future__ import annotations
@@ -68,22 +70,24 @@ if TYPE_CHECKING:
     from crowd.http.server.upload import Upload
 
 _FRAMING_FACTOR: Final = 8
-"""A chunk of one byte takes six: a body in tiny chunks passes, endless extensions do not."""
+"""Maximum wire bytes per body byte. A one-byte chunk takes six, so tiny chunks are accepted but
+endless chunk extensions are not.
+"""
 
 KNOWN_BYTES_MAX: Final = 4096
-"""A longer head is read anew each time: up to three of its size would be held for every connection."""
+"""Longer heads are not cached, because each connection would retain up to three copies."""
 
 _STAND_INS: Final = (b"POST / HTTP/1.0\r\n", b"POST / HTTP/1.1\r\n")
-"""What llhttp reads for a request line: of it, only the version has to do with where a request ends."""
+"""Placeholder request lines for llhttp. Only the version affects the framing of a request."""
 
 _NO_END: Final = "servers differ in where these header fields end; expected an empty line"
 
 _PLAIN_VALUE: Final = re.compile(rb"[!-~]+\Z")
-"""Values of a header field that are what they are wherever they stand: visible, and no blanks."""
+"""Header values that need no parsing or trimming: visible ASCII without whitespace."""
 
 
 class Stage(enum.Enum):
-    """Where in a request the input stands."""
+    """The parser's position within the current request."""
 
     BETWEEN = enum.auto()
     HEAD = enum.auto()
@@ -94,33 +98,33 @@ class Stage(enum.Enum):
 
 
 class Receiver(Protocol):
-    """Whom a request parser tells. Called from within `RequestParser.feed` and `RequestParser.refuse` only."""
+    """Parser callbacks, invoked only from `RequestParser.feed` and `RequestParser.refuse`."""
 
     def head(
         self, body_bytes: int, method: bytes, target: bytes, fields: Fields, *, expects: bool
     ) -> Reply | None:
-        """Take note of a head; its body has `body_bytes`, or as many at most if chunked.
+        """Handle a request head; return a response to reject it without reading the body.
 
-        `expects`: the producer waits for 100 (Continue) before it sends the body. Returns the
-        answer to a request whose body need not be read.
+        `body_bytes` is the body's size, or its maximum size if it is chunked. `expects` is true if
+        the client waits for 100 (Continue) before it sends the body.
         """
 
     def request(
         self, method: bytes, target: bytes, headers: list[Field], fields: Fields,
-        body: bytes, alive: bool,  # noqa: FBT001 - the hot path passes it by position
+        body: bytes, alive: bool,  # noqa: FBT001 - positional for speed
     ) -> None:  # fmt: skip
-        """Take a complete request. `alive`: another one may follow."""
+        """Handle a complete request. `alive` is true if another request may follow."""
 
     def refused(self, reply: Reply) -> None:
-        """Send `reply` after the answers that are still due; there will be no more calls."""
+        """Send the error `reply` after all pending responses. No further callbacks follow."""
 
 
 class _StopError(Exception):
-    """Stops llhttp within its input; why is in the request parser already."""
+    """Raised in a callback to stop llhttp. The reason is already stored in the request parser."""
 
 
 class _Nobody:
-    """Whom a request parser tells once it is closed."""
+    """No-op receiver of a closed parser."""
 
     def head(self, *_: object, **__: object) -> None:
         pass
@@ -137,7 +141,7 @@ _NO_FIELDS: Final = sort_fields(())
 
 
 class RequestParser:
-    """One connection's requests, one after the other."""
+    """Incremental parser for the requests of one connection."""
 
     log = Logger()
 
@@ -147,47 +151,45 @@ class RequestParser:
     ) -> None:  # fmt: skip
         self.stage = Stage.BETWEEN
         self.old_version = False
-        """Whether the request that was read last came as HTTP/1.0."""
+        """Whether the most recent request is HTTP/1.0."""
         self.is_full = False
-        """Set by the receiver: nothing is taken behind the request that it is given, for now."""
+        """Set by the receiver to pause parsing after the current request."""
         self.body_bytes = 0
-        """What came of the body that is being read."""
+        """Bytes received of the current body."""
         self._limits = limits
         self._receiver = receiver
         self._stream_body = stream_body
-        self._upload: Upload | None = (
-            None  # where the body that is being read goes, if it is streamed
-        )
+        self._upload: Upload | None = None  # destination of the current body, if it is streamed
         self._buffered_bytes_max = min(SLICE_BYTES, limits.body_bytes_max)
         self._parser = _parser(self)
         self._always_measure = limits.head_bytes_max < SLICE_BYTES
         self._refusal: Reply | None = None
         self._method = b"POST"
-        self._headers: list[Field] = []  # of the head, or the trailers, that are being read
+        self._headers: list[Field] = []  # headers or trailers being parsed
         self._head: list[Field] = []
         self._sorted: list[Field] = []
         self._fields = sort_fields(self._sorted)
-        self._body = b""  # of the request that is being read: its first piece
-        self._grown: bytearray | None = None  # all of its pieces, if there are more
-        self._raw = b""  # the head that is being read, as it came
-        self._head_seen = b""  # the last one that was found to be a head
-        self._known = b""  # that of the last request, if llhttp need not read it again
+        self._body = b""  # first chunk of the current body
+        self._grown: bytearray | None = None  # the body so far, if it has several chunks
+        self._raw = b""  # raw bytes of the head being parsed
+        self._head_seen = b""  # the last head whose terminator was verified
+        self._known = b""  # the previous request's head, if its parse can be reused
         self._around_key: tuple[bytes, bytes, int] | None = None  # see `_split`
-        self._tail = b""  # the last three bytes of a chunked body, which may begin its end
-        self._grown_bytes = 0  # what a chunked body had when it last grew
-        self._still_from = 0  # what had come by then
-        self._seen_bytes = 0  # of a request that is not complete, or of empty lines before it
+        self._tail = b""  # last three bytes of a chunked body, to find a split terminator
+        self._grown_bytes = 0  # size of the chunked body when it last grew
+        self._still_from = 0  # `_seen_bytes` at that moment
+        self._seen_bytes = 0  # input of the incomplete request, or of empty lines before it
         self._target = b""
-        self._line_read = False  # so that llhttp reads the rest of the head
-        self._lenient = False  # whether llhttp is, for the head that is being read
+        self._line_read = False  # if true, the rest of the head goes to llhttp
+        self._lenient = False  # whether llhttp is in lenient mode for the current head
         self.on_message_begin()
         self.stage = Stage.BETWEEN
 
     def feed(self, data: bytes) -> int:
-        """Take at most `SLICE_BYTES` of input, and tell the receiver what they complete.
+        """Parse at most `SLICE_BYTES` of input and invoke the receiver's callbacks.
 
-        Returns how many bytes were taken or dropped: all of them, unless the receiver `is_full`.
-        Never raises: what is wrong with the bytes becomes one call of ``receiver.refused``.
+        Returns the number of bytes consumed or dropped, which is all of them unless `is_full` is
+        set. Never raises: invalid input results in one call of ``receiver.refused``.
         """
         start, size = 0, len(data)
         while start < size and not self.is_full:
@@ -195,7 +197,7 @@ class RequestParser:
             if stage is Stage.BODY:
                 piece = self._body_piece(data, start)
             elif stage is Stage.BETWEEN and not self._raw:
-                # Mostly this is a whole head; `_raw` is then the piece, without a copy.
+                # This is usually a complete head, which `_raw` then references without a copy.
                 end = data.find(END, start)
                 piece = data[start : end + 4] if end >= 0 else data[start:]
                 if self._known and (taken := self._take_known(piece, data, start + len(piece))):
@@ -237,19 +239,20 @@ class RequestParser:
             self._upload.flush()
 
     def _be_lenient(self, new_bytes: int) -> None:
-        """Have llhttp take control characters in values, and refuse at once what else it would take then."""
+        """Let llhttp accept control characters in values, but reject its other leniencies here."""
         if not self._lenient:
             self._lenient = True
             self._parser.set_dangerous_leniencies(lenient_headers=True)
-        # What came before was looked at; a CR at the end may have its LF still to come.
+        # Earlier bytes are already checked. A trailing CR may get its LF in the next read.
         new = self._raw[-new_bytes - 3 :]
         flaw = lenient_flaw(new.removeprefix(b"\n").removesuffix(b"\r"))
         if flaw:
             self.refuse(problems.problem_reply(problems.BAD_REQUEST, flaw))
 
     def _behind_line(self) -> bytes:
-        """Read the request line, if all of it is there. Returns what llhttp is to read then, or nothing."""
-        raw = self._raw = self._raw.lstrip(b"\r\n")  # RFC 9112 section 2.2, for any number of them
+        """Parse the request line if it is complete; return the bytes to feed to llhttp, if any."""
+        # RFC 9112 section 2.2: skip leading empty lines
+        raw = self._raw = self._raw.lstrip(b"\r\n")
         line = REQUEST_LINE.match(raw)
         if line is None:
             if raw:
@@ -269,9 +272,10 @@ class RequestParser:
         return b""
 
     def _take_known(self, head: bytes, data: bytes, start: int) -> int:
-        """Take a request whose head says what the last one's said, with its body from `start` on.
+        """Dispatch a request that repeats the previous head; its body begins at `start`.
 
-        Returns where in `data` it ends; 0 if llhttp has to read it, or to wait for the rest of it.
+        Returns the request's end offset in `data`, or 0 if the head differs or the body is
+        incomplete, in which case llhttp must parse it.
         """
         length = self._fields.length or 0
         end = start + length
@@ -287,12 +291,12 @@ class RequestParser:
             else:
                 body = data[start:end]
                 self._receiver.request(method, target, self._head, fields, body, True)
-        except Exception as error:  # noqa: BLE001 - loses this connection, as within llhttp's calls
+        except Exception as error:  # noqa: BLE001 - closes only this connection
             self._failed(error)
         return end
 
     def _knows(self, head: bytes) -> bool:
-        """Tell whether `head` differs from the known one in its key alone, which is then noted."""
+        """Update the cached head and return True if only the idempotency key has changed."""
         fields = self._fields
         if fields.key_place < 0 or self._always_measure or len(head) > KNOWN_BYTES_MAX:
             return False
@@ -313,10 +317,10 @@ class RequestParser:
         return True
 
     def _split(self) -> tuple[bytes, bytes, int]:
-        """Return what the known head has before and behind its key, and which field that is.
+        """Return the cached head's bytes before and after the key's value, and the header's index.
 
-        The name stands at the beginning of one line alone: a value has no line ends, and another
-        field of that name would be another key.
+        Only one line can start with the header's name: values contain no line breaks, and a second
+        header of that name would be a second key.
         """
         fields, known = self._fields, self._known
         field = name, value = fields.kept[fields.key_place]
@@ -326,7 +330,7 @@ class RequestParser:
         return known[:start], known[start + len(value) :], self._head.index(field)
 
     def _body_piece(self, data: bytes, start: int) -> bytes:
-        """Return what of `data` belongs to the body that is being read, or may end it."""
+        """Return the part of `data` from `start` up to the next possible end of the body."""
         fields = self._fields
         if fields.transfer is not None:
             piece = data[start : after_end(self._tail, data, start)]
@@ -337,18 +341,18 @@ class RequestParser:
         return piece
 
     def refuse(self, reply: Reply) -> None:
-        """Take nothing more, and have `reply` sent. Nothing happens after the first time."""
+        """Stop parsing and pass the error `reply` to the receiver. Later calls do nothing."""
         if self.stage is not Stage.REFUSED:
             self.stage = Stage.REFUSED
-            self._body, self._grown = b"", None  # nobody counts it any more
+            self._body, self._grown = b"", None  # the budget no longer counts these
             self._receiver.refused(reply)
 
     @property
     def asked(self) -> tuple[bytes, bytes, list[Field]]:
-        """What is known of the last request, for its refusal: method, target and header fields.
+        """The method, target and headers known so far of the last request, for its error response.
 
-        Before the end of its head the method is HEAD, whose answer has no body, or else POST: that
-        is what browsers send.
+        While the head is incomplete, the method is HEAD if the input starts with it (the response
+        then has no body), and otherwise POST, which is what browsers send.
         """
         if not self._raw:
             return self._method, self._target, self._head
@@ -356,24 +360,25 @@ class RequestParser:
         return b"HEAD" if bodiless else b"POST", self._target, self._headers
 
     def end(self) -> None:
-        """Take nothing more."""
+        """Stop parsing and drop all further input."""
         if self.stage is not Stage.REFUSED:
             self.stage = Stage.ENDED
 
     def tunnel(self, upload: Upload) -> None:
-        """Pass all input behind the request that was just read to `upload`, unparsed."""
+        """Pass all input after the request that was just read to `upload`, unparsed."""
         self.stage = Stage.TUNNEL
         self._upload = upload
 
     def discard(self) -> None:
-        """Drop the rest of a streamed body, and all input behind it."""
+        """Drop the rest of a streamed body, and all input after it."""
         self.stage = Stage.REFUSED
         self._upload = None
 
     def close(self) -> None:
-        """Let go of all that came, of the parser and of the receiver; there is nothing more to do.
+        """Release all buffers, the llhttp parser and the receiver.
 
-        Those two hold this object, too. Such cycles are searched for too seldom to wait for it.
+        The last two refer back to this object, and the cyclic garbage collector runs too rarely to
+        rely on.
         """
         self.stage = Stage.REFUSED
         self._parser = None
@@ -383,7 +388,7 @@ class RequestParser:
         self._head, self._headers, self._sorted = [], [], []
         self._fields = _NO_FIELDS
 
-    # --- llhttp's calls ------------------------------------------------------------------------
+    # --- llhttp callbacks -------------------------------------------------------------------------
 
     def on_message_begin(self) -> None:
         """Start a request."""
@@ -395,11 +400,11 @@ class RequestParser:
         self.body_bytes = 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Add a header field, or a trailer to a list that goes nowhere."""
+        """Collect a header or a trailer. Trailers are validated later and then discarded."""
         self._headers.append((name, value.rstrip()))
 
     def on_headers_complete(self) -> None:
-        """Check what llhttp does not, and announce the body."""
+        """Apply the checks that llhttp lacks, and pass the head to the receiver."""
         parser = self._parser
         headers = self._head = self._headers
         method = self._method
@@ -424,7 +429,7 @@ class RequestParser:
             self._check_target(method)
             self._target, self._head = from_absolute(self._target, headers)
             headers = self._head
-        if headers != self._sorted:  # a connection's requests mostly have the same fields
+        if headers != self._sorted:  # a connection's requests usually repeat their headers
             self._fields = sort_next(self._fields, self._sorted, headers)
             self._sorted = headers
         fields = self._fields
@@ -448,10 +453,10 @@ class RequestParser:
             raise _StopError
 
     def on_body(self, data: bytes) -> None:
-        """Add a part of the body; most bodies come in one.
+        """Append a chunk of the body. Most bodies arrive in a single chunk.
 
-        Not one object for each part: of two bytes, which a chunk may have, it would take 40 times
-        what is counted of it.
+        Chunks are joined in one buffer: as a separate object, a two-byte chunk would use 40 times
+        the memory that the budget counts for it.
         """
         if self._upload is not None:
             self._upload.append(data)
@@ -470,9 +475,9 @@ class RequestParser:
             self._stop(problems.BODY_TOO_LARGE, f"over {self._limits.body_bytes_max} bytes")
 
     def on_message_complete(self) -> None:
-        """Hand the request on."""
+        """Pass the complete request to the receiver."""
         if self._upgrading:
-            return  # llhttp skips the body of an upgrade; `_after_upgrade` reads it after all
+            return  # llhttp skips the body of an upgrade request; `_after_upgrade` reads it
         if self._headers:
             self._check_trailers(self._headers)
         self.stage = Stage.BETWEEN if self._alive else Stage.ENDED
@@ -481,7 +486,8 @@ class RequestParser:
             upload, self._upload = self._upload, None
             upload.finish()
             return
-        body, self._body = self._body, b""  # the receiver's alone: not counted once it is answered
+        # Keep no reference: the budget stops counting the body once the request is answered.
+        body, self._body = self._body, b""
         if self._grown is not None:
             body, self._grown = bytes(self._grown), None
         self._receiver.request(
@@ -511,7 +517,7 @@ class RequestParser:
         return length
 
     def _without_line(self, raw: bytes) -> None:
-        """Wait for the rest of a request line, or refuse what will never be one."""
+        """Wait for the rest of the request line, or reject input that cannot become one."""
         self._target = b""
         flaw = line_flaw(raw)
         line_bytes = len(raw.partition(b"\n")[0])
@@ -524,7 +530,7 @@ class RequestParser:
             self.refuse(problems.problem_reply(problems.BAD_REQUEST, flaw))
 
     def _check_target(self, method: bytes) -> None:
-        """Refuse a target that begins with no slash and has none of the other forms."""
+        """Reject a target without a leading slash unless it has another valid form."""
         if method != b"CONNECT" and not is_target(self._target):
             self._stop(
                 problems.BAD_REQUEST,
@@ -532,7 +538,7 @@ class RequestParser:
             )
 
     def _check_unusual(self, method: bytes, fields: Fields) -> bool:
-        """Refuse what llhttp lets pass; return whether 100 (Continue) is expected."""
+        """Reject invalid heads that llhttp accepts; return whether 100 (Continue) is expected."""
         if fields.flaw:
             self._stop(problems.BAD_REQUEST, fields.flaw)
         if fields.hosts > 1:
@@ -542,7 +548,7 @@ class RequestParser:
             )
         if fields.transfer is not None:
             self._tail, self._grown_bytes, self._still_from = b"", 0, 0
-            if self.old_version:  # RFC 9112 section 6.1: its framing is faulty
+            if self.old_version:  # RFC 9112 section 6.1: treat the framing as faulty
                 words = (
                     "Transfer-Encoding in an HTTP/1.0 request, which some servers do not look at"
                 )
@@ -552,10 +558,10 @@ class RequestParser:
         if method == b"CONNECT":
             self._alive = False
         if fields.upgrade and self._parser.should_upgrade():
-            # RFC 9110 section 7.8: an upgrade may be ignored. Clients that would like HTTP/2
-            # (curl, Java's) offer it with their first request, its body included.
+            # RFC 9110 section 7.8: an upgrade may be ignored. Clients that prefer HTTP/2 (curl,
+            # Java) offer the upgrade on their first request, which can have a body.
             self._upgrading = bool(fields.length) or fields.transfer is not None
-        # Any other expectation is for nobody here, and may be ignored (RFC 9110 section 10.1.1).
+        # Other expectations are unsupported and may be ignored (RFC 9110 section 10.1.1).
         if (
             fields.expect is None
             or self.old_version
@@ -565,7 +571,7 @@ class RequestParser:
         return bool(fields.length) or fields.transfer is not None
 
     def _measure(self, headers: list[Field]) -> None:
-        """Refuse a head over its bounds, measured as it stood on the wire."""
+        """Reject a head that exceeds the limit on wire size or on the number of headers."""
         head_bytes = sum(len(name) + len(value) + 4 for name, value in headers)
         if head_bytes + len(self._target) > self._limits.head_bytes_max:
             self._stop(problems.HEAD_TOO_LARGE, f"over {self._limits.head_bytes_max} bytes")
@@ -579,7 +585,7 @@ class RequestParser:
             self._stop(problems.HEAD_TOO_LARGE, "too many trailers")
 
     def _count(self, fed_bytes: int) -> None:
-        """Bound what a request that is not complete has taken of the input."""
+        """Count the input consumed by an incomplete request, and reject it if over the limit."""
         self._seen_bytes += fed_bytes
         seen_max = self._limits.head_bytes_max + SLICE_BYTES
         if self._raw:
@@ -596,7 +602,7 @@ class RequestParser:
             self._count_chunked(seen_max)
 
     def _count_chunked(self, seen_max: int) -> None:
-        """Bound the framing of a chunked body: all of it, and what comes behind the last chunk."""
+        """Limit a chunked body's framing overhead, in total and since the last body byte."""
         body_bytes = self.body_bytes
         if self._grown_bytes != body_bytes:
             self._grown_bytes = body_bytes
@@ -608,7 +614,7 @@ class RequestParser:
             self.refuse(problems.problem_reply(problems.BAD_REQUEST, "more framing than body"))
 
     def _stop(self, problem: problems.Problem, detail: str = "") -> Never:
-        """Refuse from within one of llhttp's calls."""
+        """Reject the request from within an llhttp callback."""
         self._refusal = problems.problem_reply(problem, detail)
         raise _StopError
 
@@ -623,16 +629,17 @@ class RequestParser:
             self.refuse(problems.problem_reply(problems.BAD_REQUEST, in_words(str(error))))
 
     def _failed(self, error: Exception) -> None:
-        """Say that there is a defect here, for which no producer can help; lose this connection."""
+        """Log an internal error, respond with 500 and close the connection."""
         failure = Failure(error)  # type: ignore[no-untyped-call]  # Twisted's
         self.log.failure("reading a request failed", failure=failure)
         self.refuse(problems.problem_reply(problems.INTERNAL))
 
     def _after_upgrade(self) -> None:
-        """Go on behind the head of a request to upgrade, which is answered as if it were none.
+        """Continue parsing after an Upgrade request's head, ignoring the upgrade.
 
-        llhttp expects another protocol there. A new parser is told of a head with the same
-        framing, of which nothing reaches the receiver, and then reads what follows.
+        llhttp expects another protocol at this point. A new parser is primed with a synthetic head
+        that has the same framing and is hidden from the receiver. It then parses the remaining
+        input.
         """
         if not self._upgrading:
             self._parser = _parser(self)
@@ -647,7 +654,7 @@ class RequestParser:
 
 
 def _parser(receiver: Any) -> Any:
-    """Return llhttp's parser, which takes blanks behind a chunk's size: some producers keep room for more digits."""
+    """Return an llhttp parser that allows spaces after a chunk size, which some clients pad."""
     parser = httptools.HttpRequestParser(receiver)
     parser.set_dangerous_leniencies(lenient_spaces_after_chunk_size=True)
     return parser
@@ -662,7 +669,7 @@ def _too_large(bytes_max: int) -> Reply:
 
 
 class _AfterHead:
-    """llhttp's calls for a request whose head is known already, and for all that follow it."""
+    """llhttp callbacks that skip the first, synthetic head and forward everything after it."""
 
     def __init__(self, request_parser: RequestParser) -> None:
         self._request_parser = request_parser

@@ -1,4 +1,4 @@
-"""What one connection asks of all of them together, and of who answers: ports for ``listener`` and ``Router``."""
+"""Interfaces through which a connection uses the listener and the router."""
 
 from __future__ import annotations
 
@@ -17,47 +17,49 @@ if TYPE_CHECKING:
 Shown: TypeAlias = (
     "Callable[[bytes, bytes, Sequence[Field], Reply], tuple[Reply, tuple[Field, ...]]]"
 )
-"""Takes a request's method, target and header fields, and an error's answer; returns what is sent, and more fields."""
+"""Adapts an error response for browsers. Takes the request's method, target and headers and the
+error response; returns the response to send and extra headers.
+"""
 
 
 class Answering(Protocol):
-    """Who answers requests."""
+    """The request router, as seen by the HTTP server."""
 
     at_head: Callable[..., Reply | None] | None
-    """The answer to a head alone, if there is one: None where no route has a door."""
+    """Admission check on a request head, which may return a rejection. None if no route has one."""
     shown: Shown | None
-    """How browsers are answered where something is wrong: None where no route cares."""
+    """Adapter of error responses for browsers. None if no route needs one."""
     streams_body: Callable[[bytes, bytes], bool] | None
     """Whether the handler for a method and target takes the body as a stream. None if no handler does."""
 
     def handle(self, request: Request) -> None:
-        """Have a request answered, at once or later."""
+        """Dispatch a request. The response may be sent immediately or later."""
 
     def refusal(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
-        """Return the answer that is certain before the body is read."""
+        """Return the rejection that can be determined before the body is read, if any."""
 
 
 class Shared(Answering, Protocol):
-    """What all connections share. Times are the reactor's clock in seconds, 0.5 s coarse."""
+    """State shared by all connections. Times are reactor seconds, updated every 0.5 s."""
 
     limits: WebLimits
     budget: Budget
     date: bytes
-    """The line of the ``Date`` field."""
+    """The current ``Date`` header line."""
     now_s: float
     idle_by_s: float
-    """When a connection that falls idle now is closed."""
+    """Deadline for a connection that becomes idle now."""
     answer_by_s: float
-    """When an answer that is due from now on is given up."""
+    """Deadline for the response to a request that completes now."""
     draining: bool
     requests: int
-    """How many were read, for the metrics."""
+    """Number of requests read, for metrics."""
 
     def soon(self, channel: Channel) -> None:
         """Call ``channel.turn()`` in the reactor's next turn."""
 
     def opened(self, channel: Channel) -> None:
-        """Watch a connection's deadline."""
+        """Register a connection, so that its deadline is enforced."""
 
     def closed(self, channel: Channel) -> None:
-        """Forget a connection."""
+        """Unregister a connection."""

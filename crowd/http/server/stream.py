@@ -1,16 +1,17 @@
 # ruff: noqa: N802 - Twisted's names
-"""Answers that go out in pieces, as they come from elsewhere, with back-pressure.
+"""Streamed responses with backpressure.
 
-Decides how an answer of unknown length is framed, when its source may go on, and when a
-reader has had long enough. Leaves a connection's order of answers to ``channel``, and where
-the pieces come from to whoever opened the stream.
+A stream frames a response of known or unknown length, pauses and resumes its `Source`, and sets the
+deadline for a slow client. ``crowd.http.server.channel`` orders a connection's responses.
 
-    ASKED -> READY -> LIVE -> LAST -> OVER   the head came, its turn came, the end came, all went out
-    any -> OVER                              cut short, or the reader went away
+    ASKED -> READY   the response head is available
+    READY -> LIVE    all earlier responses have been sent
+    LIVE -> LAST     the source has ended the body
+    LAST -> OVER     everything has been sent
+    any -> OVER      aborted, or the client disconnected
 
-Invariant: nothing of a body is asked of the source before LIVE, nor while what went out before
-has not been taken: a connection holds what its transport's buffer takes, 64 KiB and one piece
-more.
+Invariant: the source produces no body before LIVE, nor while the transport's buffer is full. A
+connection therefore buffers at most 64 KiB plus one chunk.
 """
 
 from __future__ import annotations
@@ -35,23 +36,23 @@ _UPGRADE: Final = b"Upgrade: websocket\r\nConnection: Upgrade\r\n\r\n"
 
 
 class Source(Protocol):
-    """Where the pieces of an answer come from, once its stream is LIVE."""
+    """The producer of a streamed response body."""
 
     def go(self) -> None:
-        """Begin to write the body."""
+        """Start writing the body. Called when the stream becomes LIVE."""
 
     def pauseProducing(self) -> None:
-        """Write nothing for now."""
+        """Stop writing until resumed."""
 
     def resumeProducing(self) -> None:
-        """Write again."""
+        """Resume writing."""
 
     def over(self, *, whole: bool) -> None:
-        """Take note that the stream ended; `whole`: everything went out. Once, and the last call."""
+        """Handle the end of the stream; `whole` is true if all was sent. Called once, and last."""
 
 
 class Phase(enum.Enum):
-    """How far a stream has come."""
+    """The state of a streamed response; the module docstring lists the transitions."""
 
     ASKED = enum.auto()
     READY = enum.auto()
@@ -61,16 +62,16 @@ class Phase(enum.Enum):
 
 
 class Stream:
-    """The answer in pieces to one request of a channel."""
+    """The streamed response to one request."""
 
     def __init__(self, request: Request, source: Source) -> None:
-        """Open the stream; the request's handler calls nothing else of the request from here on."""
+        """Attach the stream to `request`. The handler must then respond only through the stream."""
         self.may_idle = False
         """Set for a response that can be silent for long, so that no failing write reveals a closed client."""
         self._half_closed = False
         self._start: Callable[[], None] | None = None
         self.phase = Phase.ASKED
-        self.due_s = _INF  # when the reader is to have done something
+        self.due_s = _INF  # deadline for a slow or half-closed client
         self._request = request
         self._channel = request.connection
         self._source = source
@@ -79,11 +80,11 @@ class Stream:
         self._corked: list[bytes] | None = None
         request.stream = self
         if request.old_version:
-            # Its body may have to end with the connection, so that nothing may follow.
+            # An HTTP/1.0 body may be delimited by closing the connection, so no request may follow.
             request.keep_alive = False
             self._channel.last()
 
-    # --- The source's side ----------------------------------------------------------------------
+    # --- Called by the source ---------------------------------------------------------------------
 
     def when_first(self, start: Callable[[], None]) -> None:
         """Call `start` once all earlier requests of the connection have been answered.
@@ -96,7 +97,7 @@ class Stream:
             self.turn()
 
     def begin(self, head: AnswerHead) -> None:
-        """Send `head` when its turn has come."""
+        """Send the response head once all earlier responses have been sent."""
         if self.phase is not Phase.ASKED:
             return
         request = self._request
@@ -116,12 +117,12 @@ class Stream:
         self._channel.ready(request)
 
     def write(self, data: bytes) -> None:
-        """Send a piece of the body."""
+        """Send a chunk of the body."""
         if self.phase is Phase.LIVE:
             self._emit(b"%x\r\n%b\r\n" % (len(data), data) if self._chunked else data)
 
     def end(self) -> None:
-        """Take note that the body is whole."""
+        """Mark the body as complete."""
         if self.phase is Phase.LIVE:
             self.phase = Phase.LAST
             if self._chunked:
@@ -149,13 +150,13 @@ class Stream:
             self.cut()
 
     def cut(self) -> None:
-        """End the connection; the source hears nothing more."""
+        """Abort the connection, and end the stream as incomplete."""
         if self.phase is not Phase.OVER:
             self._close(whole=False)
             self._channel.abort()
 
     def reply(self, reply: Reply, extra: tuple[Field, ...] = ()) -> None:
-        """Send a whole answer instead."""
+        """Send a complete response instead of streaming, unless the stream has already begun."""
         if self.phase is Phase.ASKED:
             self.phase = Phase.OVER
             request = self._request
@@ -163,18 +164,19 @@ class Stream:
             request.reply(reply, extra)
             self._source.over(whole=True)
 
-    # --- The channel's side ---------------------------------------------------------------------
+    # --- Called by the channel --------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Send the head, and have the source write, if it is time for either.
+        """Advance the stream at the front of the queue: send the head and start the source.
 
-        Not while answers before this one fill the transport: over TLS that says so once, and would
-        take all that comes. When they are taken the channel calls again.
+        This waits while earlier responses fill the write buffer. A TLS transport signals a full
+        buffer only once, and would then buffer the whole body. The channel calls again when the
+        buffer has drained.
         """
         if self._start is not None and self.phase is Phase.ASKED:
             start, self._start = self._start, None
             start()
-            if not self._request.finished:  # a whole reply has given its share back
+            if not self._request.finished:  # a complete reply has already released its budget
                 self._channel.release(self._request)
         if self.phase is not Phase.READY:
             return
@@ -184,7 +186,8 @@ class Stream:
         self.phase = Phase.LIVE
         self.due_s = _INF
         self._channel.release(self._request)
-        # What is there already goes out with the head: most answers are one write.
+        # Send body data that is already available with the head, so that most responses take one
+        # write.
         self._corked = [self._head]
         self._source.go()
         corked, self._corked = self._corked, None
@@ -193,13 +196,13 @@ class Stream:
             self._finish()
 
     def pause(self) -> None:
-        """Have the source wait: the reader does not take what went out."""
+        """Pause the source and start the slow-client deadline: the write buffer is full."""
         self.due_s = self._channel.unread_until_s()
         if self.phase is Phase.LIVE:
             self._source.pauseProducing()
 
     def resume(self) -> None:
-        """Have the source go on: the reader took everything."""
+        """Resume the source, or finish the stream: the write buffer has drained."""
         self.due_s = _INF
         if self.phase is Phase.LIVE:
             self._source.resumeProducing()
@@ -213,7 +216,7 @@ class Stream:
             self.due_s = self._channel.gone_by_s()
 
     def lost(self) -> None:
-        """Take note that the reader is gone."""
+        """End the stream because the client has disconnected."""
         if self.phase is not Phase.OVER:
             if self.phase is Phase.ASKED or self.phase is Phase.READY:
                 self._channel.release(self._request)
@@ -228,7 +231,7 @@ class Stream:
             self._channel.pass_on(data)
 
     def _finish(self) -> None:
-        """End once all went out: what a slow reader has not taken counts as under way."""
+        """End the stream once the write buffer has drained. Until then it counts as in flight."""
         if self.phase is Phase.LAST and not self._channel.is_unread:
             self._close(whole=True)
             self._channel.ended(self._request)
@@ -237,5 +240,5 @@ class Stream:
         self.phase = Phase.OVER
         self._start = None
         self._request.finished = True
-        self._request.stream = None  # a cycle, with all that the source holds
+        self._request.stream = None  # break the reference cycle, which keeps the source alive
         self._source.over(whole=whole)

@@ -1,4 +1,4 @@
-"""Request-targets (RFC 9112 section 3.2). Pure."""
+"""Validation and normalization of request targets (RFC 9112 section 3.2). No I/O."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ _NAMES_NOTHING: Final = re.compile(rb"(?!\*\Z|[A-Za-z][A-Za-z0-9+.-]*://[^/?#]|h
 
 
 def is_target(target: bytes) -> bool:
-    """Tell whether `target`, which does not begin with a slash, has one of the other forms."""
+    """Return whether `target`, which has no leading slash, is in asterisk or absolute form."""
     return _NAMES_NOTHING.match(target) is None
 
 
 def from_absolute(target: bytes, headers: list[Field]) -> tuple[bytes, list[Field]]:
-    """Return an absolute target as a path and query, and `headers` with its authority as Host.
+    """Convert an absolute-form target to origin form, and put its authority in the Host header.
 
-    A server must accept the absolute form, and then believe it rather than Host (section
-    3.2.2). A Host that is none stays, to be refused: the request is invalid all the same (section
-    3.2). Where there is no Host, as in HTTP/1.0, it gets one. Any other target comes
-    back as it is, and one that is no URL of a host: with a user in it (RFC 9110 section 4.2.4),
-    or without a host. Nobody delivers those.
+    A server must accept the absolute form and prefer it to Host (section 3.2.2). An invalid Host is
+    kept so that the request is still rejected (section 3.2). A missing Host, as in HTTP/1.0, is
+    added.
+
+    Other targets are returned unchanged, including URLs without a host or with userinfo (RFC 9110
+    section 4.2.4). Those are not deliverable.
     """
     scheme, mark, rest = target.partition(b"://")
     if not mark or scheme.lower() not in (b"http", b"https"):
@@ -47,8 +48,8 @@ def from_absolute(target: bytes, headers: list[Field]) -> tuple[bytes, list[Fiel
 
 
 def is_deliverable(target: bytes) -> bool:
-    """Tell whether `target` can stand in the request line to a consumer.
+    """Return whether `target` can be used in the request line to a consumer.
 
-    ``*`` and an authority cannot: they name no path.
+    The asterisk and authority forms cannot, because they have no path.
     """
     return target[:1] == b"/"

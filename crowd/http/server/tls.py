@@ -1,9 +1,9 @@
 # ruff: noqa: N802 - Twisted's names
-"""TLS with producers: what this node shows of itself, and whom it asks to prove who he is.
+"""TLS for the producer ports: server certificate and optional client authentication.
 
-Decides versions (1.2 and 1.3), ciphers, and when the files are read: at the start and whenever the
-operator asks. New connections get what was read last; those that are there go on with what they began with. Files
-that are of no use change nothing. Leaves what a proven name may do to the handlers.
+TLS 1.2 and 1.3 are supported. The PEM files are read at startup and whenever the operator requests
+a reload. New connections use the latest context, and existing ones keep theirs. A reload with
+invalid files changes nothing. ``crowd.producers.door.certificates`` authorizes client certificates.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock
 
 FILE_BYTES_MAX: Final = 1 << 20
-"""A chain has some 10 KiB, and an authority of a producers' circle no more."""
+"""Maximum bytes read from a PEM file. A chain or a client CA bundle takes about 10 KiB."""
 
 CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
-"""Of TLS 1.2: those with forward secrecy and authenticated encryption. TLS 1.3 has no others."""
+"""TLS 1.2 ciphers with forward secrecy and authenticated encryption. TLS 1.3 has no others."""
 
 _KEY: Final = "node.tls.private_key"
 _CERTIFICATE: Final = "node.tls.certificate"
@@ -45,9 +45,10 @@ _AUTHORITY: Final = "node.tls.client_authority"
 
 
 class ProducerTLS:
-    """The TLS of the producers' ports. In the reactor's thread.
+    """Reloadable TLS context for the producer ports. Reactor thread only.
 
-    Raises ConfigurationError with every problem of the files. `wall` is the time in UTC.
+    The constructor raises ConfigurationError listing all problems in the files. `wall` returns the
+    current UTC time.
     """
 
     _log = Logger()
@@ -58,20 +59,20 @@ class ProducerTLS:
         wall: Callable[[], datetime],
         opened: Callable[[str], bytes] | None = None,
     ) -> None:
-        """Read the files; `opened` returns one's content, or raises OSError."""
+        """Load the files. `opened` returns the content of a path, or raises OSError."""
         self._files = files
         self._wall = wall
         self._opened = opened or read_file
         self.contents: dict[str, bytes] = {}
-        """What the files held that are in use, by their paths. One of them is a secret."""
+        """Contents of the files in use, by path. This includes the private key."""
         self.expires: datetime
-        """When the certificate ends that new connections are shown."""
+        """Expiry time of the certificate presented to new connections."""
         self._context, self.expires = self._read(None)
         if self.expires <= wall():
             self._log.error("{key} has ended: producers refuse it", key=_CERTIFICATE)
 
     def again(self) -> None:
-        """Read the files again. A problem is logged, and the node goes on with what it has."""
+        """Reload the files. On error, log the problems and keep the current context."""
         try:
             context, expires = self._read(self._wall())
         except ConfigurationError as error:
@@ -95,26 +96,27 @@ class ProducerTLS:
         return read
 
     def accepting(self, factory: Any, clock: Clock) -> Any:
-        """Return a factory that does the accepting side of TLS around `factory`'s protocols."""
+        """Wrap `factory` in server-side TLS."""
         newest: Any = NewestContext(
             lambda: self._context
-        )  # what it implements zope.interface knows
+        )  # mypy cannot see the zope interfaces that it implements
         return _Factory(newest, False, factory, cast("Any", clock))
 
 
 class _Factory(TLSMemoryBIOFactory):
-    # Without Twisted's buffer in front: an answer is written whole, and would wait in it.
+    # Skip Twisted's write buffering: responses are written in one call, so it would only delay
+    # them.
     protocol = TLSMemoryBIOProtocol
 
     def buildProtocol(self, addr: Any) -> Any:
-        """Return None, which closes the connection, where the factory within takes none now."""
+        """Return a TLS protocol, or None if the inner factory refuses the connection."""
         wrapped = self.wrappedFactory.buildProtocol(addr)
         protocol: Any = self.protocol
         return None if wrapped is None else protocol(self, wrapped)
 
 
 def read_file(path: str) -> bytes:
-    """Return what a file holds, of which a sound one has all; raise OSError if it cannot be read."""
+    """Return up to `FILE_BYTES_MAX` bytes of a file. Raises OSError if it is unreadable."""
     with Path(path).open("rb") as opened:
         return opened.read(FILE_BYTES_MAX)
 
@@ -122,9 +124,10 @@ def read_file(path: str) -> bytes:
 def _read(
     files: ProducerPortTLS, now: datetime | None, opened: Callable[[str], bytes]
 ) -> tuple[SSL.Context, datetime]:
-    """Return a context, and when its certificate ends; it must not have ended by `now`.
+    """Return a TLS context and its certificate's expiry time.
 
-    Raises ConfigurationError with every problem.
+    If `now` is given, the certificate must be valid at that time. Raises ConfigurationError listing
+    all problems.
     """
     problems: list[str] = []
 
@@ -171,5 +174,5 @@ def _read(
 
 
 def _believe(_: Any, __: Any, ___: int, ____: int, ok: int) -> bool:
-    """Take OpenSSL's word: one who shows a certificate must show a good one."""
+    """Accept OpenSSL's result: a client certificate is optional, but must be valid if sent."""
     return bool(ok)

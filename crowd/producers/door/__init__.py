@@ -1,1 +1,1 @@
-"""The front door of a route: who may post there, and what. Pure."""
+"""Admission checks of a route: authentication, CORS, validation and rate limits. No I/O."""

@@ -1,4 +1,4 @@
-"""What a request shows to a door, and what the door says to it, as values."""
+"""Input and result types of the admission checks."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ def _no_certificate() -> None:
 
 
 class Asked(msgspec.Struct, frozen=True, gc=False):
-    """A request at the door. ``headers`` are those that would travel on, in their order.
+    """A request as seen by the admission checks.
 
-    ``client`` is the producer's address. ``certificate`` returns the names in the certificate
-    that its connection showed (`crowd.http.server.proof`), or None without one. ``wall_s`` is the wall clock since 1970, which
-    producers' timestamps are compared with; ``now_s`` is monotonic. ``found`` outlives the request:
-    a connection's next ones have it too while their header fields are the same but for the value
-    of an Idempotency-Key. Who looks at nothing else may keep there what it found, under itself and
-    alone. ``over_tls``: its connection has TLS, here or at a balancer that says so.
+    - `headers`: the end-to-end headers, in their original order.
+    - `client`: the producer's address.
+    - `wall_s`: Unix time, for checking producers' timestamps. `now_s` is monotonic.
+    - `certificate`: returns the names in the client certificate (`crowd.http.server.proof`), or
+      None if there is no certificate.
+    - `found`: a cache shared by a connection's consecutive requests while their headers differ only
+      in the Idempotency-Key value. A check that depends only on the other headers may store its
+      result there, keyed by itself, as the sole entry.
+    - `over_tls`: the client used TLS, to this node or to a load balancer that reports it.
     """
 
     method: bytes
@@ -41,17 +44,17 @@ class Asked(msgspec.Struct, frozen=True, gc=False):
     over_tls: bool = False
 
     def values(self, lowered: bytes) -> list[bytes]:
-        """Return the values of the fields with a name, given in lower case."""
+        """Return the values of all headers whose lower-case name is `lowered`."""
         return [value for name, value in self.headers if name.lower() == lowered]
 
     def media_type(self) -> bytes:
-        """Return the body's type in small letters, without parameters; empty if it is not one."""
+        """Return the lower-case media type, or empty bytes unless there is one Content-Type."""
         values = self.values(b"content-type")
         return values[0].partition(b";")[0].strip().lower() if len(values) == 1 else b""
 
 
 class Reason(enum.Enum):
-    """Why a request may not pass. The value is its problem's name, and its metric's label."""
+    """Reason for rejecting a request. The value is the problem name and the metric label."""
 
     NO_CREDENTIAL = "no-credential"
     UNKNOWN_CREDENTIAL = "unknown-credential"
@@ -69,11 +72,11 @@ class Reason(enum.Enum):
 
 
 class Refused(msgspec.Struct, frozen=True, gc=False):
-    """A request may not pass.
+    """Verdict that rejects a request.
 
-    ``detail`` helps who made a mistake; nothing in it tells one wrong guess from another.
-    ``facts`` are the problem's further members, ``headers`` the answer's further fields.
-    ``absent``: no proof of that kind was shown at all.
+    `detail` helps the client fix a mistake, but never distinguishes one wrong guess at a credential
+    from another. `facts` are extension members of the problem document, and `headers` are extra
+    response headers. `absent` means that no credential of this type was presented.
     """
 
     reason: Reason
@@ -85,18 +88,20 @@ class Refused(msgspec.Struct, frozen=True, gc=False):
 
 
 class KnownProducer(msgspec.Struct, frozen=True, gc=False):
-    """Who posts, by what it showed: ``name``, and the ``headers`` without what was meant for us."""
+    """An authenticated producer's `name`, and the request's `headers` without crowd's API key."""
 
     name: str
     headers: list[Field]
 
 
 class Admitted(msgspec.Struct, frozen=True, gc=False):
-    """A request may pass. ``credential`` is the name of who posts, empty where nobody asks.
+    """Verdict that admits a request.
 
-    ``headers`` are those that travel on; ``answer`` are further fields of whatever is answered.
-    ``elements`` are its messages, if it is many. ``events`` are the sources and ids of the events
-    that it is, one for each message, where those are their idempotency keys.
+    - `credential`: the producer's name, or empty if the route has no authentication.
+    - `headers`: the request headers to forward.
+    - `answer`: extra headers for any response to the request.
+    - `elements`: the messages of a bulk request.
+    - `events`: the CloudEvent source and id of each message, if those serve as idempotency keys.
     """
 
     credential: str

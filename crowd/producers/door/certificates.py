@@ -1,7 +1,7 @@
-"""Certificates that producers show in their TLS handshake: whose they are. Pure.
+"""Producer authentication by TLS client certificate. No I/O.
 
-That a certificate is good, and of an authority that is trusted for producers, was decided in the
-handshake. Here its names are compared with those of the route's producers.
+The handshake has already verified the certificate against the trusted client CA. This module
+matches its names against those configured for the route's producers.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ _OTHER = Refused(Reason.CERTIFICATE, "the certificate is not one of this route's
 
 
 class Certificates:
-    """The producers of one route, by the names in their certificates."""
+    """Authenticator that maps certificate names to the producers of one route."""
 
     def __init__(self, policies: Iterable[CertificatePolicy]) -> None:
         self._producers = {name: policy.name for policy in policies for name in policy.names}
 
     def known(self, asked: Asked) -> KnownProducer | Refused:
-        """Return whose certificate a request's connection has."""
+        """Identify the producer by the connection's client certificate, or reject the request."""
         names = asked.certificate()
         if names is None:
             return _NONE

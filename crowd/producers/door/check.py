@@ -1,8 +1,8 @@
-"""What the bodies of one route's requests are checked for, and what is read of them. Pure.
+"""Body checks of one route: bulk splitting, validation and CloudEvent identities. No I/O.
 
-Decides which checks cost little, and so may be made while all wait, by what there is to read once
-it is decoded. The others are made elsewhere (``crowd/producers/checks``), by the same code: what goes there
-and comes back are the values here.
+A check that is cheap, judged by the decoded body size, runs in the reactor. Otherwise the same code
+runs in a helper process (``crowd.producers.checks``), and the types here describe its input and
+result.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.config.policy import ContentPolicy  # noqa: TC001 - decoded by it
+from crowd.config.policy import ContentPolicy  # noqa: TC001 - msgspec needs it at runtime
 from crowd.model.cloudevent import EVENT
 from crowd.producers.door.asked import Asked, Field, Reason, Refused
 from crowd.producers.door.content import Content, decoded
@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from crowd.config.policy import Policy
 
 SMALL_BYTES: Final = 16 * 1024
-"""Of a body, decoded: the worst JSON takes some 4 ms for it, and ordinary JSON a tenth of one."""
+"""Largest decoded body checked in the reactor. Worst-case JSON takes about 4 ms, typical JSON 0.1
+ms.
+"""
 
 _LOOKED_AT: Final = frozenset({
     b"content-type", b"content-encoding", b"idempotency-key",
@@ -33,7 +35,7 @@ _LOOKED_AT: Final = frozenset({
 
 
 class BodyQuestions(msgspec.Struct, frozen=True):
-    """What a route wants to know of a body."""
+    """The settings of a route that determine how its bodies are checked."""
 
     content: ContentPolicy | None
     many: bool
@@ -42,25 +44,25 @@ class BodyQuestions(msgspec.Struct, frozen=True):
 
 
 class CheckedBody(msgspec.Struct, frozen=True, gc=False):
-    """What a body is: its messages, if it is many, and the names of the events that they are."""
+    """Result of a passed body check: the bulk elements, if any, and the CloudEvent identities."""
 
     elements: Elements | None = None
     events: Sequence[tuple[bytes, bytes]] = ()
 
 
 def wanted(policy: Policy) -> BodyQuestions:
-    """Return what a policy wants to know."""
+    """Extract the body check settings from a route's policy."""
     by_event = policy.idempotency == "event"
     return BodyQuestions(policy.content, policy.many, by_event, policy.decoded_bytes_max)
 
 
 def about_body(asked: Asked) -> list[Field]:
-    """Return those fields of a request that say something of its body."""
+    """Return the request headers that a body check reads."""
     return [field for field in asked.headers if field[0].lower() in _LOOKED_AT]
 
 
 class Check:
-    """Checks bodies. Raises ValueError for a schema that is none."""
+    """Compiled body check. The constructor raises ValueError for an invalid schema."""
 
     def __init__(self, wanted: BodyQuestions) -> None:
         self.wanted = wanted
@@ -68,7 +70,7 @@ class Check:
         self._many = Many(wanted.decoded_bytes_max) if wanted.many else None
 
     def is_small(self, asked: Asked) -> bool:
-        """Tell whether a check costs little; if in doubt, it does not."""
+        """Return whether checking this body is certain to be cheap enough for the reactor."""
         wanted = self.wanted
         reads_all = wanted.content is not None and wanted.content.json
         if not (reads_all or wanted.many or wanted.by_event):
@@ -81,7 +83,7 @@ class Check:
         return not (isinstance(body, Refused) and body.reason is Reason.BODY)
 
     def look(self, asked: Asked) -> CheckedBody | Refused:
-        """Return what a request's body is, or why it may not pass."""
+        """Split and validate the request's body; return the result or a rejection."""
         elements = None if self._many is None else self._many.elements(asked)
         if isinstance(elements, Refused):
             return elements

@@ -1,7 +1,7 @@
-"""What may be posted at a route: types, JSON, a schema, sizes. Pure.
+"""Content validation for a route. No I/O.
 
-Decides what of a body is looked at, and in which order: sizes, type, coding, JSON, schema.
-The body itself is stored as it came, whatever was found (I9).
+The checks run in this order: sizes, Content-Type, Content-Encoding, JSON syntax, JSON Schema. They
+never modify the body, which is stored as received (I9).
 """
 
 from __future__ import annotations
@@ -22,14 +22,16 @@ if TYPE_CHECKING:
     from crowd.producers.door.asked import Asked, Field
 
 _MARK: Final = b"\xef\xbb\xbf"
-"""A byte order mark, with which some programs begin JSON; a reader may ignore it (RFC 8259 section 8.1)."""
+"""UTF-8 byte order mark, which some programs put before JSON. Parsers may ignore it (RFC 8259
+section 8.1).
+"""
 
 _WORDS_MAX: Final = 80
-"""Characters of what a producer sent that an answer repeats."""
+"""Maximum length of client input that an error response quotes."""
 
 
 class Content:
-    """What one route takes. Raises ValueError if its schema is none."""
+    """Content validator of one route. The constructor raises ValueError for an invalid schema."""
 
     def __init__(self, policy: ContentPolicy) -> None:
         self._policy = policy
@@ -42,7 +44,7 @@ class Content:
         )
 
     def head(self, headers: Sequence[Field], body_bytes: int) -> Refused | None:
-        """Return why a request is refused for its head and its body's size, or None."""
+        """Check the route's limits on body size and headers; return a rejection or None."""
         policy = self._policy
         if body_bytes > policy.body_bytes_max:
             return Refused(Reason.BODY, f"over {policy.body_bytes_max} bytes on this route")
@@ -54,15 +56,15 @@ class Content:
         return None
 
     def takes_type(self, asked: Asked) -> Refused | None:
-        """Return why a whole request is refused for its type, or None."""
+        """Check the Content-Type of a complete request. A DELETE without a body is exempt."""
         return None if _says_all(asked) else self.type(asked)
 
     def body(self, asked: Asked) -> Refused | None:
-        """Return why a request of one message is refused for what it posts, or None."""
+        """Validate the body of a single-message request; return a rejection or None."""
         return None if _says_all(asked) or not self._policy.json else self._document(asked)
 
     def elements(self, bodies: Iterable[msgspec.Raw]) -> Refused | None:
-        """Return why a request of many messages is refused, or None: each is looked at."""
+        """Validate each element of a bulk request; return the first rejection, or None."""
         policy = self._policy
         if not policy.json:
             return None
@@ -81,7 +83,7 @@ class Content:
         return None
 
     def type(self, asked: Asked) -> Refused | None:
-        """Return why a request is refused for its type, or None."""
+        """Check the Content-Type against the allowed types; return a rejection or None."""
         if not self._types:
             return None
         named = asked.media_type()
@@ -115,14 +117,14 @@ class Content:
 
 
 def _says_all(asked: Asked) -> bool:
-    """Tell whether a request says all with its target."""
+    """Return whether the request is a DELETE without a body, which has no content to validate."""
     return not asked.body and asked.method == b"DELETE"
 
 
 def decoded(asked: Asked, bytes_max: int) -> bytes | Refused:
-    """Return a request's body without its coding and a byte order mark, or why that cannot be.
+    """Return the body, decompressed and without a byte order mark, or a rejection.
 
-    `bytes_max` bounds one that has a coding.
+    `bytes_max` limits the decompressed size. It does not apply to an uncompressed body.
     """
     coding = b", ".join(asked.values(b"content-encoding")).strip().lower()
     if not coding or coding == b"identity":
@@ -144,7 +146,7 @@ def decoded(asked: Asked, bytes_max: int) -> bytes | Refused:
 def refused_as_malformed(
     error: NotJsonError, body: bytes, facts: tuple[tuple[str, int], ...] = ()
 ) -> Refused:
-    """Return the refusal of a body that is no JSON, with the place and further `facts`."""
+    """Return the rejection for invalid JSON, with the error's location and extra `facts`."""
     if error.offset is None:
         return Refused(Reason.MALFORMED, f"the body is not JSON: {error.words}", facts=facts)
     line, column = line_and_column(body, error.offset)

@@ -1,9 +1,8 @@
-"""Whether a body is JSON (RFC 8259), and where it is not. Pure.
+"""Strict JSON validation (RFC 8259) with error locations. No I/O.
 
-What is refused is what readers of JSON take differently, so that consumers see what was
-checked: NaN and Infinity, a lone half of a surrogate pair, a number beyond
-what a double holds, nesting beyond a bound, and, unless told otherwise, a name twice in one
-object, of which one reader takes the first and another the last.
+Constructs on which JSON parsers disagree are rejected, so that consumers see the value that was
+validated: NaN and Infinity, lone surrogates, numbers outside the range of a double, excessive
+nesting and, by default, duplicate object keys (some parsers keep the first, others the last).
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ import msgspec
 _PLACE = re.compile(r" ?\(byte (\d+)\)$")
 _TOO_LARGE: Final = "Number out of range"
 
-# A number that a double does not hold has one of these two forms: 199 digits and e99 are below
-# 1e298, and it holds 1e308.
+# A number that overflows a double has at least 200 digits or a three-digit exponent: 199 digits
+# with e99 stay below 1e298, and a double holds 1e308.
 _FORM: Final = bytes.maketrans(b"123456789E", b"000000000e")
 _DIGITS: Final = b"0" * 200
 _EXPONENT: Final = b"0e000"
 
 
 class NotJsonError(Exception):
-    """A body is no JSON, or not such as is taken. ``offset`` is the byte where, if it is known."""
+    """The body is not acceptable JSON. `offset` is the error's byte offset, if known."""
 
     def __init__(self, words: str, offset: int | None = None) -> None:
         super().__init__(words)
@@ -35,13 +34,13 @@ class NotJsonError(Exception):
 
 
 class _TwiceError(Exception):
-    """A name stands twice in an object."""
+    """An object has a duplicate key."""
 
 
 def read_json(body: bytes, *, depth: int, unique: bool) -> Any:
-    """Return the value that `body` holds, at most `depth` arrays and objects deep.
+    """Parse `body`, allowing arrays and objects to nest at most `depth` levels.
 
-    `unique`: no object has a name twice. Raises NotJsonError.
+    If `unique` is true, duplicate object keys are rejected. Raises NotJsonError.
     """
     try:
         value = _value(body, unique=unique)
@@ -54,8 +53,8 @@ def read_json(body: bytes, *, depth: int, unique: bool) -> Any:
     except _TwiceError as error:
         raise NotJsonError(f"an object has the name {_shown(str(error))} twice") from None
     except ValueError as error:
-        # msgspec takes nothing that the standard library does not; should it one day, who
-        # reads the message may not take it either.
+        # msgspec currently accepts nothing that the standard library rejects. If it ever does,
+        # reject the body, because the consumer's parser may fail on it too.
         raise NotJsonError(str(error)) from None
     if body.count(b"[") + body.count(b"{") > depth and _is_deeper(value, depth):
         raise NotJsonError(too_deep(depth))
@@ -63,13 +62,13 @@ def read_json(body: bytes, *, depth: int, unique: bool) -> Any:
 
 
 def line_and_column(body: bytes, offset: int) -> tuple[int, int]:
-    """Return where the byte at `offset` stands, both from 1, columns in bytes."""
+    """Return the 1-based line and column of the byte at `offset`. Columns count bytes."""
     before = body[:offset]
     return before.count(b"\n") + 1, offset - (before.rfind(b"\n") + 1) + 1
 
 
 def malformed(words: str, body: bytes) -> NotJsonError:
-    """Return the error that msgspec says in `words` of `body`."""
+    """Convert msgspec's error message `words` about `body` to a NotJsonError."""
     if "truncated" in words:
         try:
             body.decode("utf-8")
@@ -84,7 +83,7 @@ def malformed(words: str, body: bytes) -> NotJsonError:
 
 
 def not_utf8(body: bytes) -> NotJsonError:
-    """Return the error of a body that is not UTF-8, wherever that is."""
+    """Return the error for a body with invalid UTF-8 or a lone surrogate."""
     try:
         body.decode("utf-8")
     except UnicodeDecodeError as error:
@@ -96,15 +95,15 @@ def _value(body: bytes, *, unique: bool) -> Any:
     large = _may_be_large(body)
     if not unique and not large:
         return msgspec.json.decode(body)
-    # msgspec says whether it is JSON, and where not. The standard library, which takes more than
-    # JSON, makes the value, as it lets each object and number be looked at on the way.
+    # msgspec checks the syntax and locates errors. The standard library's parser is too lenient for
+    # that, but it builds the value because it has hooks for each object and number.
     _grammar(body)
     decoder = _EACH_NAME if not large else _EACH_NAME_AND_NUMBER if unique else _EACH_NUMBER
     return decoder.decode(body.decode("utf-8"))
 
 
 def _may_be_large(body: bytes) -> bool:
-    """Tell whether a body may have a number that a double does not hold; if in doubt, it may."""
+    """Return whether `body` may have a number that overflows a double. False positives are fine."""
     form = body.translate(_FORM, b"+")
     return _EXPONENT in form or _DIGITS in form
 
@@ -122,7 +121,7 @@ def _double(text: str) -> float:
 
 
 def _is_deeper(value: Any, depth: int) -> bool:
-    """Tell whether a value is nested deeper than `depth`, without recursion."""
+    """Return whether `value` is nested more than `depth` levels, without using recursion."""
     level = [value]
     for _ in range(depth + 1):
         inner: list[Any] = []
@@ -157,7 +156,7 @@ _EACH_NAME_AND_NUMBER: Final = json.JSONDecoder(
 
 
 def too_deep(depth: int) -> str:
-    """Return the words for a body that is nested deeper than that."""
+    """Return the error text for a body that is nested more than `depth` levels."""
     return f"it is nested more than {depth} deep"
 
 

@@ -1,7 +1,8 @@
-"""One route's door: what a request must show, in which order it is looked at. Pure.
+"""Admission of requests to one route: the checks and their order. No I/O.
 
-Decides who is let in and what travels on. Leaves each kind of proof to a module of its own,
-and the answers to ``crowd/producers``.
+The order is: rate limit by address, CORS, authentication, rate limit by producer, content. The
+verdict includes the headers to forward. Each authentication method has its own module, and
+``crowd.producers.route_doors`` turns rejections into HTTP responses.
 """
 
 from __future__ import annotations
@@ -25,8 +26,9 @@ if TYPE_CHECKING:
     from crowd.producers.door.signatures import Secrets
 
 EARLY_BYTES: Final = 16 * 1024
-"""A body above this is not read before its sender is known; smaller ones come with their head,
-and the connection stays open when they are refused."""
+"""Requests with larger bodies are checked before the body is read. Smaller bodies arrive with their
+head, and rejecting them afterwards keeps the connection open.
+"""
 
 
 _NO_PAGES: Final = Refused(Reason.FOREIGN_PAGE, "pages may not post to this route")
@@ -40,21 +42,21 @@ _UNASKABLE: Final = Refused(
 
 
 class Proofs(Protocol):
-    """One kind of proof of who posts."""
+    """One authentication method: API keys, client certificates or signatures."""
 
     def known(self, asked: Asked) -> KnownProducer | Refused:
-        """Return who a request is from, or why that is not known."""
+        """Return the authenticated producer, or a rejection."""
 
 
 class Door:
-    """Lets requests of one route pass, or says why not.
+    """The admission checks of one route.
 
-    A request whose body has at most ``unhurried_bytes`` need not be looked at before its body is
-    there. Raises ValueError for a policy that cannot be.
+    A request with a body of at most `unhurried_bytes` needs no check before its body has arrived.
+    The constructor raises ValueError for an invalid policy.
     """
 
     def __init__(self, policy: Policy, secrets: Secrets | None = None) -> None:
-        """Make the door of a policy; `secrets` are those of its signatures, if it asks for any."""
+        """Build the checks of `policy`. `secrets` is required if the policy verifies signatures."""
         self._any = policy.require == "any"
         self._keys = ProducerKeys(policy.keys, policy.key_from) if policy.keys else None
         self._origins = Origins(policy.cors, policy.methods) if policy.cors else None
@@ -70,7 +72,7 @@ class Door:
         certificates = Certificates(policy.certificates) if policy.certificates else None
         proofs = (self._keys, certificates, signatures)
         self._proofs: list[Proofs] = [each for each in proofs if each is not None]
-        # What a signature is of is a body, and who asks has none.
+        # Signatures cover a body, so they cannot authenticate a status query, which has none.
         self._askers = [each for each in self._proofs if each is not signatures]
         others = (self._origins, self._content, self._rate, certificates, signatures)
         of_body = policy.many or policy.idempotency == "event"
@@ -78,12 +80,12 @@ class Door:
         self._only_keys = None if looks_on else self._keys
 
     def admit(self, asked: Asked) -> Verdict:
-        """Return the verdict on a whole request."""
+        """Run all checks on a complete request."""
         known = self.enter(asked)
         return known if isinstance(known, Refused) else passed(known, self.check.look(asked))
 
     def enter(self, asked: Asked) -> Verdict:
-        """Return the verdict on a whole request as far as `check` has no part in it."""
+        """Run all checks on a complete request, except for the body check in `check`."""
         early = self._counted(asked)
         if early is not None:
             return early
@@ -100,9 +102,9 @@ class Door:
         return refused or Admitted(known.name, known.headers, answer)
 
     def admit_known(self, headers: list[Field], found: dict[object, Any]) -> Admitted | None:
-        """Return what `admit` does, if that follows from what was found of a connection's last request.
+        """Admit a request from the connection's cached API key lookup, if no other check applies.
 
-        `headers` and `found` are as in `Asked`. None: that has to be asked.
+        `headers` and `found` are as in `Asked`. Returns None if the full checks must run.
         """
         if self._only_keys is None:
             return None
@@ -110,9 +112,10 @@ class Door:
         return None if known is None else Admitted(known.name, known.headers)
 
     def admit_asker(self, asked: Asked) -> Verdict:
-        """Return the verdict on a request that asks for what was posted here.
+        """Check a request that queries the status of a message on this route.
 
-        Who may post may ask, and is counted alike; but by signatures alone nobody is known.
+        The credentials and rate limit are the same as for posting. A route that authenticates only
+        by signature rejects all queries.
         """
         early = self._counted(asked)
         if early is not None:
@@ -130,27 +133,27 @@ class Door:
 
     @property
     def asks_who(self) -> bool:
-        """Whether a request has to show who it is from."""
+        """Whether the route requires authentication."""
         return bool(self._proofs)
 
     @property
     def answers_browsers(self) -> bool:
-        """Whether a browser that asks first is answered."""
+        """Whether the route has a CORS policy, and so responds to preflights."""
         return self._origins is not None
 
     def preflight(self, headers: Sequence[Field]) -> tuple[Field, ...] | Refused:
-        """Return the fields of the answer to a browser that asks first, or why it is no."""
+        """Return the response headers for a CORS preflight, or a rejection."""
         return _NO_PAGES if self._origins is None else self._origins.preflight(headers)
 
     def shown(self, headers: Sequence[Field]) -> tuple[Field, ...]:
-        """Return the fields with which a browser shows an error's answer to its page."""
+        """Return the CORS headers for an error response to a request with `headers`."""
         return () if self._origins is None else self._origins.shown(headers)
 
     def at_head(self, asked: Asked, body_bytes: int | None, *, waits: bool) -> Refused | None:
-        """Return why a request cannot pass whatever its body is, or None.
+        """Return a rejection that the request head alone justifies, or None.
 
-        `body_bytes` is how long the body is, if that is told; `waits` says that it is only sent
-        if it is asked for. ``asked.body`` is not looked at.
+        `body_bytes` is the declared body size, if known. `waits` is true if the client awaits 100
+        (Continue). ``asked.body`` is ignored.
         """
         content = self._content
         if waits or body_bytes is None or body_bytes > EARLY_BYTES:
@@ -167,19 +170,19 @@ class Door:
             known = self._keys.known(asked)
             if isinstance(known, Refused):
                 return known
-        # A DELETE needs no type if its body turns out to be empty.
+        # A DELETE needs no Content-Type if its body turns out to be empty.
         if self._content is None or (asked.method == b"DELETE" and not body_bytes):
             return None
         return self._content.type(asked)
 
     def _counted(self, asked: Asked) -> Refused | None:
-        """Count a request by its address, which needs no proof: so guesses count, too."""
+        """Apply the per-address rate limit. It precedes authentication, so guesses count too."""
         if self._rate is None or not self._rate.by_address:
             return None
         return self._rate.take(neighbourhood(asked.client), asked.now_s)
 
     def _counted_by_name(self, asked: Asked, name: str) -> Refused | None:
-        """Count a request by who posts, once that is known."""
+        """Apply the per-producer rate limit, after authentication."""
         if self._rate is None or self._rate.by_address:
             return None
         return self._rate.take(name, asked.now_s)
@@ -192,7 +195,7 @@ class Door:
         )
 
     def _known(self, asked: Asked, proofs: Sequence[Proofs]) -> KnownProducer | Refused:
-        """Return who posts, by the first proof that has a name for it."""
+        """Authenticate by all or any of `proofs`. The first that succeeds names the producer."""
         if self._any:
             return self._known_by_any(asked, proofs)
         found: KnownProducer | None = None
@@ -200,7 +203,7 @@ class Door:
             known = each.known(asked)
             if isinstance(known, Refused):
                 return known
-            # Keys come first, and what they leave of the headers is what travels on.
+            # API keys come first, so the forwarded headers are those with the key removed.
             found = found or known
         return found or KnownProducer("", asked.headers)
 
@@ -213,14 +216,14 @@ class Door:
                     return known
                 return KnownProducer(known.name, self._keys.without_keys(known.headers))
             refusals.append(known)
-        # What could not be checked may be good in a moment; else what is wrong with what was shown
-        # says more than what was not shown.
+        # Prefer a temporary failure to check, because a retry may succeed. Next prefer a wrong
+        # credential, which is more informative than a missing one.
         refusals.sort(key=lambda each: (each.reason is not Reason.UNCHECKED, each.absent))
         return refusals[0] if refusals else KnownProducer("", asked.headers)
 
 
 def passed(known: Admitted, found: CheckedBody | Refused) -> Verdict:
-    """Return the verdict on a request that entered, by what its body was found to be."""
+    """Combine the verdict of `Door.enter` with the result of the body check."""
     if isinstance(found, Refused):
         return found
     return Admitted(known.credential, known.headers, known.answer, found.elements, found.events)

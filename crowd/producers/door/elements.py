@@ -1,11 +1,11 @@
-"""Many messages in one body: its elements, each as its bytes stood. Pure.
+"""Splitting of a bulk request body into messages. No I/O.
 
-Decides which bodies are many messages and where one ends. Nothing of an element is changed, nor
-read further than to its end: names twice, numbers beyond a double and escapes are its consumer's,
-unless ``content`` asks for more. What surrounds it (white space, commas, line ends) is nobody's.
+Supported formats are NDJSON (one value per line), a JSON array, and a CloudEvents batch (JSON
+format, section 4), which is also an array.
 
-NDJSON has one value a line; a JSON array and a batch of CloudEvents (its JSON format, section 4)
-are arrays.
+Each element keeps its exact bytes and is parsed only to find its end. Duplicate keys, oversized
+numbers and escapes are left to the consumer, unless the route's ``content`` policy checks them.
+Whitespace and separators between elements are dropped.
 """
 
 from __future__ import annotations
@@ -28,10 +28,12 @@ if TYPE_CHECKING:
     from crowd.producers.door.asked import Asked
 
 ELEMENTS_MAX: Final = 4_096
-"""Of one request: they are in one entry, whose work this bounds (`crowd.raft.proposer`)."""
+"""Maximum messages per request. They go into one log entry, so this limits the work per entry
+(`crowd.raft.proposer`).
+"""
 
 BYTES_MAX: Final = 1 << 20
-"""Of a body that is many messages: no entry would hold more of them."""
+"""Maximum size of a bulk body. A log entry could not hold more."""
 
 JSON: Final = b"application/json"
 _LINES: Final = frozenset({b"application/x-ndjson", b"application/ndjson", b"application/jsonl"})
@@ -43,12 +45,12 @@ _SPACES: Final = re.compile(r"[ \t\r\n]*")
 _DEPTH_WORDS: Final = 512
 _values_of: Final = msgspec.json.Decoder(Raw).decode_lines
 _elements_of: Final = msgspec.json.Decoder(list[Raw]).decode
-# Numbers stay text: a long one would take long to be a number.
+# Keep numbers as strings, because converting a very long one is slow.
 _value_at: Final = JSONDecoder(parse_int=str, parse_float=str, strict=False).raw_decode
 
 
 class NotElementsError(NotJsonError):
-    """What is no JSON: the element at ``index``, from 0, or what is none where one is expected."""
+    """Invalid JSON in a bulk body. `index` is the 0-based element, or None if outside of any."""
 
     def __init__(self, words: str, offset: int | None, index: int | None) -> None:
         super().__init__(words, offset)
@@ -56,27 +58,28 @@ class NotElementsError(NotJsonError):
 
 
 class TooManyError(Exception):
-    """There are more than `ELEMENTS_MAX`."""
+    """The body has more than `ELEMENTS_MAX` elements."""
 
 
 class Elements(msgspec.Struct, frozen=True, gc=False):
-    """A request's messages: their bodies, and the Content-Type of each."""
+    """The message bodies of a bulk request, and the Content-Type that they share."""
 
     bodies: Sequence[Raw]
     content_type: bytes
 
 
 class Many:
-    """Which requests of one route are many messages."""
+    """Detector and splitter of bulk requests for one route."""
 
     def __init__(self, bytes_max: int) -> None:
-        """Decode bodies up to `bytes_max`."""
+        """Limit decompressed bodies to `bytes_max`."""
         self._bytes_max = bytes_max
 
     def elements(self, asked: Asked) -> Elements | Refused | None:
-        """Return a request's elements, why it has none, or None if it is one message.
+        """Return the request's elements, a rejection, or None if it is a single message.
 
-        Whatever else has ``ce-specversion`` than a batch of events is one, and its body that one's data.
+        Unless it is a CloudEvents batch, a request with a ``ce-specversion`` header is a single
+        event whose body is the event's data.
         """
         media = asked.media_type()
         if media not in MANY or (media != EVENTS and asked.values(b"ce-specversion")):
@@ -93,7 +96,7 @@ class Many:
 
 
 def _split(media: bytes, body: bytes) -> Sequence[Raw] | Refused:
-    """Return what is one message each, or why a body is not such."""
+    """Split `body` according to its media type, or return a rejection."""
     if len(body) > BYTES_MAX:
         words = f"over {BYTES_MAX} bytes for many messages; split them over several requests"
         return Refused(Reason.BODY, words)
@@ -112,12 +115,12 @@ def _split(media: bytes, body: bytes) -> Sequence[Raw] | Refused:
 
 
 def split_lines(body: bytes) -> Sequence[Raw]:
-    """Return the value in each line of `body`; lines without one are passed over, and count.
+    """Return the JSON value on each line. Blank lines are skipped but count toward the limit.
 
-    Raises NotElementsError, and TooManyError.
+    Raises NotElementsError or TooManyError.
     """
     body = body.removesuffix(b"\n")
-    # Split and not counted: `bytes.count` looks at one byte after the other.
+    # Split instead of counting, because `bytes.count` scans byte by byte.
     lines = body.split(b"\n", ELEMENTS_MAX) if body else []
     if len(lines) > ELEMENTS_MAX:
         raise TooManyError
@@ -125,14 +128,15 @@ def split_lines(body: bytes) -> Sequence[Raw]:
         values = _values_of(body)
     except (RecursionError, UnicodeDecodeError, msgspec.MsgspecError):
         return _line_by_line(lines)
-    # Values may also share a line, or go over several. Only if each is a line is neither so.
+    # The decoder also accepts values that share a line or span lines. This comparison rules both
+    # out.
     if len(values) == len(lines) and body.isascii() and b"\n".join(values) == body:
         return values
     return _line_by_line(lines)
 
 
 def _line_by_line(lines: Sequence[bytes]) -> Sequence[Raw]:
-    """Do the same slowly: with blanks, and with an error's place."""
+    """Parse each line separately: the slow path, which handles whitespace and locates errors."""
     found: list[Raw] = []
     start = 0
     for line in lines:
@@ -145,7 +149,7 @@ def _line_by_line(lines: Sequence[bytes]) -> Sequence[Raw]:
 
 
 def _one(line: bytes, at: int, index: int) -> Raw:
-    """Return the one value of a line that begins at `at`."""
+    """Return the single JSON value in `line`, which starts at offset `at` of the body."""
     try:
         values = _values_of(line)
         line.decode("utf-8")
@@ -161,9 +165,9 @@ def _one(line: bytes, at: int, index: int) -> Raw:
 
 
 def split_array(body: bytes) -> Sequence[Raw]:
-    """Return each element of the array that `body` is.
+    """Return the raw elements of the JSON array in `body`.
 
-    Raises NotElementsError, and TooManyError.
+    Raises NotElementsError or TooManyError.
     """
     try:
         values = _elements_of(body)
@@ -190,14 +194,14 @@ def _placed(error: NotJsonError, at: int, index: int | None) -> NotElementsError
 
 
 def _index_at(body: bytes, offset: int) -> int | None:
-    """Return in which element of an array the byte at `offset` is, None if it is in none.
+    """Return the index of the array element that contains byte `offset`, or None if none does.
 
-    All before it is as it should be. Raises TooManyError.
+    The bytes before `offset` must be valid. Raises TooManyError.
     """
     opened = _ARRAY.match(body)
     if opened is None:
         return None
-    # Read as a text of as many letters, whatever it says, so that places are the same.
+    # Latin-1 maps each byte to one character, so offsets are preserved.
     text = body[:offset].decode("latin-1")
     at = opened.end()
     for index in range(ELEMENTS_MAX):
@@ -209,7 +213,8 @@ def _index_at(body: bytes, offset: int) -> int | None:
         end = _past_spaces(text, end)
         sign = text[end : end + 1]
         if sign != ",":
-            # Behind the array is something, or else the bad place was only known at its end.
+            # Either data follows the array, or the error was only detected at the end of this
+            # element.
             return None if sign == "]" and _past_spaces(text, end + 1) < len(text) else index
         at = end + 1
     raise TooManyError

@@ -1,12 +1,10 @@
-"""CloudEvents that are posted: what an event is called. Pure.
+"""Extraction of CloudEvent identities from requests. No I/O.
 
-Decides which requests are events, and reads their ``source`` and ``id``, which together name an
-event (CloudEvents 1.0.2, section 3.1): two that have both alike are the same event, whatever else
-they say.
+``source`` and ``id`` together identify an event (CloudEvents 1.0.2, section 3.1): two events that
+agree in both are duplicates, whatever else they contain.
 
-A request is an event in binary mode, with ``ce-`` fields (its HTTP binding, section 3.1), or in
-structured mode, or a batch of them. The fields' values are percent-encoded (3.1.3.2), and may stand
-in quotes.
+A request can be an event in binary mode, with ``ce-`` headers (HTTP binding, section 3.1), an event
+in structured mode, or a batch. Header values are percent-encoded (3.1.3.2) and may be quoted.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ EventName = tuple[bytes, bytes]
 
 
 class _Named(msgspec.Struct, gc=False):
-    """What of an event names it."""
+    """The identifying attributes of a structured-mode event."""
 
     source: _Text
     id: _Text
@@ -44,10 +42,10 @@ _name_of: Final = msgspec.json.Decoder(_Named).decode
 def event_names(
     asked: Asked, elements: Elements | None, bytes_max: int
 ) -> Sequence[EventName] | Refused:
-    """Return the names of the events that a request is: as many as it has messages, or none.
+    """Return the source and id of each message in the request; empty if it has no events.
 
-    A request under an Idempotency-Key is known by that. One that says to be an event and has no
-    name is refused. `bytes_max` bounds a body that is decoded.
+    The result is also empty if there is an Idempotency-Key, which takes precedence. An event
+    without a source or id is rejected. `bytes_max` limits the decompressed body.
     """
     if asked.values(b"idempotency-key"):
         return ()
@@ -73,7 +71,7 @@ def _of_batch(elements: Elements) -> Sequence[EventName] | Refused:
 
 
 def _structured(body: bytes | msgspec.Raw) -> EventName | str:
-    """Return the name of an event in JSON, or why it has none."""
+    """Return the source and id of a JSON-encoded event, or an error message."""
     try:
         named = _name_of(body)
         return named.source.encode("utf-8"), named.id.encode("utf-8")

@@ -1,11 +1,9 @@
-"""Which pages may post from a browser: CORS, as the Fetch standard has it (section 3.2). Pure.
+"""CORS policy of a route (Fetch standard, section 3.2). No I/O.
 
-Decides whether an Origin may pass, and the fields that tell a browser so. A request without an
-Origin is no page's, and passes: this protects people with browsers, and keeps nobody else out.
-An Origin that may not pass is refused even where the browser would have sent the request anyway
-and only kept the answer from the page: a message is what counts here, not its answer.
-
-A page that came from this very host is no stranger: browsers send an Origin with its posts, too.
+Requests without an Origin header are allowed: CORS protects browser users and does not restrict
+other clients. A disallowed Origin is rejected even if the browser sends the request without a
+preflight and would only hide the response, because storing the message is the side effect that
+matters. Same-origin requests are allowed, since browsers send Origin with those posts too.
 """
 
 from __future__ import annotations
@@ -22,13 +20,14 @@ if TYPE_CHECKING:
     from crowd.producers.door.asked import Field
 
 ASKED_FIELDS_BYTES_MAX: Final = 4_096
-"""Of ``Access-Control-Request-Headers`` that is repeated; browsers ask for a handful of names."""
+"""Longest ``Access-Control-Request-Headers`` value that is echoed. Browsers list only a few names.
+"""
 
 _ORIGIN: Final = b"origin"
 _OWN_PORTS: Final = {
     b"http": b":80",
     b"https": b":443",
-}  # which browsers leave out, and proxies may not
+}  # default ports, which browsers omit but proxies may include
 _VARY_ORIGIN: Final = (b"Vary", b"Origin")
 _VARY_PREFLIGHT: Final = (
     b"Vary",
@@ -37,7 +36,7 @@ _VARY_PREFLIGHT: Final = (
 
 
 class Origins:
-    """The pages that may post to one route, which takes `methods`."""
+    """Origin check and CORS response headers for one route, which accepts `methods`."""
 
     def __init__(self, policy: CorsPolicy, methods: Sequence[str]) -> None:
         self._all = "*" in policy.origins
@@ -61,7 +60,7 @@ class Origins:
     def look(
         self, headers: Sequence[Field], *, over_tls: bool = False
     ) -> tuple[Field, ...] | Refused:
-        """Return the fields of whatever a request is answered, or why it may not pass."""
+        """Return the CORS headers for any response to this request, or a rejection."""
         origins = [value for name, value in headers if name.lower() == _ORIGIN]
         if not origins:
             return () if self._all else (_VARY_ORIGIN,)
@@ -77,12 +76,12 @@ class Origins:
         )
 
     def shown(self, headers: Sequence[Field]) -> tuple[Field, ...]:
-        """Return the fields with which an error's answer is shown to its page, if it may pass."""
+        """Return the CORS headers for an error response; empty if the Origin is not allowed."""
         looked = self.look(headers)
         return () if isinstance(looked, Refused) else looked
 
     def preflight(self, headers: Sequence[Field]) -> tuple[Field, ...] | Refused:
-        """Return the fields of the answer to a browser that asks first, or why it is no."""
+        """Return the response headers for a CORS preflight, or a rejection."""
         asked = {name.lower(): value for name, value in headers}
         origin = asked.get(_ORIGIN, b"")
         if not self._may(origin):
@@ -126,16 +125,16 @@ class Origins:
 
 
 def _is_host(text: bytes) -> bool:
-    """Tell whether `text` can stand before a domain: labels, without a port or a path."""
-    # An underscore is none of RFC 1123's letters; names in use have it, and browsers take it.
+    """Return whether `text` is a valid subdomain prefix: labels only, without port or path."""
+    # RFC 1123 forbids underscores, but real host names have them and browsers accept them.
     return text.replace(b".", b"").replace(b"-", b"").replace(b"_", b"").isalnum()
 
 
 def _is_own(origin: bytes, headers: Sequence[Field], *, over_tls: bool) -> bool:
-    """Tell whether a page came from the host that it posts to.
+    """Return whether `origin` matches the request's own Host.
 
-    One that came in plain text is another origin to a connection with TLS (RFC 6454, section 5). Not the
-    other way round: a proxy may have ended the page's.
+    An http origin does not match a TLS connection (RFC 6454, section 5). An https origin does match
+    a plaintext connection, because a proxy may have terminated TLS.
     """
     hosts = [value for name, value in headers if name.lower() == b"host"]
     scheme, _, place = origin.partition(b"://")

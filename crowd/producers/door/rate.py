@@ -1,11 +1,11 @@
-"""How often each producer may post: the generic cell rate algorithm, one number a producer. Pure.
+"""Per-producer rate limiting with the generic cell rate algorithm (GCRA). No I/O.
 
-A producer may post once an interval, and a burst before that is held against it. What is kept
-of it is when it would be even again (ITU-T I.371, annex A, calls it the theoretical arrival
-time); so nothing has to be counted down, and a refused request costs it nothing.
+A producer may post once per interval, with a burst allowance. The only state per producer is its
+theoretical arrival time (ITU-T I.371, annex A), so no timers are needed and a rejected request uses
+no allowance.
 
-Each process that takes requests counts what comes to it: behind a balancer over three nodes, or at a
-node with three workers, a producer has up to three times the rate.
+Each process counts only its own requests. With three nodes behind a load balancer, or three workers
+on a node, a producer can reach up to three times the rate.
 """
 
 from __future__ import annotations
@@ -21,28 +21,29 @@ if TYPE_CHECKING:
     from crowd.config.policy import RatePolicy
 
 PRODUCERS_MAX: Final = 10_000
-"""Producers that are remembered, about 2 MB. Who was refused or posted longest ago is forgotten
-first, and has its whole burst when it comes again: that errs on the producer's side."""
+"""Maximum producers tracked, about 2 MB. The least recently seen is evicted and regains its full
+burst, which errs in the producer's favor.
+"""
 
 _NETWORK_BITS: Final = 64
-"""Of an IPv6 address: one customer has at least so many, and all addresses beneath."""
+"""IPv6 prefix length that identifies a client: a customer controls at least a whole /64."""
 
 
 class ProducerRate:
-    """The rate of one route, kept for each producer."""
+    """Rate limiter of one route, with separate state for each producer."""
 
     def __init__(self, policy: RatePolicy) -> None:
         self.by_address = policy.by == "address"
         self._interval_s = 1.0 / policy.per_s
         self._ahead_s = self._interval_s * (policy.burst - 1)
-        self._even_at_s: dict[str | bytes, float] = {}  # in the order of the last request
+        self._even_at_s: dict[str | bytes, float] = {}  # theoretical arrival times, in LRU order
 
     def take(self, producer: str | bytes, now_s: float) -> Refused | None:
-        """Count a request of `producer`, or return why it comes too early."""
+        """Count a request of `producer`; return a rejection if it exceeds the rate, else None."""
         known = self._even_at_s
         even_at_s = max(known.pop(producer, now_s), now_s)
         early_s = even_at_s - now_s - self._ahead_s
-        # Sums of intervals are not exact: a nanosecond is no reason to refuse anybody.
+        # Allow a nanosecond for floating-point error in the sum of intervals.
         if early_s > 1e-9:
             known[producer] = even_at_s
             return Refused(
@@ -56,9 +57,9 @@ class ProducerRate:
         return None
 
 
-@lru_cache(maxsize=4_096)  # The producers that come often; a bound for addresses without end.
+@lru_cache(maxsize=4_096)  # Holds the frequent clients; the set of addresses is unlimited.
 def neighbourhood(client: bytes) -> bytes:
-    """Return what one producer's addresses have in common: all of IPv4's, half of IPv6's."""
+    """Return the key that identifies a client: its IPv4 address, or its IPv6 /64 prefix."""
     if b":" not in client:
         return client
     try:

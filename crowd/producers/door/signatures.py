@@ -1,16 +1,16 @@
-"""Signatures as providers send them: that a body is from who knows a secret. Pure.
+"""Producer authentication by webhook signature. No I/O.
 
-Decides which bytes are signed, where the signature stands, and which secrets are tried. All of
-them are an HMAC over a text that is made of the body, and often of a time and an id; one form
-of Standard Webhooks has ed25519 instead. `crowd.config.policy.FORMS` says how each provider has it. Leaves to whoever made `Secrets` where they come from.
+Most schemes are an HMAC over the body, often combined with a timestamp and an id. One variant of
+Standard Webhooks uses Ed25519. `crowd.config.policy.FORMS` describes each provider's scheme, and
+the caller supplies the `Secrets`.
 
 Invariants:
 
-- A secret and a signature that would be right are in no text that this code makes, and are
-  compared in constant time. A signature that is right for an old time is told to be old, and any
-  other one only that it is wrong.
-- What is signed can be read in one way: a time is digits, and an id has no dot. Otherwise whoever
-  recorded a request could move the bounds between time, id and body, and send it again as another.
+- Secrets and expected signatures never appear in error text, and are compared in constant time.
+  Only a valid signature is reported as expired; any other is reported just as wrong.
+- The signed content is unambiguous: a timestamp has only digits, and an id has no dot. Otherwise an
+  attacker could shift the boundaries between timestamp, id and body of a recorded request, and
+  replay it as a different one.
 """
 
 from __future__ import annotations
@@ -36,34 +36,34 @@ if TYPE_CHECKING:
     from crowd.producers.door.asked import Asked
 
 PUBLIC: Final = b"whpk_"
-"""Before a public key of Standard Webhooks, where its secrets have ``whsec_``."""
+"""Prefix of a Standard Webhooks public key. Shared secrets start with ``whsec_``."""
 
 SIGNATURES_MAX: Final = 16
-"""That one request may carry; a provider sends one for each of its secrets."""
+"""Maximum signatures per request. A provider sends one for each of its secrets."""
 
 PUBLIC_SIGNATURES_MAX: Final = 4
-"""Of those, how many a public key is tried with: each time the whole body is hashed anew."""
+"""Maximum signatures tried against a public key, because each attempt hashes the whole body."""
 
 _SECONDS = re.compile(rb"[0-9]{1,12}\Z")
 _ID = re.compile(rb"[^.]+\Z", re.DOTALL)
 
 
 class Verifier(Protocol):
-    """A secret that can tell whether a signature is its own."""
+    """A shared secret or public key that verifies signatures."""
 
     def verifies(self, form: SignatureScheme, content: bytes, given: Sequence[bytes]) -> bool:
-        """Tell whether one of `given`, prefixes included, is the signature of `content`."""
+        """Return whether any signature in `given`, with its prefix, is valid for `content`."""
 
 
 class Secrets(Protocol):
-    """The secrets of a route's signatures."""
+    """Source of the verifiers for a route's signatures."""
 
     def current(self) -> Sequence[Verifier]:
-        """Return them as they are now; raise SecretUnreadableError if one cannot be had."""
+        """Return the current verifiers. Raises SecretUnreadableError if a secret is unreadable."""
 
 
 class SharedSecret:
-    """A secret that both sides know."""
+    """HMAC verifier for a shared secret."""
 
     __slots__ = ("_secret",)
 
@@ -84,7 +84,7 @@ class SharedSecret:
 
 
 class PublicKey:
-    """The half of a provider's key that everybody may know (``v1a`` of Standard Webhooks)."""
+    """Ed25519 verifier for a provider's public key (``v1a`` of Standard Webhooks)."""
 
     __slots__ = ("_key",)
 
@@ -106,12 +106,12 @@ class PublicKey:
 
 
 def parser(form: str) -> Callable[[Secret], Verifier]:
-    """Return what makes a verifier of a secret's text; it raises ValueError for one that is none."""
+    """Return the secret parser for scheme `form`. It raises ValueError for an invalid secret."""
     return _standard if form in {"standard", "svix"} else _shared
 
 
 class Signatures:
-    """The signatures of one route."""
+    """Authenticator for the webhook signatures of one route."""
 
     def __init__(self, policy: SignaturePolicy, secrets: Secrets) -> None:
         self._name = policy.name
@@ -146,7 +146,7 @@ class Signatures:
         return Refused(Reason.SIGNATURE, detail, absent=absent)
 
     def known(self, asked: Asked) -> KnownProducer | Refused:
-        """Return whose signature a request has. It travels on: the consumer may verify it, too."""
+        """Verify the signature. Its headers are forwarded, so the consumer can verify it too."""
         shown = self._shown(asked)
         if isinstance(shown, Refused):
             return shown
@@ -166,7 +166,7 @@ class Signatures:
         return KnownProducer(self._name, asked.headers)
 
     def _shown(self, asked: Asked) -> tuple[list[bytes], bytes, bytes] | Refused:
-        """Return the signatures, and the time and id beside them where the form has them."""
+        """Extract the signatures, and the timestamp and id if the scheme has them."""
         values = asked.values(self._header)
         if not values:
             return self._missing
@@ -181,7 +181,7 @@ class Signatures:
         return (given, stamps[0] if stamps else b"", ids[0]) if given else self._wrong
 
     def _read(self, asked: Asked, value: bytes) -> tuple[list[bytes], list[bytes] | None]:
-        """Return the signatures in a field's value, and the times; None where the form has none."""
+        """Return the signatures in `value`, and the timestamps (None if the scheme has none)."""
         if self._form.list == "pairs":
             prefix = self._form.prefix.encode("ascii")
             parts = [part.strip() for part in value.split(b",")]
@@ -193,7 +193,7 @@ class Signatures:
         return given, [each.strip() for each in asked.values(self._timestamp)]
 
     def _content(self, body: bytes, stamp: bytes, name: bytes) -> bytes:
-        """Return what is signed."""
+        """Build the signed content from the scheme's template."""
         values = {"{body}": body, "{timestamp}": stamp, "{id}": name}
         return b"".join([values.get(part, part.encode("ascii")) for part in self._parts])
 
@@ -209,11 +209,11 @@ def _standard(secret: Secret) -> Verifier:
     found = _parse(secret)
     if not isinstance(found, str):
         return found
-    raise ValueError(found)  # here, where no variable holds a part of the secret
+    raise ValueError(found)  # raised here, where no local variable holds part of the secret
 
 
 def _parse(secret: Secret) -> Verifier | str:
-    """Return the verifier that a Standard Webhooks secret makes, or why it is none."""
+    """Parse a Standard Webhooks secret; return its verifier or an error message."""
     text = secret.reveal().strip()
     prefix = next((each for each in (SYMMETRIC, PUBLIC) if text.startswith(each)), None)
     if prefix is None:

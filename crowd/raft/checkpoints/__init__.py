@@ -1,8 +1,11 @@
-"""Checkpoints: what lets a restart be short, a log be cut and a far-behind follower come back.
+"""Checkpoints: durable ledger snapshots for fast restarts, compaction and follower catch-up.
 
-``store`` is what the engine holds; ``files`` puts bytes on the disk in the background,
-``shape`` says what they are, ``policy`` which are kept. docs/internals/checkpoint-format.md
-has the format and the crash states; docs/internals/decisions/0008-checkpoints.md has the reasons.
+The Raft engine uses ``crowd.raft.checkpoints.store``. File I/O is in
+``crowd.raft.checkpoints.files``, the format in ``crowd.raft.checkpoints.shape``, and the retention
+policy in ``crowd.raft.checkpoints.policy``.
+
+See docs/internals/checkpoint-format.md for the format and the crash states, and
+docs/internals/decisions/0008-checkpoints.md for the rationale.
 """
 
 from crowd.raft.checkpoints.incoming import Incoming

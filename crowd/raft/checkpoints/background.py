@@ -1,8 +1,7 @@
-"""Work off the reactor, a step at a time.
+"""Runs jobs and multi-step tasks in a background I/O thread.
 
-Decides how long one job holds the thread (a step), what may come between two steps (steps
-of other work, and a stop), and that an error nobody foresaw is the end. Leaves to others
-what a step does.
+A task is a generator and occupies the thread for one step at a time. Other jobs can run between
+steps, and the task can be stopped there. Any unhandled exception is fatal.
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ class _Ended(msgspec.Struct, Generic[T], frozen=True):
 
 
 def sync(file: File) -> None:
-    """Make a file durable. Raises StorageFailedError, whatever the system's reason.
+    """Sync a file, raising StorageFailedError on any error.
 
-    Even "no space" is no way out here: the pages that were not written may be gone (I8).
+    Even ENOSPC is fatal, because the kernel may have dropped the dirty pages (invariant I8).
     """
     try:
         file.sync()
@@ -39,23 +38,23 @@ def sync(file: File) -> None:
 
 
 class Background:
-    """A writer, for jobs whose unforeseen errors go to `fail`. After that nothing is done.
+    """A job runner that treats any exception in a job as fatal.
 
-    `fail` is called once, in the reactor. ``closed`` says that no job is begun any more and
-    nothing is reported.
+    `fail` is called once, in the reactor. Once ``closed`` is set, as it is after a failure, no job
+    is submitted and no result is reported.
     """
 
     def __init__(self, writer: Writer, fail: Callable[[FatalError], None], *, work: str) -> None:
-        """`work` says in the log what waits for a disk that hangs."""
+        """Wrap `writer`. `work` names the blocked activity in log messages about a stalled disk."""
         self.disk = self._writer = Watch(writer, work, self._end)
         self._fail = fail
         self.closed = False
 
     def do(self, what: str, job: Callable[[], T], done: Callable[[T], None]) -> None:
-        """Do `job` off the reactor; then call `done` in the reactor with what it returned."""
+        """Run `job` in the thread, then call `done` in the reactor with its result."""
 
         def wrapped() -> _Ended[T]:
-            return _Ended(job())  # so that an error that is its result is not one that it raised
+            return _Ended(job())  # distinguishes a returned exception from a raised one
 
         def report(result: _Ended[T] | BaseException) -> None:
             if self.closed:
@@ -76,18 +75,18 @@ class Background:
             self._fail(error)
 
     def soon(self, call: Callable[[], object]) -> None:
-        """Call this in the reactor after what runs now."""
+        """Schedule `call` after the current reactor turn."""
         self._writer.soon(call)
 
     def run(
         self, what: str, steps: Generator[None, None, T], done: Callable[[T | None], None]
     ) -> Work[T]:
-        """Do `steps`, one job for each; then call `done` with what they return."""
+        """Run a generator, one step per job, then call `done` with its return value."""
         return Work(self, what, steps, done)
 
 
 class Work(Generic[T]):
-    """Steps under way. `done` is called once: with their result, or None if they were stopped."""
+    """A running multi-step task. `done` is called once, with the result or None if stopped."""
 
     def __init__(
         self,
@@ -101,7 +100,7 @@ class Work(Generic[T]):
         self._go_on()
 
     def stop(self) -> None:
-        """Do no further step. The one that is being done may be the last, and have a result."""
+        """Stop after the current step. If that is the last step, `done` still gets the result."""
         self._stopped = True
 
     def _go_on(self) -> None:
@@ -118,7 +117,7 @@ class Work(Generic[T]):
         if ended is not None:
             self._done(ended.value)
         elif self._stopped:
-            # In the thread, as what it closes is the thread's.
+            # Close the generator in the thread, which owns its open files.
             self._background.do(self._what, self._steps.close, self._closed)
         else:
             self._go_on()

@@ -1,12 +1,11 @@
-"""The checkpoints' files: their names, and what is done to them in the background.
+"""Naming and I/O of checkpoint files.
 
-Decides the order of effects on the disk; the comment at each sync says what rests on it.
-Decides nothing about when, or about which are kept.
+This module orders the writes and syncs, and the comment at each sync says what depends on it.
 
-A file's name says what it is. It is made under a name that no start believes (``.part``),
-and gets its own only when all its bytes are durable; so a file with a checkpoint's name is
-whole, and one that is not was damaged later. The floor has a name of its own: that it is
-the floor, and that all older ones are useless, is one durable fact.
+A file's suffix encodes its state. It is written as ``.part``, which startup deletes, and is renamed
+only once its contents are durable. An invalid file with a final name was therefore corrupted later.
+The base checkpoint, below which the log may be compacted, has the suffix ``.floor``, so a single
+durable rename both promotes it and obsoletes all older checkpoints.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ PART: Final = ".part"
 NAME: Final = re.compile(r"([0-9]{16,19})(\.checkpoint|\.floor|\.install)")
 
 SYNC_EVERY_PIECES: Final = 16
-"""4 MiB: one sync at the end would have the disk write all of it before a batch of the log."""
+"""Sync every 4 MiB, because one large sync at the end would delay the journal's next batch."""
 
 
 class Files:
-    """The directory, as checkpoints use it. Its methods may raise OSError; see each."""
+    """Operations on the checkpoint files of one directory. Methods may raise OSError."""
 
     def __init__(
         self, filesystem: FileSystem, directory: str, cluster: str, piece_bytes: int
@@ -52,16 +51,16 @@ class Files:
         return f"{self.directory}/{index:016d}{suffix}"
 
     def new_part(self) -> str:
-        """Return a path that no other work of this process uses. In the reactor."""
+        """Return a temporary path that is unique within this process. Reactor thread only."""
         self._parts += 1
         return f"{self.directory}/{self._parts:016d}{PART}"
 
     def open(self, checkpoint: Checkpoint) -> tuple[File, str]:
-        """Open a checkpoint under whichever name it has; return its path too. Any thread.
+        """Open a checkpoint under its current suffix, and return the file and its path.
 
-        Raises FileNotFoundError if it has none.
+        Safe to call from any thread. Raises FileNotFoundError if the checkpoint does not exist.
         """
-        # Twice round: it may be given another name while this looks.
+        # Try every suffix twice, because the file may be renamed concurrently.
         for suffix in (CHECKPOINT, FLOOR, RECEIVED) * 2:
             path = self.path(checkpoint.index, suffix)
             try:
@@ -73,11 +72,11 @@ class Files:
     def read(
         self, file: File, path: str, *, keep: bool
     ) -> Generator[None, None, CheckpointVerifier]:
-        """Read a file from the disk and verify it, a piece a step.
+        """Read and verify a file from disk, yielding after each chunk.
 
-        Raises DamagedError with file and offset, NeedsNewerCrowdError, OSError.
+        Raises DamagedError with the file and offset, NeedsNewerCrowdError, and OSError.
         """
-        # What a failed sync left in the system's memory must not be believed.
+        # Bypass the page cache, which may hold data that a failed sync never wrote.
         file.uncache()
         verifier = CheckpointVerifier(path, self.cluster, keep=keep)
         offset = 0
@@ -89,14 +88,14 @@ class Files:
         return verifier
 
     def write(self, path: str, encoding: Encoding) -> Generator[None, None, NoSpaceError | None]:
-        """Write a checkpoint under a name for parts, durably, a piece a step.
+        """Write and sync a checkpoint at a temporary path, yielding after each chunk.
 
-        Returns NoSpaceError, and leaves no file, if there is no room.
+        If the disk is full, deletes the file and returns NoSpaceError.
         """
         file: File | None = None
         try:
             file = self.filesystem.open(path, create=True)
-            # Room for all of it at once: without it this ends before a byte is written.
+            # Preallocate the whole file, so that a full disk is detected before any write.
             file.allocate(encoding.size_bytes)
             offset = 0
             for number, piece in enumerate(encoding, 1):
@@ -106,7 +105,7 @@ class Files:
                 if number % SYNC_EVERY_PIECES == 0:
                     sync(file)
                     yield
-            # The bytes before the name: a file with a checkpoint's name was whole once.
+            # Sync before the rename, so that a named checkpoint was complete when written.
             sync(file)
         except OSError as error:
             if error.errno not in NO_SPACE:
@@ -120,7 +119,7 @@ class Files:
         return None
 
     def publish(self, part: str, path: str) -> NoSpaceError | None:
-        """Give a whole file its name, durably. Raises OSError and StorageFailedError."""
+        """Durably rename a complete file. Raises OSError and StorageFailedError."""
         try:
             self.filesystem.rename(part, path)
         except OSError as error:
@@ -128,34 +127,37 @@ class Files:
                 raise
             self.filesystem.remove(part)
             return NoSpaceError(f"no space for the name {path}")
-        # Before anybody is told: the log may be cut as soon as they are.
+        # Sync before reporting success, because the log may be compacted right after.
         self.filesystem.sync_directory(self.directory)
         return None
 
     def make_floor(self, index: int, suffix: str) -> None:
-        """Make a checkpoint the floor, durably. Raises OSError."""
+        """Durably promote a checkpoint to be the base checkpoint. Raises OSError."""
         self.filesystem.rename(self.path(index, suffix), self.path(index, FLOOR))
-        # Before the log is cut to it and older checkpoints go. A start that found an older
-        # floor would offer followers a checkpoint that the log does not begin at.
+        # Sync before the log is compacted and older checkpoints are deleted. Otherwise a restart
+        # could find an older base, and send followers a checkpoint that the log no longer reaches.
         self.filesystem.sync_directory(self.directory)
 
     def remove(self, names: Iterable[str]) -> None:
-        """Remove files, those of them that are there. Raises OSError."""
+        """Delete the named files, ignoring those that do not exist. Raises OSError."""
         present = set(self.filesystem.names(self.directory))
         for name in names:
             if name in present:
                 self.filesystem.remove(f"{self.directory}/{name}")
-        # No sync: a file that a crash brings back is removed at the next start.
+        # No sync is needed: a file that reappears after a crash is deleted at startup.
 
     def names(self, index: int) -> tuple[str, ...]:
-        """Return the names that a checkpoint in use may have."""
+        """Return the possible file names of the installed checkpoint at `index`."""
         return tuple(f"{index:016d}{suffix}" for suffix in (CHECKPOINT, FLOOR))
 
 
 def verified(
     files: Files, file: File, path: str, digest: bytes, total: int
 ) -> Generator[None, None, Checkpoint | MalformedError]:
-    """Read back a received file; return what it is, or what is wrong with it. Raises OSError."""
+    """Read back a received file and check it against the announced digest and size.
+
+    Returns the checkpoint, or a MalformedError describing the mismatch. Raises OSError.
+    """
     try:
         verifier = yield from files.read(file, path, keep=False)
     except (DamagedError, NeedsNewerCrowdError) as error:

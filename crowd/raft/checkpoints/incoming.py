@@ -1,8 +1,7 @@
-"""A checkpoint that comes from a peer, piece by piece.
+"""Receives a checkpoint from a peer in chunks.
 
-Decides what of it is in memory (a few pieces at most) and when it is believed (when it was
-read back from the disk and is what was announced). Leaves to ``crowd/raft/transfer.py``
-what is said to the sender.
+Only a few chunks are buffered in memory. The checkpoint is accepted once it has been read back from
+disk and matches the announced digest and size. ``crowd.raft.transfer`` implements the protocol.
 """
 
 from __future__ import annotations
@@ -24,18 +23,18 @@ if TYPE_CHECKING:
     from crowd.raft.journal.ports import File
 
 PENDING_PIECES_MAX: Final = 4
-"""As many as a sender has under way: 1 MiB of memory."""
+"""Maximum chunks waiting to be written (1 MiB). Matches the sender's window."""
 TOTAL_BYTES_MAX: Final = 4 << 30
-"""A ledger has a few bytes for an entry, so a billion entries fit; more is an error."""
+"""Maximum checkpoint size. At a few bytes of ledger per entry, it fits a billion entries."""
 
 Received = Checkpoint | MalformedError | NoSpaceError
 
 
 class Incoming:
-    """One checkpoint under way. Made by `CheckpointStore.receive`; in the reactor.
+    """A checkpoint being received. Created by `CheckpointStore.receive`; reactor thread only.
 
-    ``offset`` is what came so far, and so the next piece's; ``written`` is what of it is
-    written, though not durable.
+    ``offset`` is the number of bytes accepted, and thus the offset of the next chunk. ``written``
+    is the number of bytes written, though not necessarily synced.
     """
 
     def __init__(
@@ -58,22 +57,22 @@ class Incoming:
         self._pending = 0
         self._cancelled = False
         self._work: Work[Received] | None = None
-        # Of the thread, from here on.
+        # The remaining attributes belong to the background thread.
         self._path = files.new_part()
         self._file: File | None = None
         self._pieces = 0
 
     @property
     def complete(self) -> bool:
-        """Whether all bytes came."""
+        """Whether all bytes have been received."""
         return self.offset == self.total_bytes
 
     def add(self, offset: int, data: bytes, done: Callable[[int | NoSpaceError], None]) -> int:
-        """Take a piece if it is the next one and there is room for it; else ignore it.
+        """Accept a chunk, unless it is out of order, the buffer is full or the disk is stalled.
 
-        Returns the offset of the piece that is wanted next. `done` is called with the offset
-        up to which all is written (not durable), or once with NoSpaceError: then the transfer
-        is cancelled. Raises MalformedError if the piece goes past the end.
+        Returns the offset of the next expected chunk. `done` is called with the offset written so
+        far (not synced), or once with NoSpaceError, which cancels the transfer. Raises
+        MalformedError if the chunk extends past the announced size.
         """
         holds = self._pending == PENDING_PIECES_MAX or self._background.disk.hangs
         if self._cancelled or offset != self.offset or holds:
@@ -90,10 +89,10 @@ class Incoming:
         return self.offset
 
     def finish(self, done: Callable[[Received], None]) -> None:
-        """Verify all of it and give it its name, durably; then call `done`.
+        """Verify the file, durably rename it, and call `done`. Requires `complete`.
 
-        With MalformedError if it is not what was announced, or of another cluster or format:
-        it is removed then. Must be `complete`.
+        If the file does not match the announcement, or has the wrong cluster or format, it is
+        deleted and `done` receives a MalformedError.
         """
         assert self.complete
         assert self._work is None
@@ -101,14 +100,14 @@ class Incoming:
         self._work = self._background.run(what, self._finish(), partial(self._finished, done))
 
     def cancel(self) -> None:
-        """Forget it, and remove what is there. Nothing is called any more."""
+        """Abort the transfer and delete the partial file. No callback fires afterwards."""
         if self._cancelled:
             return
         self._cancelled = True
         if self._work is None:
             self._discard()
         else:
-            self._work.stop()  # and then `_finished` discards
+            self._work.stop()  # `_finished` then deletes the file
 
     def _wrote(
         self, offset: int, done: Callable[[int | NoSpaceError], None], result: NoSpaceError | None
@@ -127,7 +126,7 @@ class Incoming:
             self._discard()
             return
         assert result is not None
-        self._cancelled = True  # it is over
+        self._cancelled = True  # makes a later `cancel` a no-op
         if isinstance(result, Checkpoint):
             self._on_received(result)
         else:
@@ -137,7 +136,7 @@ class Incoming:
     def _discard(self) -> None:
         self._background.do("remove a received checkpoint", self._remove, lambda _: None)
 
-    # --- In the thread ------------------------------------------------------------------------
+    # --- Background thread --------------------------------------------------------------------
 
     def _write(self, data: bytes, offset: int) -> NoSpaceError | None:
         try:
@@ -157,8 +156,7 @@ class Incoming:
     def _finish(self) -> Generator[None, None, Received]:
         file = self._file
         assert file is not None
-        # The bytes before the name, and before they are read back: what is verified is what
-        # the disk has.
+        # Sync before the read-back and the rename, so that the data on disk is what gets verified.
         sync(file)
         yield
         result = yield from verified(self._files, file, self._path, self.digest, self.total_bytes)

@@ -1,7 +1,7 @@
-"""Opens the checkpoints of a directory: what is there, and what of it is used.
+"""Discovers a directory's checkpoints at startup.
 
-Decides what a start believes: a good header and the right length. All the rest of a file is
-verified when it is loaded, and by the scrub. Blocks the reactor for a few milliseconds.
+Only each file's header and length are checked here, which blocks the reactor for a few
+milliseconds. The contents are verified on load and by the scrubber.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from crowd.raft.journal.ports import FileSystem, Writer
 
 PIECE_BYTES: Final = 256 << 10
-"""Half a millisecond of a processor and one of a disk."""
+"""I/O chunk size: about half a millisecond of CPU time and a millisecond of disk time."""
 
 
 def open_store(
@@ -37,21 +37,21 @@ def open_store(
     background: Writer,
     piece_bytes: int = PIECE_BYTES,
 ) -> CheckpointStore:
-    """Return the checkpoints in `directory`, which must exist and be locked by its journal.
+    """Open the checkpoints in `directory`, which must exist and be locked by its journal.
 
-    `background` is the writer of all this, in pieces of at most `piece_bytes`. Files that a
-    crash left behind are removed, and checkpoints that are of no more use. A checkpoint with
-    a bad header or length is not used; ``damaged`` of what is returned names it.
+    All later I/O runs on `background`, in chunks of at most `piece_bytes`. Temporary files and
+    obsolete checkpoints are deleted. A checkpoint with an invalid header or length is ignored and
+    listed in the store's ``damaged``.
 
-    Raises NeedsNewerCrowdError if one has a later format, StorageFailedError. Blocks.
+    Blocks. Raises NeedsNewerCrowdError if a checkpoint has a newer format, and StorageFailedError
+    on an I/O error.
     """
     assert len(cluster) < CLUSTER_BYTES, "a cluster's name is a DNS label"
     filesystem = MendableFileSystem(filesystem)
     files = Files(filesystem, directory, cluster, piece_bytes)
     try:
         found = _find(files)
-        # A killed process may have left names that are not durable. They must be before
-        # anything rests on them.
+        # A killed process may have left unsynced names. Make them durable before relying on them.
         filesystem.sync_directory(directory)
     except OSError as error:
         raise StorageFailedError(f"{directory}: could not open checkpoints: {error}") from error
@@ -82,7 +82,7 @@ def _find(files: Files) -> FoundCheckpoints:
     if received:
         received.sort(key=lambda checkpoint: checkpoint.index)
         newest = received.pop()
-        # One that is not ahead of the node's own was overtaken while it came.
+        # A received checkpoint is obsolete if a local one caught up with it during the transfer.
         if not found.kept or newest.index > found.kept[-1].index:
             found.received = msgspec.structs.replace(newest, installed=False)
         else:
@@ -93,7 +93,7 @@ def _find(files: Files) -> FoundCheckpoints:
 
 
 def _read(files: Files, name: str, index: int) -> Checkpoint | str:
-    """Return what a file says it is, or where it is bad."""
+    """Return a checkpoint file's metadata, or an error message with the location."""
     path = f"{files.directory}/{name}"
     file = files.filesystem.open(path)
     try:

@@ -1,10 +1,13 @@
-"""Which checkpoints are kept, and which of them is the floor. Pure.
+"""Retention policy for checkpoints. No I/O.
 
-Three have a use: the newest (a restart begins there), the floor (the log may be cut below
-it, and it is what a follower is sent that is behind the log), and the next floor: the oldest
-one above the floor. That one stays until it is released; were it replaced by each newer one,
-a backlog that never drains wholly would always be younger than the last checkpoint's
-successor, and the floor would never move.
+Three checkpoints are kept:
+
+- The newest, from which a restart begins.
+- The base (the "floor"). The log may be compacted below it, and it is sent to followers that are
+  behind the start of the log.
+- The next base, which is the oldest checkpoint above the base. It is kept until it is released. If
+  every newer checkpoint replaced it, the released index of a backlog that never drains completely
+  would never reach it, and the base would never advance.
 """
 
 from __future__ import annotations
@@ -15,13 +18,13 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 KEPT_MAX: Final = 3
-"""Floor, next floor, newest."""
+"""The base checkpoint, the next base and the newest."""
 
 
 def next_floor(indices: Sequence[int], floor: int | None, released: int) -> int | None:
-    """Return the index that the floor should move to, or None if it should stay.
+    """Return the index of the new base checkpoint, or None if the base should not change.
 
-    That is the newest one at or below `released`, if it is above `floor`.
+    The new base is the newest checkpoint at or below `released`, provided it is above `floor`.
     """
     below = [index for index in indices if index <= released]
     if not below or (floor is not None and max(below) <= floor):
@@ -30,7 +33,7 @@ def next_floor(indices: Sequence[int], floor: int | None, released: int) -> int 
 
 
 def superfluous(indices: Sequence[int], floor: int | None) -> tuple[int, ...]:
-    """Return the indices of those to remove: what is left are at most `KEPT_MAX`."""
+    """Return the indices of the checkpoints to delete, leaving at most `KEPT_MAX`."""
     above = sorted(index for index in indices if floor is None or index > floor)
     kept = {floor, *above[:1], *above[-1:]}
     return tuple(index for index in sorted(indices) if index not in kept)

@@ -1,12 +1,9 @@
-"""A checkpoint's bytes. Pure.
+"""On-disk format of a checkpoint, with a streaming encoder and verifier. No I/O.
 
-Decides how they are laid out and what makes them valid;
-``docs/internals/checkpoint-format.md`` draws them. Leaves to others what the sections say
-(``crowd/ledger``), where the file stands and when it is durable.
-
-A file is a header, the command of the entry at the checkpoint's index, the ledger's
-sections, and the SHA-256 of all that. Everything has a checksum of its own beside that one,
-so that a flaw has a place. All integers are little-endian; the short checksums are CRC-32C.
+A file consists of a header, the command of the entry at the checkpoint's index, the ledger's
+sections (opaque here; see ``crowd.ledger``), and a SHA-256 of all of these. Each part also has a
+CRC-32C, so that corruption can be located. All integers are little-endian. See
+``docs/internals/checkpoint-format.md`` for diagrams.
 """
 
 from __future__ import annotations
@@ -25,10 +22,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 MAGIC: Final = b"\x89crowdC\n"
-"""Not text, and changed by a transfer that believes it is, as the journal's are."""
+"""Like the journal's magic, this is not valid text and detects a text-mode transfer."""
 FORMAT: Final = 1
 CLUSTER_BYTES: Final = 64
-"""A cluster's name is a DNS label of at most 63 bytes; zeros follow it."""
+"""Size of the zero-padded cluster name, a DNS label of at most 63 bytes."""
 
 # magic, format, sections, index, term, tip, log time, size, cluster
 _HEADER: Final = struct.Struct(f"<8sIIQQQQQ{CLUSTER_BYTES}s")
@@ -38,14 +35,14 @@ HEADER_BYTES: Final = _HEADER.size + _CRC.size
 SECTION_OVERHEAD_BYTES: Final = _LENGTH.size + _CRC.size
 DIGEST_BYTES: Final = 32
 SIZE_BYTES_MIN: Final = HEADER_BYTES + SECTION_OVERHEAD_BYTES + DIGEST_BYTES
-"""An empty command and no section."""
+"""Size of a checkpoint with an empty command and no sections."""
 
 
 class CapturePoint(msgspec.Struct, frozen=True, gc=False):
-    """What a ledger says of itself when it is captured.
+    """The ledger's position when a snapshot is taken.
 
-    ``index`` and ``term`` are those of the last entry applied, ``tip`` is the last position
-    given, ``log_time_us`` the log's time in microseconds since 1970.
+    ``index`` and ``term`` identify the last applied entry. ``tip`` is the last assigned message
+    position, and ``log_time_us`` is the log time in microseconds since the Unix epoch.
     """
 
     index: int
@@ -55,11 +52,11 @@ class CapturePoint(msgspec.Struct, frozen=True, gc=False):
 
 
 class Checkpoint(msgspec.Struct, frozen=True, gc=False):
-    """A durable copy of the ledger at `index`, known by `digest`.
+    """Metadata of a durable snapshot of the ledger at `index`.
 
-    ``size_bytes`` is the file's length; ``digest`` the SHA-256 that the file ends with.
-    ``installed`` is False for one that was received and verified, but that the node has not
-    begun to use.
+    ``size_bytes`` is the file's length. ``digest`` is the SHA-256 at the end of the file, and
+    identifies the checkpoint. ``installed`` is False for a checkpoint that was received and
+    verified but is not yet in use.
     """
 
     index: int
@@ -72,7 +69,7 @@ class Checkpoint(msgspec.Struct, frozen=True, gc=False):
 
 
 class CheckpointHeader(msgspec.Struct, frozen=True, gc=False):
-    """What a file's first bytes say. ``sections`` does not count the entry's command."""
+    """The header of a checkpoint file. ``sections`` does not count the entry's command."""
 
     head: CapturePoint
     sections: int
@@ -81,7 +78,7 @@ class CheckpointHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 def encode_header(header: CheckpointHeader) -> bytes:
-    """Return the first `HEADER_BYTES` of a checkpoint."""
+    """Encode a checkpoint header as `HEADER_BYTES` bytes."""
     head = header.head
     data = _HEADER.pack(
         MAGIC, FORMAT, header.sections, head.index, head.term, head.tip, head.log_time_us,
@@ -91,9 +88,9 @@ def encode_header(header: CheckpointHeader) -> bytes:
 
 
 def decode_header(data: bytes) -> CheckpointHeader | str:
-    """Return the header that `data` begins with, or what is wrong with it.
+    """Decode the header at the start of `data`, or return an error message.
 
-    Raises NeedsNewerCrowdError if it is a good header of another format.
+    Raises NeedsNewerCrowdError if the header is valid but has another format version.
     """
     if len(data) < HEADER_BYTES:
         return f"a checkpoint of {len(data)} bytes; expected at least {SIZE_BYTES_MIN}"
@@ -111,9 +108,9 @@ def decode_header(data: bytes) -> CheckpointHeader | str:
 
 
 class Encoding:
-    """One checkpoint's bytes, in pieces; no more than two pieces are ever copied.
+    """Streaming encoder that yields a checkpoint in chunks, copying at most two at a time.
 
-    Iterate once. ``size_bytes`` is known from the start, ``digest`` when all pieces are out.
+    Iterate only once. ``size_bytes`` is available immediately, and ``digest`` after the last chunk.
     """
 
     def __init__(
@@ -162,8 +159,7 @@ class Encoding:
         for body in self._bodies:
             length = _LENGTH.pack(len(body))
             yield length
-            # The checksum stands behind the bytes, so that one pass over them is enough, and
-            # no step of it is longer than a piece.
+            # The checksum follows the data, so it can be computed in one pass, a chunk at a time.
             crc = crc32c(0, length)
             for start in range(0, len(body), self._piece_bytes):
                 part = body[start : start + self._piece_bytes]
@@ -173,7 +169,7 @@ class Encoding:
 
 
 class _Next(enum.Enum):
-    """What the verifier expects now, with the name of the state after the bytes of it."""
+    """The part of the file that the verifier expects next."""
 
     HEADER = enum.auto()
     LENGTH = enum.auto()
@@ -192,10 +188,10 @@ _FIXED_BYTES: Final = {
 
 
 class CheckpointVerifier:
-    """Reads one checkpoint's bytes as they come and raises at the first that is not good.
+    """Streaming verifier that raises an error at the first invalid part of a checkpoint.
 
-    `path` is for the errors. With `keep` the command and the sections are kept, in ``bodies``;
-    otherwise memory stays at a few bytes. Takes about a millisecond for a MiB.
+    `path` is used in error messages. With `keep`, the command and sections are collected in
+    ``bodies``; otherwise memory use is constant. Takes about a millisecond per MiB.
     """
 
     def __init__(self, path: str, cluster: str, *, keep: bool = False) -> None:
@@ -213,9 +209,9 @@ class CheckpointVerifier:
         self.bodies: list[bytes] = []
 
     def feed(self, data: bytes) -> None:
-        """Take the next bytes.
+        """Verify the next bytes.
 
-        Raises DamagedError with the offset of what is wrong, and NeedsNewerCrowdError.
+        Raises DamagedError with the offset of the corruption, and NeedsNewerCrowdError.
         """
         view = memoryview(data)
         while view:
@@ -230,7 +226,7 @@ class CheckpointVerifier:
             view = view[len(part) :]
 
     def end(self) -> Checkpoint:
-        """Return what all of it was. Raises DamagedError if there should have been more."""
+        """Return the verified checkpoint's metadata. Raises DamagedError if it is truncated."""
         header = self._header
         if self._next is not _Next.NOTHING or header is None:
             raise self._damaged("a checkpoint that is cut short", self._offset)
@@ -292,7 +288,7 @@ class CheckpointVerifier:
             self._offset + self._body_bytes_left + _CRC.size
             > self._header.size_bytes - DIGEST_BYTES
         ):
-            # Before a byte of it is kept: a wrong length must not cost memory.
+            # Check before buffering, so that a corrupt length cannot consume memory.
             raise self._damaged("a section is longer than its checkpoint", start)
         self._crc = crc32c(0, data)
         self._next = _Next.BODY if self._body_bytes_left else _Next.CRC

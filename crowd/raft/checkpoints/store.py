@@ -1,20 +1,17 @@
-"""The node's checkpoints: durable copies of the ledger.
+"""Checkpoint store: writes, retains, sends, receives and scrubs snapshots of the ledger.
 
-Decides which are kept (by ``policy``), when one counts, and when the floor moves. Leaves to
-``files`` the order of effects on the disk, to ``shape`` their bytes, to the engine when one
-is taken and what the log does.
+The Raft engine decides when to take a checkpoint and when to compact the log. The store runs in the
+reactor thread. Its file I/O runs in a shared background thread, in short steps so that no task
+occupies that thread for long. ``crowd.raft.checkpoints.policy`` selects which checkpoints to keep,
+including the base checkpoint (`floor`), below which the log may be compacted.
 
-Theory of operation. The reactor says what is to be done and hears when it is durable; all
-between is done in the background, a step at a time, so that the thread is never held for
-long and several pieces of work share it. What holds at all times:
+Invariants:
 
-- What `checkpoints` lists was whole, and durable under its name, when it was first listed.
-- A checkpoint is listed only when the log's entries up to its index are durable: a restart
-  never finds a ledger that is ahead of its log.
-- `floor` moves only when the disk says so: nothing older is believed by any later start.
-- The floor is never beyond what was `released`.
-
-Everything here runs in the reactor's thread.
+- Every checkpoint in `checkpoints` was complete and durably named when it was first listed.
+- A checkpoint is listed only once the log is durable up to its index, so a restart never finds a
+  ledger that is ahead of the log.
+- `floor` advances only once the change is durable, so no restart uses an older base.
+- `floor` never exceeds the index passed to `released`.
 """
 
 from __future__ import annotations
@@ -42,18 +39,18 @@ if TYPE_CHECKING:
     from crowd.raft.journal.shape import Entry
 
 READ_BYTES_MAX: Final = 256 << 10
-"""The reactor waits for it: a piece of a transfer, as in ``crowd/raft/wire.py``."""
+"""Maximum size of a blocking read in the reactor: one transfer chunk (``crowd.raft.wire``)."""
 
 
 class Loaded(msgspec.Struct, frozen=True):
-    """What a checkpoint holds: the entry at its index, and the ledger's sections."""
+    """A checkpoint's contents: the log entry at its index, and the ledger's sections."""
 
     entry: Entry
     sections: tuple[bytes, ...]
 
 
 class FoundCheckpoints(msgspec.Struct):
-    """What was found in the directory; ``condemned`` are the names of bad files."""
+    """The checkpoints found at startup. ``condemned`` names the corrupt files to delete."""
 
     kept: list[Checkpoint]
     floor: Checkpoint | None
@@ -63,12 +60,14 @@ class FoundCheckpoints(msgspec.Struct):
 
 
 class CheckpointStore:
-    """The checkpoints of one node. Made by `open_store`.
+    """One node's checkpoints. Create it with `open_store`.
 
-    ``received`` is one that came from a peer and is not installed: the node crashed between
-    the two, or is about to install it. ``floor`` is None until something was released.
-    The engine sets `on_fatal(error)`: a write or fsync failed, nothing more is written and
-    the process must end (I8); called once, never from within a call to this.
+    ``received`` is a checkpoint from a peer that is not installed yet, possibly because of a crash.
+    ``floor`` is the base checkpoint, or None until a checkpoint has been released.
+
+    The engine sets `on_fatal(error)`, which is called if a write or fsync fails. Nothing more is
+    written and the process must exit (invariant I8). It is called once, and never from within a
+    call to the store.
     """
 
     _log = Logger()
@@ -83,7 +82,7 @@ class CheckpointStore:
         self._damaged = found.damaged
         self._condemned = found.condemned
         self._released = -1
-        self._next_floor: Checkpoint | None = None  # while its new name becomes durable
+        self._next_floor: Checkpoint | None = None  # promotion to base is in flight
         self._taking: Taking | None = None
         self._incoming: Incoming | None = None
         self._pins: Counter[bytes] = Counter()
@@ -95,33 +94,33 @@ class CheckpointStore:
             self._log.error("found damage: {place}", place=place)
         self._tidy()
 
-    # --- What there is ------------------------------------------------------------------------
+    # --- State --------------------------------------------------------------------------------
 
     @property
     def checkpoints(self) -> tuple[Checkpoint, ...]:
-        """The checkpoints in use, by rising index."""
+        """The installed checkpoints, in ascending index order."""
         return tuple(self._kept)
 
     @property
     def newest(self) -> Checkpoint | None:
-        """The one that a restart begins at."""
+        """The newest checkpoint, from which a restart begins."""
         return self._kept[-1] if self._kept else None
 
     @property
     def damaged(self) -> tuple[str, ...]:
-        """What was found damaged since the start, with file and offset."""
+        """Descriptions of the corruption found since startup, with file and offset."""
         return tuple(self._damaged)
 
     @property
     def busy(self) -> bool:
-        """Whether one is being taken; there is at most one."""
+        """Whether a checkpoint is being written. Only one is written at a time."""
         return self._taking is not None
 
     def load(self, checkpoint: Checkpoint) -> Loaded:
-        """Return what a checkpoint holds, all of it verified. Blocks: about 2 ms for a MiB.
+        """Read, verify and return a checkpoint's contents. Blocks for about 2 ms per MiB.
 
-        Raises DamagedError with file and offset: that checkpoint is not listed any more.
-        Raises StorageFailedError if it cannot be read.
+        If the checkpoint is corrupt, it is dropped from the store and DamagedError is raised with
+        the file and offset. Raises StorageFailedError on an I/O error.
         """
         try:
             file, path = self._files.open(checkpoint)
@@ -143,7 +142,7 @@ class CheckpointStore:
         command, *sections = verifier.bodies
         return Loaded((command, checkpoint.index, checkpoint.term), tuple(sections))
 
-    # --- Taking one ---------------------------------------------------------------------------
+    # --- Writing ------------------------------------------------------------------------------
 
     def take(
         self,
@@ -154,12 +153,14 @@ class CheckpointStore:
         durable: Callable[[], bool],
         done: Callable[[Checkpoint | NoSpaceError], None],
     ) -> None:
-        """Make `sections`, the ledger at `head`, a checkpoint. Not while `busy`.
+        """Write `sections`, the serialized ledger at `head`, as a checkpoint.
 
-        `entry` is the one at its index. `durable` tells whether the log's entries up to that
-        index are durable; asked when all is written and at each `poke`. `done` is called when
-        the checkpoint is durable and listed, or with NoSpaceError: nothing changed then. It
-        is not called if one that is ahead is installed meanwhile.
+        Must not be called while `busy`. `entry` is the log entry at the checkpoint's index.
+        `durable()` returns whether the log is durable up to that index; it is checked once the file
+        is written and on every `poke`.
+
+        `done` receives the checkpoint once it is durable and listed, or NoSpaceError if the disk is
+        full and nothing changed. It is not called if a received checkpoint is installed first.
         """
         assert self._taking is None, "one at a time"
         assert entry[1:] == (head.index, head.term), "the entry at the checkpoint's index"
@@ -171,7 +172,7 @@ class CheckpointStore:
         )
 
     def poke(self) -> None:
-        """Say that more of the log is durable: a checkpoint that is written may wait for it."""
+        """Signal that more of the log is durable, which a written checkpoint may be waiting for."""
         if self._taking is not None:
             self._taking.poke()
 
@@ -189,12 +190,12 @@ class CheckpointStore:
             self._advance()
         done(result)
 
-    # --- The floor ----------------------------------------------------------------------------
+    # --- Base checkpoint ----------------------------------------------------------------------
 
     def released(self, index: int) -> None:
-        """Say that entries up to `index` may leave the log: the floor may move up to there.
+        """Allow compaction up to `index`, so that the base checkpoint can advance that far.
 
-        It moves when that is durable, so look at `floor` later; and not while it is pinned.
+        `floor` changes later, once the promotion is durable. It does not advance while pinned.
         """
         self._released = max(self._released, index)
         self._advance()
@@ -215,14 +216,14 @@ class CheckpointStore:
 
     def _moved(self, checkpoint: Checkpoint, _: None) -> None:
         self._next_floor = None
-        if checkpoint in self._kept:  # it was not found damaged, or overtaken, meanwhile
+        if checkpoint in self._kept:  # not found corrupt or superseded in the meantime
             self.floor = checkpoint
         self._tidy()
         self._advance()
 
     def _tidy(self) -> None:
         if self._next_floor is not None:
-            return  # it may be the one in the middle; `_moved` comes back to this
+            return  # the checkpoint being promoted must survive; `_moved` calls this again
         floor = None if self.floor is None else self.floor.index
         indices = superfluous([kept.index for kept in self._kept], floor)
         if not indices:
@@ -234,12 +235,12 @@ class CheckpointStore:
         job = partial(self._files.remove, tuple(names))
         self._background.do("remove a checkpoint", job, lambda _: None)
 
-    # --- Sending one --------------------------------------------------------------------------
+    # --- Sending ------------------------------------------------------------------------------
 
     def pin(self, checkpoint: Checkpoint) -> None:
-        """Keep the floor where it is while it is being sent, and the log with it.
+        """Open a checkpoint for sending, and keep the base and the log from advancing past it.
 
-        Raises StorageFailedError if its file cannot be opened. Each pin takes an `unpin`.
+        Every call needs a matching `unpin`. Raises StorageFailedError if the file cannot be opened.
         """
         if checkpoint.digest not in self._readers:
             try:
@@ -249,7 +250,7 @@ class CheckpointStore:
         self._pins[checkpoint.digest] += 1
 
     def unpin(self, checkpoint: Checkpoint) -> None:
-        """Let go of a pinned one."""
+        """Release one pin on a checkpoint."""
         self._pins[checkpoint.digest] -= 1
         if not self._pins[checkpoint.digest]:
             del self._pins[checkpoint.digest]
@@ -257,9 +258,9 @@ class CheckpointStore:
             self._advance()
 
     def read(self, checkpoint: Checkpoint, offset: int, size_bytes: int) -> bytes:
-        """Return bytes of a pinned one, not verified: whoever receives all of it does that.
+        """Read bytes of a pinned checkpoint. They are verified by the receiver, not here.
 
-        Raises StorageFailedError. Blocks for a read of at most `READ_BYTES_MAX`.
+        Blocks for one read of at most `READ_BYTES_MAX`. Raises StorageFailedError.
         """
         assert size_bytes <= READ_BYTES_MAX
         try:
@@ -267,12 +268,12 @@ class CheckpointStore:
         except OSError as error:
             raise StorageFailedError(f"could not read a checkpoint: {error}") from error
 
-    # --- Receiving one ------------------------------------------------------------------------
+    # --- Receiving ----------------------------------------------------------------------------
 
     def receive(self, digest: bytes, total_bytes: int) -> Incoming:
-        """Begin to receive a checkpoint; one that was under way is cancelled.
+        """Start receiving a checkpoint, cancelling any transfer in progress.
 
-        Raises MalformedError if no checkpoint has `total_bytes`.
+        Raises MalformedError if `total_bytes` is not a valid checkpoint size.
         """
         incoming = Incoming(self._files, self._background, digest, total_bytes, self._received)
         if self._incoming is not None:
@@ -281,10 +282,10 @@ class CheckpointStore:
         return incoming
 
     def installed(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Say that ledger and log begin at `received` now; return it as it is listed.
+        """Record that the ledger and log now start at `received`, and return it as installed.
 
-        It is the newest and the floor at once, and the only one. Should the process end
-        before its name is durable, the next start finds it as `received` again.
+        It becomes both the newest and the base checkpoint, and all others are deleted. If the
+        process exits before the rename is durable, the next startup finds it as `received` again.
         """
         assert checkpoint == self.received
         if self._taking is not None:
@@ -307,7 +308,7 @@ class CheckpointStore:
         return self.floor
 
     def discard(self) -> None:
-        """Remove `received`: it is not wanted."""
+        """Delete the `received` checkpoint without installing it."""
         if self.received is not None:
             self._remove([f"{self.received.index:016d}{RECEIVED}"])
             self.received = None
@@ -318,13 +319,13 @@ class CheckpointStore:
         self.received = checkpoint
         self._incoming = None
 
-    # --- Damage -------------------------------------------------------------------------------
+    # --- Scrubbing ----------------------------------------------------------------------------
 
     def scrub(self, done: Callable[[tuple[str, ...]], None]) -> None:
-        """Verify one checkpoint on the disk, each in its turn; not while this is under way.
+        """Verify the next checkpoint on disk, in rotation. Only one call may be in flight.
 
-        `done` is called with where it is damaged, which is empty if it is not. A damaged one
-        is not listed any more, and removed as soon as there is another.
+        `done` receives descriptions of any corruption, or an empty tuple. A corrupt checkpoint is
+        dropped from the store, and its file is deleted once another checkpoint exists.
         """
         assert not self._scrubbing
         if not self._kept:
@@ -348,7 +349,7 @@ class CheckpointStore:
                 file.close()
         except DamagedError as error:
             return str(error)
-        except OSError as error:  # a sector that cannot be read is damage like any other
+        except OSError as error:  # treat an unreadable sector as corruption
             return f"{error} at {path}"
         return ""
 
@@ -360,7 +361,7 @@ class CheckpointStore:
     ) -> None:
         self._scrubbing = False
         if not place or checkpoint not in self._kept:
-            done(())  # whole, or of no use any more
+            done(())  # intact, or already obsolete
             return
         self._condemn(checkpoint, place)
         done((place,))
@@ -373,22 +374,22 @@ class CheckpointStore:
             return
         self._kept = [kept for kept in self._kept if kept != checkpoint]
         if self.floor == checkpoint:
-            self.floor = None  # no other one is known to be released; the next one will be
+            self.floor = None  # no base until another checkpoint is released
         self._condemned += self._files.names(checkpoint.index)
         if self._kept:
             self._purge()
 
     def _purge(self, spare: str = "") -> None:
-        """Remove bad files; `spare` is a good one that has taken the name of one."""
+        """Delete the corrupt files, except `spare`: a name that a new, valid file now has."""
         names = [name for name in self._condemned if name != spare]
         self._condemned = []
         if names:
             self._remove(names)
 
-    # --- The end ------------------------------------------------------------------------------
+    # --- Shutdown -----------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Report nothing more. The writer is closed by whoever made it, after this."""
+        """Close files and suppress further callbacks. The writer's owner closes it afterwards."""
         if self._incoming is not None:
             self._incoming.cancel()
         self._background.closed = True

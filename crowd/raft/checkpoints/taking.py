@@ -1,8 +1,8 @@
-"""A checkpoint that is being taken.
+"""Writes one checkpoint and publishes it when that is safe.
 
-Decides what comes before it counts: all its bytes are durable, and so are the log's entries
-that made it; then its name. A ledger that a restart finds is never ahead of its log. In the
-reactor only; ``files`` does the work in the background.
+The file gets its final name only after both its contents and the log entries it covers are durable,
+so a restart never finds a ledger that is ahead of the log. This module runs in the reactor, and the
+file I/O in the background thread.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Taking:
-    """One checkpoint, from its first byte to its name. `done` is called once, unless abandoned."""
+    """A checkpoint being written. `done` is called once, unless the write is abandoned."""
 
     def __init__(
         self,
@@ -46,11 +46,11 @@ class Taking:
 
     @property
     def name(self) -> str:
-        """The name that its file gets."""
+        """The checkpoint's final file name."""
         return f"{self._head.index:016d}{CHECKPOINT}"
 
     def poke(self) -> None:
-        """Give it its name, if it is written and the log's entries are durable by now."""
+        """Publish the checkpoint if it is written and its log entries are durable."""
         if not self._written or self._naming or not self._durable():
             return
         self._naming = True
@@ -61,14 +61,14 @@ class Taking:
         )
 
     def abandon(self) -> None:
-        """Leave nothing of it, and call nothing any more."""
+        """Cancel the checkpoint and delete its file. No callback fires afterwards."""
         self._abandoned = True
         if self._naming:
-            return  # and `_named` removes it
+            return  # `_named` deletes the file
         if self._written:
             self._remove(self._part.rpartition("/")[2])
         else:
-            self._work.stop()  # and `_wrote` removes it
+            self._work.stop()  # `_wrote` then deletes the file
 
     def _wrote(self, result: NoSpaceError | None) -> None:
         if self._abandoned:

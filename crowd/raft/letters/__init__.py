@@ -1,8 +1,10 @@
-"""Letters' bytes on this node: kept, read, compared with the ledger, fetched from peers.
+"""Local storage of dead letter payloads.
 
-Decides nothing here: see ``letters`` for the whole, ``store`` for what is durable when,
-``audit`` for what is lacking, ``fetching`` for whom to ask, ``sqlite`` for the file. Why it is
-so stands in docs/internals/decisions/0011-letters.md.
+The ledger holds each letter's metadata and hash; this package holds the message bytes.
+``crowd.raft.letters.letters`` is the entry point. ``crowd.raft.letters.store`` buffers writes,
+``crowd.raft.letters.audit`` finds missing payloads, ``crowd.raft.letters.fetching`` fetches them
+from peers, and ``crowd.raft.letters.sqlite`` implements the file. See
+docs/internals/decisions/0011-letters.md for the rationale.
 """
 
 from crowd.raft.letters.letters import NodeLetters

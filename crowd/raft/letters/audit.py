@@ -1,13 +1,11 @@
-"""What is stored, compared with what the ledger says there is.
+"""Reconciles the stored dead letter payloads with the ledger, and scrubs them.
 
-Decides which letters this node lacks and which it need not keep. It runs after a start, after a
-snapshot was installed, and after damage; in between the ledger's own changes keep the two equal.
-Both are gone through by rising number, a slice at a time.
+`Audit` finds missing and orphaned payloads by walking both sides in ascending letter number, a page
+at a time. It runs after startup, after a snapshot is installed, and after corruption. At other
+times, applying ledger changes keeps the two in sync.
 
-Whether the bytes are still what was written, the audit does not ask: that is read and hashed a
-little at a time, for ever (`Scrub`).
-
-In the reactor only.
+`Audit` compares only the stored hashes. `Scrub` continuously reads and hashes the payloads
+themselves. Reactor thread only.
 """
 
 from __future__ import annotations
@@ -23,13 +21,16 @@ if TYPE_CHECKING:
     from crowd.raft.letters.store import LetterStore
 
 ROWS_AT_ONCE: Final = 128
-"""Stored letters looked at in one turn: to ask the ledger for one costs some ten microseconds."""
+"""Stored letters compared per reactor turn. A ledger lookup takes tens of microseconds."""
 LETTERS_AT_ONCE: Final = 1024
-"""The ledger's letters of which none is stored, in one turn: about a millisecond."""
+"""Maximum ledger letters compared per turn when few are stored: about a millisecond."""
 
 
 class Audit:
-    """The comparing. `lacking` hears of the numbers of which nothing whole is stored."""
+    """Compares the store with the ledger, and deletes orphaned payloads.
+
+    `lacking` is called with the numbers of letters that are missing or have the wrong hash.
+    """
 
     def __init__(
         self,
@@ -44,12 +45,12 @@ class Audit:
         self._numbers: list[int] = []
         self._place = 0
         self.is_done = False
-        """Whether every letter that the ledger has was looked at since `begin`."""
+        """Whether every letter in the ledger has been checked since `begin`."""
 
     def begin(self) -> None:
-        """Compare from the first number on; what was under way is overtaken."""
+        """Start from the first letter, superseding any run in progress."""
         self._run += 1
-        # Of a million letters 10 ms, beside a restored ledger's seconds.
+        # Sorting a million letters takes 10 ms, negligible next to restoring the ledger.
         self._numbers = sorted(self._ledger.letters)
         self._place = 0
         self.is_done = not self._numbers
@@ -59,7 +60,7 @@ class Audit:
         self._store.rows(after, ROWS_AT_ONCE, partial(self._compare, self._run))
 
     def _compare(self, run: int, rows: list[tuple[int, bytes]]) -> None:
-        """Compare a slice: all numbers behind the last one, up to where both sides are known."""
+        """Compare the next range of numbers, as far as both sides have been listed."""
         if run != self._run:
             return
         upto = rows[-1][0] if len(rows) == ROWS_AT_ONCE else None
@@ -80,7 +81,7 @@ class Audit:
         lacking = [
             number
             for number in expected
-            # The ledger has gone on since `begin`, and says itself what it added.
+            # The ledger may have changed since `begin`; new letters are stored as they apply.
             if number in letters
             and not store.is_pending(number)
             and stored.get(number) != letters[number].sha256
@@ -95,7 +96,7 @@ class Audit:
 
 
 class Scrub:
-    """The verifying of stored bytes, in turn. `lacking` hears of those that are not whole."""
+    """Verifies stored payloads in rotation, and passes corrupt letters' numbers to `lacking`."""
 
     def __init__(
         self,
@@ -110,7 +111,7 @@ class Scrub:
         self._busy = False
 
     def step(self) -> None:
-        """Verify the next few letters, if the last few are done."""
+        """Verify the next few letters, unless the previous step is still running."""
         if not self._busy and self._ledger.letters:
             self._busy = True
             self._store.verify(self._after, self._verified)

@@ -1,10 +1,10 @@
-"""Letters that this node lacks, fetched from its peers.
+"""Fetches missing dead letter payloads from peers, and serves their requests.
 
-Decides who is asked for which letter, how much at once, and when again. Any member that has a
-letter has the same bytes, as its number and hash say; one that does not have it answers so.
-Nobody has a letter that a later entry removed: this node is about to apply that entry too.
+A letter's number and hash identify its payload, so any peer can supply it. A peer without the
+payload sends an empty response. If no peer has it because a later entry removed the letter, this
+node stops trying once it applies that entry.
 
-In the reactor only. Time is that of the clock, in seconds.
+Reactor thread only. Times are in seconds on the injected clock.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ if TYPE_CHECKING:
     from crowd.raft.wire import PeerMessage
 
 ASKED_AT_ONCE: Final = 64
-"""Letters asked for and not here yet: small ones would else wait for a round trip each."""
+"""Maximum requests in flight. Pipelining saves small letters a round trip each."""
 ASKED_BYTES_MAX: Final = 4 << 20
-"""Their bytes; one that is larger is asked for alone. A peer's link takes as much."""
+"""No new request is sent once this many bytes are in flight: a peer connection's capacity."""
 ASK_AGAIN_S: Final = 3.0
-"""How long a peer has to answer: a second for the largest at 20 MiB/s, and its other work."""
+"""Response timeout: a second for the largest letter at 20 MiB/s, plus the peer's other work."""
 REST_S: Final = 1.0
-"""When a letter is asked for again that no peer had."""
+"""Delay before retrying a letter that no peer had."""
 SERVED_BYTES_MAX: Final = 32 << 20
-"""Letters read for peers at once. What is beyond that is not answered, and asked for again."""
+"""Maximum bytes being read for peers. Further requests are dropped, and the peer retries."""
 
 
 class _AskedLetter:
-    """A letter that was asked for: of whom, when, and who does not have it."""
+    """A request in flight: the peer, send time, payload size, and peers already tried."""
 
     __slots__ = ("missed", "name", "since_s", "size")
 
@@ -47,7 +47,7 @@ class _AskedLetter:
 
 
 class Fetching:
-    """What is lacking, and who was asked. `peers` returns who is connected."""
+    """Tracks missing letters and the requests for them. `peers()` returns the connected peers."""
 
     _log = Logger()
 
@@ -73,42 +73,42 @@ class Fetching:
         self._turn = 0
         self._served_bytes = 0
         self.fetched = 0
-        """Letters had from peers since the start."""
+        """Number of letters fetched from peers since startup."""
 
-    # --- What is lacking ------------------------------------------------------------------------
+    # --- Missing letters ------------------------------------------------------------------------
 
     @property
     def lacking(self) -> int:
-        """How many letters of the ledger are known not to be durable here, nor in the log."""
+        """The number of letters known to be missing from both the local store and the log."""
         return len(self._lacking)
 
     def is_lacking(self, number: int) -> bool:
-        """Tell whether a letter is one of them."""
+        """Return whether a letter is known to be missing."""
         return number in self._lacking
 
     def lack(self, numbers: Iterable[int]) -> None:
-        """Note letters that are lacking, and ask for them."""
+        """Mark letters as missing and start fetching them."""
         new = [number for number in numbers if number not in self._lacking]
         self._lacking.update(new)
         self._due.extend((number, set()) for number in new)
         self.look()
 
     def first(self, number: int) -> None:
-        """Ask for a letter before all others: somebody waits for it."""
+        """Move a missing letter to the front of the queue because a reader is waiting for it."""
         if number in self._lacking and number not in self._hurried:
             self._hurried.add(number)
             self._due.appendleft((number, set()))
             self.look()
 
     def have(self, numbers: Iterable[int]) -> None:
-        """Note letters that are durable here now, or gone from the ledger."""
+        """Stop fetching letters that are now stored durably or were removed from the ledger."""
         for number in numbers:
             self._lacking.discard(number)
             self._hurried.discard(number)
             self._answered(number)
 
     def forget(self) -> None:
-        """Begin anew: the ledger is another one."""
+        """Reset the fetch state after the ledger was replaced."""
         self._lacking.clear()
         self._due.clear()
         self._asked.clear()
@@ -116,10 +116,10 @@ class Fetching:
         self._hurried.clear()
         self._asked_bytes = 0
 
-    # --- Asking ---------------------------------------------------------------------------------
+    # --- Requesting -----------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Ask for what is due, within the bounds. Call it now and then, too."""
+        """Expire timed-out requests and send due ones, within the limits. Call periodically."""
         now_s = self._clock.seconds()
         late = [n for n, asked in self._asked.items() if now_s - asked.since_s >= ASK_AGAIN_S]
         for number in late:
@@ -150,7 +150,7 @@ class Fetching:
         )
 
     def _ask(self, number: int, missed: set[str], peers: Sequence[str], now_s: float) -> bool:
-        """Ask the next peer that may have it; False if it cannot be asked now."""
+        """Request a letter from a peer not yet tried. Return False if the send failed."""
         left = [name for name in peers if name not in missed]
         if not left:
             self._resting.append((now_s + REST_S, number))
@@ -172,21 +172,21 @@ class Fetching:
         return asked
 
     def _ask_another(self, number: int) -> None:
-        """Ask somebody else next: this one does not have it, or said nothing."""
+        """Requeue a request for another peer after an empty, invalid or missing response."""
         asked = self._answered(number)
         if asked is not None:
             self._due.appendleft((number, asked.missed | {asked.name}))
 
     def left(self, name: str) -> None:
-        """Ask others for what a peer was asked that is not connected any more."""
+        """Redirect a disconnected peer's outstanding requests to other peers."""
         for number in [n for n, asked in self._asked.items() if asked.name == name]:
             self._ask_another(number)
         self.look()
 
     def fetched_from(self, name: str, message: LetterFetched) -> None:
-        """Take a peer's answer; a surprise is ignored.
+        """Handle a peer's response. An unsolicited response is ignored.
 
-        Raises PeerRejectedError if its length is not what the ledger says.
+        Raises PeerRejectedError if the payload's size differs from the size in the ledger.
         """
         number = message.number
         asked = self._asked.get(number)
@@ -205,7 +205,7 @@ class Fetching:
                 f"its letter {number} has {len(message.message)} bytes, here it has {letter.size}"
             )
 
-        def checked(good: bool) -> None:  # noqa: FBT001  what the check says
+        def checked(good: bool) -> None:  # noqa: FBT001  callback signature
             self._checked(name, message, good=good)
 
         self._store.check(message.message, letter.sha256, checked)
@@ -222,10 +222,10 @@ class Fetching:
                 self._store.change([(number, message.message)], ())
         self.look()
 
-    # --- Answering ------------------------------------------------------------------------------
+    # --- Serving peers --------------------------------------------------------------------------
 
     def asked(self, name: str, message: FetchLetter) -> None:
-        """Answer a peer's question with the bytes, or with none if they are not here."""
+        """Respond to a peer's request with the payload, or with empty bytes if it is missing."""
         number = message.number
         letter = self._ledger.letters.get(number)
         if letter is None or letter.sha256 != message.sha256 or number in self._lacking:

@@ -1,9 +1,7 @@
-"""Letters' bytes as the engine uses them.
+"""The Raft engine's interface to dead letter payloads. Reactor thread only.
 
-Decides when this node is whole: when it has the bytes of every letter of its ledger, on its disk
-or in the part of its log that no checkpoint covers yet. Leaves what a letter is to the ledger.
-
-In the reactor only.
+A node is complete (`NodeLetters.whole`) when it has the payload of every letter in its ledger,
+either in the letter store or in log entries that no checkpoint covers yet.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class NodeLetters:
-    """This node's letters. `changed` is called when more became durable, or was read."""
+    """This node's letter payloads. `changed` is called when a write or read completes."""
 
     def __init__(
         self,
@@ -36,7 +34,7 @@ class NodeLetters:
         peers: Callable[[], Sequence[str]],
         changed: Callable[[], object],
     ) -> None:
-        """`peers` returns the names of the members that are connected."""
+        """Wire up the components. `peers()` returns the names of the connected members."""
         self._store = store
         self._ledger = ledger
         self._changed = changed
@@ -51,26 +49,26 @@ class NodeLetters:
         self.durable_through = store.durable_through
 
     def begin(self) -> None:
-        """Compare what is stored with the ledger, which was just restored, or is empty."""
+        """Start reconciling the store with a new or freshly restored ledger."""
         self._fetching.forget()
         self._audit.begin()
 
     def apply(self, index: int, kept: Sequence[tuple[int, bytes]], gone: Sequence[int]) -> None:
-        """Take what the applied entry at `index` says is to be kept and removed."""
+        """Store the letters that the entry at `index` added, and delete those it removed."""
         self._store.change(kept, gone, index=index)
         self._fetching.have(gone)
 
     def look(self) -> None:
-        """Ask peers again, try a full disk again, verify a little. Call it now and then."""
+        """Retry fetches and out-of-space writes, and scrub a few letters. Call periodically."""
         self._store.retry()
         self._fetching.look()
         self._scrub.step()
 
     def letter(self, number: int) -> bytes | None:
-        """Return a letter's bytes, verified; None if they are not at hand.
+        """Return a letter's verified payload, or None if it is not in memory.
 
-        They are read or fetched then, and `changed` is called when they are there: ask again.
-        None, too, for a number that the ledger does not have.
+        A miss starts a read or fetch; call again after `changed` fires. Also returns None if the
+        ledger has no such letter.
         """
         letter = self._ledger.letters.get(number)
         if letter is None:
@@ -87,7 +85,7 @@ class NodeLetters:
         return None
 
     def _may_read(self, size_bytes: int) -> bool:
-        """Tell whether what is being read for this node stays in memory until it is taken."""
+        """Return whether one more read fits in the cache along with those in flight."""
         under_way_bytes = sum(self._reading.values())
         return not under_way_bytes or under_way_bytes + size_bytes <= CACHE_BYTES_MAX
 
@@ -103,39 +101,39 @@ class NodeLetters:
         self._fetching.look()
         self._changed()
 
-    # --- What others read -----------------------------------------------------------------------
+    # --- Status ---------------------------------------------------------------------------------
 
     @property
     def whole(self) -> bool:
-        """Whether the bytes of every letter of the ledger are on this node's disk, or its log's."""
+        """Whether the payload of every letter in the ledger is in the local store or log."""
         return self._audit.is_done and not self._fetching.lacking
 
     @property
     def lacking(self) -> int:
-        """How many letters are known to be lacking; more may be while `whole` is False."""
+        """The number of letters known to be missing. A lower bound while `whole` is False."""
         return self._fetching.lacking
 
     @property
     def fetched_letters(self) -> int:
-        """Letters had from peers since the start."""
+        """The number of letters fetched from peers since startup."""
         return self._fetching.fetched
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes that are not durable yet."""
+        """The size of the payloads that are not yet durable."""
         return self._store.pending_bytes
 
     @property
     def holds(self) -> bool:
-        """Whether nothing more may be applied before the disk has what waits for it."""
+        """Whether applying entries must pause until buffered payloads are written."""
         return self._store.holds
 
     @property
     def stuck(self) -> bool:
-        """Whether it holds because the disk is full, or hangs."""
+        """Whether applying is paused and the disk is full or stalled."""
         return self._store.holds and (self._store.full or self._store.disk.hangs)
 
     @property
     def waits_for(self) -> str:
-        """What the disk lacks while this is `stuck`, in words."""
+        """A description of the disk problem while `stuck` is true."""
         return "no space" if self._store.full else self._store.disk.words

@@ -1,7 +1,7 @@
-"""What the keeping of letters asks of the ledger, and of the disk.
+"""Interfaces that dead letter storage needs from the ledger and the storage backend.
 
-Decides nothing; each protocol's docstrings are the contract. The real shelf (``sqlite``) and the
-simulated one keep the same contract tests.
+The docstrings are the contract. The real backend (``crowd.raft.letters.sqlite``) and the simulated
+one pass the same contract tests.
 """
 
 from __future__ import annotations
@@ -15,57 +15,57 @@ if TYPE_CHECKING:
 
 
 class LetterDigest(Protocol):
-    """What the ledger says of a letter's bytes."""
+    """The ledger's description of a letter's payload."""
 
     @property
     def sha256(self) -> bytes:
-        """Their SHA-256: 32 bytes."""
+        """The payload's SHA-256 (32 bytes)."""
 
     @property
     def size(self) -> int:
-        """How many they are."""
+        """The payload's size in bytes."""
 
 
 class LetterLedger(Protocol):
-    """What is asked of the ledger. In the reactor."""
+    """The part of the ledger that letter storage reads. Reactor thread only."""
 
     @property
     def letters(self) -> Mapping[int, LetterDigest]:
-        """Every letter by its number. A number is given once and never again."""
+        """All letters by number. Numbers are never reused."""
 
 
 class Row(NamedTuple):
-    """A letter as it is stored: nothing of it is believed before the two fit together."""
+    """A stored payload and its hash. Verify one against the other before use."""
 
     sha256: bytes
     message: bytes
 
 
 class Shelf(Protocol):
-    """A durable table of letters by number. Blocks; one thread at a time uses it.
+    """A durable table of payloads by letter number. Calls block and must not be concurrent.
 
-    What `write` made durable survives a kill and a power loss; what it was still doing then is
-    there whole or not at all. Any method but `close` raises
+    A completed `write` survives a kill or power loss, and an interrupted one is atomic. Any method
+    except `close` may raise:
 
-    - DamagedError if what is stored is no table any more: only `renew` helps then;
-    - StorageFailedError if a read, write or sync failed: the process must end (I8).
+    - DamagedError if the table is corrupt. The only remedy is `renew`.
+    - StorageFailedError if a read, write or sync failed. The process must exit (invariant I8).
     """
 
     def write(self, kept: Sequence[tuple[int, bytes]], gone: Sequence[int]) -> NoSpaceError | None:
-        """Keep these letters and remove those, durably at return, all of it or nothing.
+        """Store `kept` and delete `gone` in one durable transaction.
 
-        One that is there is written over, and one that is not there may be gone. Returns
-        NoSpaceError, and has changed nothing, if the disk is full.
+        Existing letters are overwritten, and deleting an absent letter is allowed. Returns
+        NoSpaceError, with nothing changed, if the disk is full.
         """
 
     def read(self, number: int) -> Row | None:
-        """Return a letter as it is stored, or None."""
+        """Return a letter's unverified row, or None if it is not stored."""
 
     def rows(self, after: int, limit: int) -> list[tuple[int, bytes]]:
-        """Return (number, SHA-256) of at most `limit` letters numbered above `after`, rising."""
+        """Return (number, SHA-256) for up to `limit` letters above `after`, in ascending order."""
 
     def renew(self) -> None:
-        """Set the damaged file aside and begin an empty table, durably."""
+        """Quarantine the corrupt file and durably create an empty table."""
 
     def close(self) -> None:
-        """Let go of it; makes nothing durable."""
+        """Close the table. Does not sync."""

@@ -1,13 +1,11 @@
-"""The shelf on a disk: one table in one SQLite file, ``letters.sqlite``.
+"""SQLite backend for dead letter payloads: one table in ``letters.sqlite``.
 
-Decides the file's settings and what each of SQLite's errors means. Leaves to ``store`` which
-thread calls, and when.
+A commit truncates the rollback journal (``journal_mode=TRUNCATE``) and syncs the truncation
+(``synchronous=FULL``). With ``DELETE``, a power loss could restore the deleted journal and roll
+back a reported commit (https://sqlite.org/pragma.html#pragma_synchronous, "EXTRA"). WAL mode is not
+used because a single flipped bit would silently end the write-ahead log at that point.
 
-SQLite's rollback journal is cut to nothing at a commit (``journal_mode=TRUNCATE``) and the cut is
-synced (``synchronous=FULL``): with ``DELETE`` a power loss could bring the deleted journal back,
-and with it roll a commit back that was reported (https://sqlite.org/pragma.html#pragma_synchronous,
-"EXTRA"). No write-ahead log: after one flipped bit it would silently end there. Whether a row is
-what was written, SQLite does not know: its own SHA-256 says so, and whoever reads it compares.
+SQLite does not checksum rows, so each row stores a SHA-256 that readers verify.
 """
 
 from __future__ import annotations
@@ -29,39 +27,40 @@ if TYPE_CHECKING:
 
 FILE_NAME: Final = "letters.sqlite"
 ASIDE: Final = ".damaged"
-"""The suffix of a damaged file; an older one is written over."""
+"""Suffix of a quarantined corrupt file. It replaces any earlier one."""
 FORMAT: Final = 1
-"""SQLite's ``user_version`` of the file."""
+"""The file's format version, stored in SQLite's ``user_version``."""
 CACHE_KIB: Final = 2048
-"""Pages that SQLite keeps in memory: the tree's inner ones, for some 100 000 letters."""
+"""SQLite page cache size: enough for the interior B-tree pages of about 100,000 letters."""
 
 _FIRST: Final = "PRAGMA auto_vacuum = FULL"
-"""Before the first table: room that letters leave goes back. In a file that is there it would write, and
-find no space on a full disk."""
+"""Frees the space of deleted letters. Set only on a new file, before the first table: on an
+existing file it would write, and fail on a full disk.
+"""
 _SETTINGS: Final = (
-    "PRAGMA locking_mode = EXCLUSIVE",  # nobody else makes a commit wait
+    "PRAGMA locking_mode = EXCLUSIVE",  # no other connection can delay a commit
     "PRAGMA journal_mode = TRUNCATE",
     "PRAGMA synchronous = FULL",
     f"PRAGMA cache_size = -{CACHE_KIB}",
     "PRAGMA trusted_schema = OFF",
-    "PRAGMA secure_delete = ON",  # what is purged may have been erased: zeros take its place
+    "PRAGMA secure_delete = ON",  # zero deleted rows, which may hold erased messages
 )
 _TABLE: Final = (
     "CREATE TABLE letters (number INTEGER PRIMARY KEY, sha256 BLOB NOT NULL, message BLOB NOT NULL)"
 )
 _DAMAGE: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 _UNREADABLE: Final = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_CORRUPTFS)
-"""What SQLite says of a sector that the disk cannot read: damage at a place, as a flipped bit is."""
+"""SQLite's errors for an unreadable sector, which are treated as corruption."""
 
 
 def flaws(directory: str) -> Iterator[str]:
-    """Yield what is wrong with a stopped node's letters, in words, with the place. Blocks.
+    """Yield a description and location of each corruption in a stopped node's letter file.
 
-    Changes nothing. Which letters there should be, only the ledger knows.
+    Blocks and changes nothing. Missing letters are not detected, since that needs the ledger.
     """
     path, journal = f"{directory}/{FILE_NAME}", Path(f"{directory}/{FILE_NAME}-journal")
     if not Path(path).exists() or (journal.exists() and journal.stat().st_size):
-        return  # none, or the next start first undoes a write that was cut short
+        return  # no file, or an interrupted write that the next startup must roll back first
     try:
         db = sqlite3.connect(f"{Path(path).absolute().as_uri()}?mode=ro", uri=True)
         with closing(db):
@@ -73,10 +72,10 @@ def flaws(directory: str) -> Iterator[str]:
 
 
 class SqliteShelf:
-    """A `ports.Shelf` in a node's directory, made if there is none. A damaged file is set aside.
+    """A `Shelf` in a node's data directory. Creates a missing file and quarantines a corrupt one.
 
-    Raises DirectoryError for a file of another format, StorageFailedError if it cannot be used.
-    Opened in one thread and used in another: never by two at once.
+    Raises DirectoryError if the file has another format, and StorageFailedError if it is unusable.
+    It may be opened in one thread and used in another, but never concurrently.
     """
 
     _log = Logger()
@@ -106,14 +105,14 @@ class SqliteShelf:
         return db
 
     def _make_file(self) -> None:
-        """Have the file there with the journal's permissions; SQLite's own files follow it."""
+        """Create the file with the journal's permissions, which SQLite's side files inherit."""
         try:
             os.close(os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640))
         except OSError as error:
             raise StorageFailedError(f"could not open {self.path}: {error}") from error
 
     def _check(self, db: sqlite3.Connection) -> None:
-        """Make the table in a new file; see that another one has it."""
+        """Create the table in a new file, or check an existing file's format version."""
         ((version,),) = db.execute("PRAGMA user_version")
         if version == 0 and not db.execute("SELECT name FROM sqlite_master").fetchall():
             with self._transaction(db):
@@ -124,7 +123,7 @@ class SqliteShelf:
             raise DirectoryError(f"{self.path}: found format {version}; expected {FORMAT}")
 
     def write(self, kept: Sequence[tuple[int, bytes]], gone: Sequence[int]) -> NoSpaceError | None:
-        """Keep and remove letters in one transaction, as `Shelf.write` says."""
+        """Store and delete letters in one transaction. See `Shelf.write`."""
         rows = [(number, hashlib.sha256(message).digest(), message) for number, message in kept]
         try:
             with self._translated("write"), self._transaction(self._db):
@@ -135,7 +134,7 @@ class SqliteShelf:
         return None
 
     def read(self, number: int) -> Row | None:
-        """Return a letter as it is stored, or None."""
+        """Return a letter's unverified row, or None if it is absent or unreadable."""
         with self._translated("read"):
             try:
                 found = self._db.execute(
@@ -149,11 +148,11 @@ class SqliteShelf:
                 )
                 return None
         if found is None or not all(isinstance(value, bytes) for value in found):
-            return None  # a type that was never written is a flipped bit in a row's header
+            return None  # an unexpected column type means a corrupt row header
         return Row(*found)
 
     def rows(self, after: int, limit: int) -> list[tuple[int, bytes]]:
-        """Return numbers and hashes above `after`; the letters' bytes are not read for it."""
+        """Return the numbers and hashes of letters above `after`, without reading payloads."""
         with self._translated("read"):
             return self._db.execute(
                 "SELECT number, sha256 FROM letters WHERE number > ? ORDER BY number LIMIT ?",
@@ -161,12 +160,12 @@ class SqliteShelf:
             ).fetchall()
 
     def renew(self) -> None:
-        """Set the file aside and begin an empty one."""
+        """Quarantine the file and create an empty one."""
         self.close()
         aside = self.path + ASIDE
         try:
             Path(self.path).replace(aside)
-            # A journal left beside it would be played back into the new file.
+            # Move the rollback journal too, or SQLite would replay it into the new file.
             rest = Path(f"{self.path}-journal")
             if rest.exists():
                 rest.replace(f"{aside}-journal")
@@ -183,7 +182,7 @@ class SqliteShelf:
         if hasattr(self, "_db"):
             self._db.close()
 
-    # --- Within -------------------------------------------------------------------------------
+    # --- Internals ----------------------------------------------------------------------------
 
     def _sync_name(self) -> None:
         """Make the file's name durable."""
@@ -202,13 +201,13 @@ class SqliteShelf:
             yield
             db.execute("COMMIT")
         except BaseException:
-            if db.in_transaction:  # some errors end it by themselves
+            if db.in_transaction:  # some errors roll back automatically
                 db.execute("ROLLBACK")
             raise
 
     @contextmanager
     def _translated(self, what: str) -> Iterator[None]:
-        """Say what an error of SQLite's means for who called."""
+        """Translate SQLite errors to NoSpaceError, DamagedError or StorageFailedError."""
         try:
             yield
         except sqlite3.Error as error:

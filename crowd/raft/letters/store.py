@@ -1,15 +1,11 @@
-"""The letters' bytes on their way to the disk and back.
+"""Write buffer and read cache for dead letter payloads, on top of a `Shelf`.
 
-Decides when a letter counts as kept here, how much may wait for the disk, and what is read
-again. Leaves the table to a `Shelf`, which letters there should be to the ledger, and those that
-are lacking to ``audit`` and ``fetching``.
+Changes are buffered in memory and written in one transaction while the next batch accumulates.
+Until a payload is durable, it is served from the buffer. Losing the buffer in a crash is safe: no
+checkpoint covers an entry before its letters are durable (`durable_through`), so the entry is still
+in the log and is applied again.
 
-What the ledger says is gathered in memory and written in one transaction off the reactor, while
-the next is gathered; until it is durable it is read from memory. It may be lost with the
-process: the entry that brought it is in the log, and is applied again, as no checkpoint covers
-an entry before its letters are durable (`durable_through`).
-
-In the reactor only; jobs run on the writer's thread, one after the other.
+Reactor thread only. Storage jobs run in order on the writer thread.
 """
 
 from __future__ import annotations
@@ -32,26 +28,29 @@ if TYPE_CHECKING:
     from crowd.raft.letters.ports import Row, Shelf
 
 PENDING_BYTES_MAX: Final = 32 << 20
-"""Letters that are not durable yet: above this nothing more is applied, so that a disk that is
-stuck or full does not fill the memory. Two of the largest messages; a second of a slow disk."""
+"""Buffered payload bytes at which applying entries pauses, so that a stalled or full disk cannot
+exhaust memory. Two of the largest messages, or a second of writing on a slow disk.
+"""
 CACHE_BYTES_MAX: Final = 32 << 20
-"""Letters that were read and not taken yet, and then those that were: two of the largest."""
+"""Read cache size: two of the largest messages. Payloads already consumed are evicted first."""
 VERIFIED_ROWS, VERIFIED_BYTES = 32, 1 << 20
-"""Letters verified in one job: some milliseconds of the disk's thread."""
+"""Limits for one scrub job: a few milliseconds of the I/O thread."""
 READS_MAX: Final = 256
-"""Letters that wait to be read; the disk's thread does one after the other."""
+"""Maximum queued reads. The I/O thread runs them one at a time."""
 
 T = TypeVar("T")
 _Batch = dict[int, bytes | None]
 
 
 class LetterStore:
-    """The letters of one node. `shelf` is used in `writer`'s thread only, from here on.
+    """One node's letter payloads. Takes over `shelf` and uses it only in `writer`'s thread.
 
-    It holds from `pending_bytes_max` on, and above that for what one entry brings.
+    `holds` signals backpressure at `pending_bytes_max`; the buffer can exceed that limit by one
+    entry's letters.
 
-    ``on_fatal`` hears once that the process must end (I8); ``on_durable`` hears which numbers
-    just became durable, ``on_damaged`` that all that was kept is to be looked for again.
+    ``on_fatal`` is called once if the process must exit (invariant I8). ``on_durable`` receives the
+    numbers of letters that became durable. ``on_damaged`` is called after a corrupt table was
+    replaced with an empty one, which must then be reconciled with the ledger.
     """
 
     _log = Logger()
@@ -65,35 +64,37 @@ class LetterStore:
         self.disk = self._background.disk
         self._gathered: _Batch = {}
         self._writing: _Batch = {}
-        # The first entry whose letters are among the gathered, and among those being written.
+        # The lowest log index with letters in the buffer, and in the write in flight.
         self._gathered_index: int | None = None
         self._writing_index: int | None = None
         self._scheduled = self._busy = False
-        self._flaw: DamagedError | None = None  # found while something else was under way
+        self._flaw: DamagedError | None = None  # corruption found while a write was in flight
         self._reading = 0
         self._cache: OrderedDict[int, bytes] = OrderedDict()
         self._cached_bytes = 0
         self.pending_bytes = 0
-        """Bytes of letters that are not durable yet."""
+        """The size of the payloads that are not yet durable."""
         self.full = False
-        """Whether the last write found no space; `retry` tries again."""
+        """Whether the last write failed because the disk was full. See `retry`."""
         self.on_fatal: Callable[[FatalError], object] = lambda _: None
         self.on_durable: Callable[[Iterable[int]], object] = lambda _: None
         self.on_damaged: Callable[[], object] = lambda: None
 
     @property
     def holds(self) -> bool:
-        """Whether so much waits for the disk that nothing more may be added."""
+        """Whether the write buffer is full, so that callers must stop adding letters."""
         return self.pending_bytes >= self._pending_bytes_max
 
-    # --- Keeping ------------------------------------------------------------------------------
+    # --- Writing ------------------------------------------------------------------------------
 
     def change(
         self, kept: Sequence[tuple[int, bytes]], gone: Sequence[int], *, index: int | None = None
     ) -> None:
-        """Keep and remove letters; `index` is that of the entry that brought them, rising.
+        """Queue `kept` to be stored and `gone` to be deleted.
 
-        Without one they come from a peer or an audit, and no checkpoint waits for them.
+        `index` is the log index of the entry that caused the change, and must increase between
+        calls. It is omitted for changes from a peer or from reconciliation, which no checkpoint
+        waits for.
         """
         if kept and index is not None and self._gathered_index is None:
             self._gathered_index = index
@@ -105,16 +106,16 @@ class LetterStore:
         self._soon()
 
     def is_pending(self, number: int) -> bool:
-        """Tell whether a letter is kept here, but not durably yet."""
+        """Return whether a letter is buffered but not yet durable."""
         return self._pending(number) is not None
 
     def durable_through(self, index: int) -> bool:
-        """Tell whether all letters of entries up to `index` are durable."""
+        """Return whether the letters of all entries up to `index` are durable."""
         firsts = (self._gathered_index, self._writing_index)
         return all(first is None or first > index for first in firsts)
 
     def retry(self) -> None:
-        """Try a full disk again."""
+        """Retry a write that failed because the disk was full."""
         if self.full:
             self._soon()
 
@@ -128,7 +129,7 @@ class LetterStore:
         self._gathered[number] = message
 
     def _soon(self) -> None:
-        """Write what is gathered, after this turn: it may bring more."""
+        """Schedule a write after this reactor turn, which may add more changes."""
         if self._gathered and not self._scheduled and not self._busy:
             self._scheduled = True
             self._background.soon(self._write)
@@ -164,14 +165,14 @@ class LetterStore:
             self._settle()
 
     def _settle(self) -> None:
-        """Count what was being written as durable."""
+        """Mark the completed write as durable."""
         written, self._writing, self._writing_index = self._writing, {}, None
         self.pending_bytes -= sum(map(_size, written.values()))
         self.on_durable([number for number, message in written.items() if message is not None])
         self._soon()
 
     def _take_back(self) -> None:
-        """Have what was being written wait again, before what was gathered since."""
+        """Return a failed write to the buffer. Changes buffered since then take precedence."""
         gathered, self._gathered, self._writing = self._gathered, self._writing, {}
         first, self._writing_index = self._writing_index, None
         self._gathered_index = first if first is not None else self._gathered_index
@@ -179,7 +180,7 @@ class LetterStore:
             self.pending_bytes -= _size(self._gathered.get(number))
             self._gathered[number] = message
 
-    # --- Damage -------------------------------------------------------------------------------
+    # --- Corruption ---------------------------------------------------------------------------
 
     def _damaged(self, error: DamagedError) -> None:
         if self._busy:
@@ -188,7 +189,7 @@ class LetterStore:
             self._renew(error)
 
     def _renew(self, error: DamagedError) -> None:
-        """Begin anew: what was kept is to be had from the peers."""
+        """Replace the corrupt table with an empty one, to be refilled from peers."""
         self._log.error("damaged: {error}; letters are fetched from the peers", error=error)
         self._busy = True
         self._background.do("begin letters anew", self._shelf.renew, self._renewed)
@@ -201,18 +202,18 @@ class LetterStore:
     # --- Reading ------------------------------------------------------------------------------
 
     def at_hand(self, number: int) -> bytes | None:
-        """Return a letter that is in memory."""
+        """Return a payload from the write buffer or the read cache, or None."""
         message = self._pending(number)
         if message is None and number in self._cache:
-            # What was taken goes first: nobody need ask for it again soon.
+            # A consumed payload is unlikely to be needed again soon, so evict it first.
             self._cache.move_to_end(number, last=False)
             message = self._cache[number]
         return message
 
     def read(self, number: int, sha256: bytes, done: Callable[[bytes | None], object]) -> bool:
-        """Have `done` called with a stored letter, or None if it is not there or is not whole.
+        """Read a payload and pass it to `done`, or pass None if it is missing or corrupt.
 
-        Returns False, and calls nothing, while `READS_MAX` are being read.
+        Returns False, and never calls `done`, if `READS_MAX` reads are already in flight.
         """
         if self._reading >= READS_MAX:
             return False
@@ -249,11 +250,11 @@ class LetterStore:
     def rows(
         self, after: int, limit: int, done: Callable[[list[tuple[int, bytes]]], object]
     ) -> None:
-        """Have `done` called with numbers and hashes of what is stored, as `Shelf.rows` says."""
+        """Pass a page of stored letters' numbers and hashes to `done`. See `Shelf.rows`."""
 
         def listed(result: list[tuple[int, bytes]] | DamagedError) -> None:
             if isinstance(result, DamagedError):
-                self._damaged(result)  # and `on_damaged` has it listed again
+                self._damaged(result)  # `on_damaged` restarts the listing
             else:
                 done(result)
 
@@ -262,10 +263,10 @@ class LetterStore:
         )
 
     def verify(self, after: int, done: Callable[[int, list[int]], object]) -> None:
-        """Read and hash the next letters numbered above `after`, about `VERIFIED_BYTES` of them.
+        """Read and hash about `VERIFIED_BYTES` of the letters numbered above `after`.
 
-        `done` is called with the last one that was looked at, 0 if there was none, and those
-        whose bytes are not what was written.
+        `done` receives the last number checked (0 if there was none) and the corrupt letters'
+        numbers.
         """
 
         def verified(result: tuple[int, list[int]] | DamagedError) -> None:
@@ -280,15 +281,15 @@ class LetterStore:
         )
 
     def check(self, message: bytes, sha256: bytes, done: Callable[[bool], None]) -> None:
-        """Have `done` called with whether these bytes have this hash: up to 10 ms of a thread."""
+        """Pass to `done` whether `message` has this hash. Takes up to 10 ms in the I/O thread."""
         self._background.do(
             "verify a letter", lambda: hashlib.sha256(message).digest() == sha256, done
         )
 
-    # --- The end ------------------------------------------------------------------------------
+    # --- Shutdown -----------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Do and report nothing more; what was begun is done. The writer is closed after this."""
+        """Stop new jobs and callbacks. Submitted jobs still run; close the writer afterwards."""
         if not self._background.closed:
             self._background.do("close letters", self._shelf.close, lambda _: None)
         self._background.closed = True
@@ -303,7 +304,7 @@ def _size(message: bytes | None) -> int:
 
 
 def _try(job: Callable[[], T]) -> T | DamagedError:
-    """Do a job in the thread; damage is a result, as there is a way on from it."""
+    """Run a job and return a DamagedError instead of raising it, since it is recoverable."""
     try:
         return job()
     except DamagedError as error:
@@ -311,7 +312,7 @@ def _try(job: Callable[[], T]) -> T | DamagedError:
 
 
 def _verified(shelf: Shelf, number: int, sha256: bytes) -> bytes | None:
-    """Return a stored letter if it is what the ledger says it is. In the thread."""
+    """Return a stored payload if it matches `sha256`, otherwise None. Runs in the I/O thread."""
     row: Row | None = shelf.read(number)
     if row is None or hashlib.sha256(row.message).digest() != sha256:
         return None
@@ -319,7 +320,7 @@ def _verified(shelf: Shelf, number: int, sha256: bytes) -> bytes | None:
 
 
 def _next_bad(shelf: Shelf, after: int) -> tuple[int, list[int]]:
-    """Return the last of the next letters, and those that are not what was written."""
+    """Verify the next letters; return the last number checked and the corrupt numbers."""
     bad: list[int] = []
     last, size_bytes = 0, 0
     for number, sha256 in shelf.rows(after, VERIFIED_ROWS):

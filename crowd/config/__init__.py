@@ -1,1 +1,1 @@
-"""What a configuration file means, and every problem in it. Pure."""
+"""Parsing and validation of configuration files, reporting all problems at once."""

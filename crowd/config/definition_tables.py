@@ -1,8 +1,9 @@
-"""Routes and consumers in a file, and who is notified: from their tables to definitions.
+"""Readers for the ``[[route]]``, ``[[consumer]]`` and ``[notify]`` tables.
 
-Decides the keys that the log's definitions have fields for, with defaults and help, and what must fit
-together in one table. No field is ever added: another option is a line in `crowd.config.options`. What
-a route asks of requests stands in `crowd.config.policy_tables`.
+This module declares the keys that have dedicated fields in the replicated definitions, with their
+defaults and help text, and validates each table's consistency. That set of fields is frozen: add
+new settings to `crowd.config.options`. A route's admission policy is read by
+`crowd.config.policy_tables`.
 """
 
 from __future__ import annotations
@@ -30,11 +31,14 @@ if TYPE_CHECKING:
 
 METHODS_DEFAULT: Final = ["POST", "PUT", "PATCH", "DELETE"]
 RESERVED: Final = "/.crowd"
-"""Where paths begin that are no route's."""
+"""Path prefix reserved for crowd's own endpoints."""
 
 
 def read_route(table: Table) -> tuple[RouteDefinition, bool]:
-    """Return a ``[[route]]`` without its policy, and whether it stores requests. Leaves the table open."""
+    """Read a ``[[route]]`` table, and return its definition and whether it stores requests.
+
+    The caller must read the admission policy and then close the table.
+    """
     path = table.read("path", kinds.RULE, about="""
         Which paths: `"/shops/<shop>/leads"`, or `"/<path:rest>"` for all. Each path once.""")  # fmt: skip
     stores = table.read("store", kinds.FLAG, True, """
@@ -88,7 +92,7 @@ def read_route(table: Table) -> tuple[RouteDefinition, bool]:
 
 
 def read_consumer(table: Table, paths: frozenset[str] | None) -> ConsumerDefinition:
-    """Return what a ``[[consumer]]`` means, whose routes are among `paths`, or any if that is None."""
+    """Read a ``[[consumer]]`` table. Its routes must be in `paths`, unless that is None."""
     consumer = ConsumerDefinition(
         name=table.read("name", kinds.NAME, about="""
             Its name."""),
@@ -110,7 +114,8 @@ def read_consumer(table: Table, paths: frozenset[str] | None) -> ConsumerDefinit
             [Which messages must not overtake each other](../deliver.md#in-which-order-messages-arrive)."""),
         from_=table.read("from", kinds.FROM, "now", """
             [Where a new consumer begins](../deliver.md#from-when-on-a-new-consumer-gets-messages)."""),
-        options=options.CONSUMER.read(table),  # before the tables in which some of them stand
+        # first, as some options are in subtables closed below
+        options=options.CONSUMER.read(table),
         retry=_retry(table.table("retry")),
         backlog_bytes=table.read("backlog", kinds.SIZE, "5 GiB", """
             What this consumer may have waiting."""),
@@ -155,7 +160,7 @@ def read_consumer(table: Table, paths: frozenset[str] | None) -> ConsumerDefinit
 
 
 def read_notify(root: Table) -> ConsumerDefinition | None:
-    """Return who is notified, as a consumer: so it is asked as one is, under the same bounds."""
+    """Read ``[notify]`` as a consumer definition, so it shares the consumers' client and limits."""
     table = root.optional_table("notify")
     if table is None:
         return None
@@ -185,7 +190,7 @@ def _signed(table: Table) -> tuple[str, ...]:
 def _check_login(
     table: Table, login: options.Login, definition: ConsumerDefinition | RouteDefinition
 ) -> None:
-    """Note credentials that do not go together: one request has one Authorization."""
+    """Report incomplete or conflicting credentials. A request has one Authorization header."""
     user, password = login.user.of(definition), login.password.of(definition)
     bearer, fields = login.bearer.of(definition), login.headers.of(definition)
     both = f"{login.auth}.user and {login.auth}.password"

@@ -1,13 +1,13 @@
-"""A node's configuration: TOML in, frozen values out, every problem reported at once.
+"""Loads a node's TOML configuration into frozen values, reporting all problems at once.
 
-Decides what a whole file is, and what must fit together in different tables of it. Leaves each table to
-`crowd.config.node_tables`, `crowd.config.definition_tables` and `crowd.config.policy_tables`; to
-`crowd.service` what is built from it, and to the ledger what holds when nodes' files differ. Routes and
-consumers are the log's own definitions (`crowd.model.command`), as a node proposes them word for word.
+This module validates consistency across tables. Individual tables are read by
+`crowd.config.node_tables`, `crowd.config.definition_tables` and `crowd.config.policy_tables`.
+Routes and consumers use the log's own definition types (`crowd.model.command`), because a node
+proposes them verbatim. The ledger resolves differences between nodes' files.
 
-Paths in a file are relative to that file; every path in a `Configuration` is absolute, as
-a daemon changes its directory. A consumer's own must be absolute in the file: its definition
-is the same text on every node.
+Relative paths are resolved against the file's directory, and every path in a `Configuration` is
+absolute, since a daemon changes its working directory. Paths in a consumer must already be absolute
+in the file, because its definition is identical on every node.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from crowd.config.node_tables import (
     read_limits,
     read_node,
 )
-from crowd.config.policy import Policy  # noqa: TC001  a worker decodes a whole configuration
+from crowd.config.policy import Policy  # noqa: TC001  needed at runtime to decode a Configuration
 from crowd.config.policy_tables import for_pass_through, read_policy
 from crowd.config.saved import text_of
 from crowd.config.table import Findings, Setting, Table, host_of, show
@@ -50,20 +50,22 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 EVERYTHING: Final = "/<path:rest>"
-"""The route of a file that names none."""
+"""The catch-all route, which is the default if the file defines no routes."""
 
 _CATCH_ALL: Final = re.compile(r"/<path:\w+>/?")
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """All of a file. ``file_hash`` is over routes, consumers, ``idempotency`` and policies alone.
+    """A parsed configuration file.
 
-    Routes, consumers and ``idempotency`` are the cluster's, and go through the log: the last are
-    the bounds of its keys, which stand among the file's limits. ``policies`` has those routes'
-    that ask anything of a request, or let its producer wait. ``notify`` hears of troubles.
+    ``routes``, ``consumers`` and ``idempotency`` (the idempotency key limits from ``[limits]``) are
+    cluster-wide and replicated through the log. ``policies`` has an entry for each route with
+    admission checks, a response wait or policy options. ``notify`` is the webhook for alerts.
 
-    ``pass_through`` are the routes with ``store = false``. They are not among ``routes``: no message
-    refers to them, so they stay out of the log and need neither a quorum nor a log format.
+    ``pass_through`` are the routes with ``store = false``. They are not among ``routes``: no
+    message refers to them, so they stay out of the log and need neither a quorum nor a log format.
+
+    ``file_hash`` covers only the routes of both kinds, consumers, ``idempotency`` and policies.
     """
 
     node: NodeSettings
@@ -79,26 +81,26 @@ class Configuration(msgspec.Struct, frozen=True):
 
     @property
     def cluster_name(self) -> str:
-        """The cluster's name; a node on its own is a cluster named as itself."""
+        """The cluster's name, which for a single-node cluster is the node's name."""
         return self.cluster.name if self.cluster is not None else self.node.name
 
 
 def load_file(path: str | Path) -> Configuration:
-    """Return what the file at `path` means; raise ConfigurationError with every problem."""
+    """Load the file at `path`, or raise ConfigurationError listing every problem."""
     return from_text(_read(Path(path)), str(path), Path(path).parent)
 
 
 def explain_file(path: str | Path) -> tuple[Configuration, tuple[Setting, ...], tuple[str, ...]]:
-    """Return what `load_file` does, each key's meaning with the defaults among them, and which keys have no effect."""
+    """Load a file, and also return its effective settings (including defaults) and warnings."""
     findings = Findings(str(path), Path(path).parent)
     configuration = _configuration(_read(Path(path)), findings)
     return configuration, tuple(findings.settings), tuple(findings.warnings)
 
 
 def from_text(text: str, source: str, directory: str | Path = ".") -> Configuration:
-    """Return what `text` means; `source` names it in problems.
+    """Parse configuration text. `source` names it in error messages.
 
-    Relative paths in it are taken from `directory`. Raises ConfigurationError.
+    Relative paths are resolved against `directory`. Raises ConfigurationError.
     """
     return _configuration(text, Findings(source, Path(directory)))
 
@@ -106,11 +108,11 @@ def from_text(text: str, source: str, directory: str | Path = ".") -> Configurat
 def single_node(
     upstream: str, *, directory: str | Path = "crowd-data", store: Sequence[str] = ()
 ) -> Configuration:
-    """Return the configuration of one node in front of `upstream`, all else by default.
+    """Return a default single-node configuration in front of `upstream`.
 
-    Writes to the paths in `store` are stored and delivered to `upstream`, every other request is passed
-    through, and both keep their Host. Without `store`, writes to any path are stored and reads are proxied.
-    Raises ConfigurationError for an invalid URL or path.
+    Writes to the paths in `store` are stored and delivered to `upstream`, every other request is
+    passed through, and both keep their Host. Without `store`, writes to any path are stored and
+    reads are proxied. Raises ConfigurationError for an invalid URL or path.
     """
     try:
         kinds.URL.parse(upstream)
@@ -140,10 +142,10 @@ def single_node(
 def read_consumer(
     content: dict[str, Any], source: str, routes: Iterable[str] | None
 ) -> ConsumerDefinition:
-    """Return what one ``[[consumer]]`` table means that stands in no file.
+    """Parse a standalone ``[[consumer]]`` table that is not part of a configuration file.
 
-    `source` names it in problems. Its routes must be among the paths `routes`, or may be any
-    if that is None. Raises ConfigurationError with every problem.
+    `source` names it in error messages. Its routes must be in `routes`, unless that is None. Raises
+    ConfigurationError listing every problem.
     """
     findings = Findings(source)
     (table,) = Table({"consumer": [content]}, "", findings).tables("consumer")
@@ -155,10 +157,10 @@ def read_consumer(
 
 
 def consumer_tables(path: str | Path) -> list[dict[str, Any]]:
-    """Return the ``[[consumer]]`` tables of the file at `path` as they stand there.
+    """Validate and return the raw ``[[consumer]]`` tables of the file at `path`.
 
-    The file may be a node's whole configuration, or hold nothing else. Raises
-    ConfigurationError for a file without one, and with every problem in them.
+    The file may be a full node configuration or contain only consumers. Raises ConfigurationError
+    if it has no consumer or any is invalid.
     """
     source = str(path)
     tables = _parsed(_read(Path(path)), source).get("consumer")
@@ -290,9 +292,10 @@ def _check_answering(
     policies: tuple[Policy, ...],
     consumers: tuple[ConsumerDefinition, ...],
 ) -> None:
-    """See to it that it is clear which consumer answers where producers get the upstream's answer.
+    """Check that each route with ``answer = "upstream"`` has a suitable responding consumer.
 
-    It is the first that takes the route. Consumers may all be defined elsewhere (``crowd consumer``).
+    The responder is the first consumer of the route. A file without consumers is accepted, since
+    they may all be defined with ``crowd consumer``.
     """
     upstreams = {route.path: route.upstream for route in routes}
     for path in (policy.path for policy in policies if policy.answer == "upstream"):
@@ -333,7 +336,7 @@ def _hash(
     for policy in asked:
         for later, default in (("answer", "crowd"), ("options", ())):
             if policy[later] == default:
-                del policy[later]  # 0.1.0 has none: its nodes' files are the same
+                del policy[later]  # keeps the hash that version 0.1.0 computes
     parts = [*defined, idempotency, asked]
     if pass_through:  # a file without any keeps the hash that older nodes compute
         parts.append([plain_fields(each) for each in pass_through])

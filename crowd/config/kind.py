@@ -1,7 +1,7 @@
-"""What a key's value may be: a `Kind`, most of them made of their bounds.
+"""`Kind`, the type of a configuration value, and factories for common types.
 
-Decides that what people read of a bound is what is checked. Leaves which kinds there are to
-`crowd.config.kinds` and `crowd.config.policy_kinds`.
+A factory derives the validation and its description from the same limits, so the two cannot
+diverge. The concrete types are in `crowd.config.kinds` and `crowd.config.policy_kinds`.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _ITEMS_MAX: Final = 1_024
-"""Of an array for which nothing else is said; more than anybody writes."""
+"""Default maximum array length, well above any realistic use."""
 
 
 class WrongItemError(ValueError):
-    """One ``item`` of an array is not what it should be."""
+    """An array contains an invalid ``item``."""
 
     def __init__(self, item: object) -> None:
         super().__init__()
@@ -31,11 +31,11 @@ class WrongItemError(ValueError):
 
 
 class Kind(msgspec.Struct, Generic[T], frozen=True):
-    """What a key's value may be.
+    """The type of a configuration value.
 
-    ``expected`` says it to a person. ``parse`` takes TOML's value and returns the meant one,
-    or raises ValueError or TypeError. ``blank`` stands in behind a problem; nobody sees it.
-    ``shown`` says what a problem repeats of what was found, where that may hold a secret.
+    ``expected`` describes valid values in error messages and the reference. ``parse`` converts a
+    TOML value, or raises ValueError or TypeError. ``blank`` is an internal placeholder that lets
+    parsing continue after an error. ``shown`` formats an invalid value that may contain a secret.
     """
 
     expected: str
@@ -45,13 +45,13 @@ class Kind(msgspec.Struct, Generic[T], frozen=True):
 
 
 def number(least: int, most: int, expected: str = "") -> Kind[int]:
-    """Return the kind of whole numbers between two bounds, `expected` if that says more."""
+    """Return an integer type with inclusive limits. `expected` overrides its description."""
     words = expected or f"a whole number from {least} to {most}"
     return Kind(words, 0, _bounded(_whole, least, most))
 
 
 def share(least: int, most: int, hint: str = "") -> Kind[float]:
-    """Return the kind of numbers between two bounds, whole ones or not."""
+    """Return a floating-point type with inclusive limits. It also accepts integers."""
 
     def parse(value: Any) -> float:
         if type(value) not in {int, float} or not least <= value <= most:
@@ -62,24 +62,24 @@ def share(least: int, most: int, hint: str = "") -> Kind[float]:
 
 
 def size(least: str, most: str, hint: str = "") -> Kind[int]:
-    """Return the kind of sizes between two bounds, in bytes."""
+    """Return a size type with inclusive limits, parsed to bytes."""
     parse = _bounded(size_bytes, size_bytes(least), size_bytes(most))
     return Kind(f'a size from "{least}" to "{most}"{hint}', 0, parse)
 
 
 def duration(least: str, most: str, hint: str = "") -> Kind[int]:
-    """Return the kind of durations between two bounds, in microseconds."""
+    """Return a duration type with inclusive limits, parsed to microseconds."""
     parse = _bounded(duration_us, duration_us(least), duration_us(most))
     return Kind(f'a duration from "{least}" to "{most}", with its unit{hint}', 0, parse)
 
 
 def one_of(*values: T, blank: T | None = None) -> Kind[T]:
-    """Return the kind of a few texts; `blank`, or else the first, is taken behind a problem."""
+    """Return a string enumeration type. Its error placeholder is `blank` or the first value."""
 
     def parse(value: Any) -> T:
         if type(value) is not str or value not in values:
             raise ValueError
-        return values[values.index(value)]  # the constant, which type checkers know
+        return values[values.index(value)]  # the constant keeps its literal type
 
     *others, last = (f'"{value}"' for value in values)
     return Kind(f"{', '.join(others)} or {last}", blank or values[0], parse)
@@ -92,14 +92,14 @@ def array(
     most: int = _ITEMS_MAX,
     shown: Callable[[object], str] | None = None,
 ) -> Kind[tuple[str, ...]]:
-    """Return the kind of arrays of `what`, each of which `parse` takes, and none twice."""
+    """Return an array type of distinct items, each parsed by `parse` and described as `what`."""
     count = f"{least} to {most} " if least else f"at most {most} "
     words = f"an array of {count if most < _ITEMS_MAX else ''}{what}"
     return Kind(words, (), each(parse, least, most), shown)
 
 
 def each(parse: Callable[[Any], str], least: int, most: int) -> Callable[[Any], tuple[str, ...]]:
-    """Return what takes an array of `least` to `most` different values."""
+    """Return a parser for arrays of `least` to `most` distinct items."""
 
     def parse_all(value: Any) -> tuple[str, ...]:
         if type(value) is not list or not least <= len(value) <= most:
@@ -120,7 +120,7 @@ def _item(parse: Callable[[Any], str], value: object) -> str:
 
 
 def matching(pattern: re.Pattern[str]) -> Callable[[Any], str]:
-    """Return what takes text of a pattern."""
+    """Return a parser for strings that match `pattern`."""
 
     def parse(value: Any) -> str:
         if type(value) is not str or not pattern.match(value):

@@ -1,8 +1,4 @@
-"""What the values of a configuration may be, one `Kind` each, with the words to say so.
-
-Decides the bounds of single values and why they are what they are. Leaves which key has
-which kind, and what must fit together, to who reads them.
-"""
+"""Value types for node, route and consumer settings, with their limits and descriptions."""
 
 from __future__ import annotations
 
@@ -23,13 +19,13 @@ from crowd.model.quantity import plain_rate, plain_time
 from crowd.model.value import INTEGER_MAX
 
 _PATIENT: Final = ["5 s", "5 min", "30 min", "2 h", "5 h", "10 h", "14 h", "20 h", "24 h"]
-"""The waits of the Standard Webhooks specification's example: 75 h 35 min 5 s in all."""
+"""The example retry schedule of the Standard Webhooks specification: 75 h 35 min 5 s in total."""
 
 _TEXT_MAX: Final = 4_096
-"""Characters; what a definition in the log may hold (`crowd.model.command`)."""
+"""Maximum characters in a string, as in a replicated definition (`crowd.model.command`)."""
 
 WORKERS_MAX: Final = 64
-"""Processes of one node that take requests: a core each, on any machine it is likely to get."""
+"""Maximum worker processes per node: enough for one per core on any likely machine."""
 
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\Z")
 TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128}\Z")  # RFC 9110, 5.6.2
@@ -45,19 +41,19 @@ _POINTER = re.compile(r"(?:/(?:[^~/]|~[01])*)+\Z")  # RFC 6901
 _POINTER_MAX: Final = 240
 _SECRET = re.compile(r"(?:file:/.+|env:[A-Za-z_][A-Za-z0-9_]*)\Z")
 FIELDS_MAX: Final = 16
-"""Headers of one's own for one consumer: few are about who asks."""
+"""Maximum custom headers per consumer. They carry credentials, so few are needed."""
 
 _NOT_OWN = re.compile(
     r"(?:host|connection|keep-alive|proxy-connection|te|trailer|transfer-encoding|upgrade|expect|via"
     r"|forwarded|x-forwarded-.*|content-.*|crowd-.*|webhook-.*)\Z"
 )
-"""What crowd writes itself, or what is about the body or the connection."""
+"""Headers that cannot be configured: crowd sets them, or they describe the body or connection."""
 
 _NOT_ACCEPTED: Final = frozenset({"GET", "HEAD", "OPTIONS", "CONNECT", "TRACE"})
 
 
 def admin_url(endpoint: str) -> str:
-    """Return the http URL of an admin endpoint string; raise ValueError if it has none."""
+    """Return the HTTP URL of an admin endpoint string. Raises ValueError unless it is TCP."""
     kind, port, *options = re.split(r"(?<!\\):", endpoint)
     hosts = [one.removeprefix("interface=") for one in options if one.startswith("interface=")]
     if kind not in {"tcp", "tcp6"} or not port.isdecimal():
@@ -67,7 +63,7 @@ def admin_url(endpoint: str) -> str:
 
 
 def split_address(text: str) -> tuple[str, int]:
-    """Return host and port of ``host:port`` or ``[v6]:port``; raise ValueError if it is none."""
+    """Split ``host:port`` or ``[v6]:port`` into host and port. Raises ValueError if invalid."""
     match = _ADDRESS.match(text)
     if match is None or not 0 < int(match[2]) < 2**16:
         raise ValueError(f"{text!r} is not host:port")
@@ -75,7 +71,7 @@ def split_address(text: str) -> tuple[str, int]:
 
 
 class ProducerPort(NamedTuple):
-    """A port for producers: what comes before HTTP on it, and Twisted's endpoint string."""
+    """A producer listener: whether it uses the PROXY protocol and TLS, and its Twisted endpoint."""
 
     is_proxied: bool
     is_tls: bool
@@ -83,14 +79,14 @@ class ProducerPort(NamedTuple):
 
 
 def split_port(text: str) -> ProducerPort:
-    """Return what a string of `node.http` means: ``haproxy:`` and ``tls:`` first, if they are there."""
+    """Parse a `node.http` entry: optional ``haproxy:``, optional ``tls:``, then the endpoint."""
     match = _PRODUCER_PORT.match(text)
     assert match is not None, "everything matches"
     return ProducerPort(match[1] is not None, match[2] is not None, match[3])
 
 
 def is_shared(endpoint: str) -> bool:
-    """Return whether processes can share what an endpoint listens on: bytes as they come."""
+    """Return whether an endpoint is a plain socket, which worker processes can share."""
     return endpoint.startswith(("tcp:", "tcp6:", "unix:"))
 
 
@@ -112,7 +108,8 @@ def _endpoint(value: Any) -> str:
 
 def _door(value: Any) -> str:
     endpoint = split_port(_text(value)).endpoint
-    # One of them twice, or in the wrong order: Twisted's own, which believe anybody, would take it.
+    # Reject a repeated or misordered prefix. Twisted's own wrappers would handle it, and they trust
+    # any client.
     if endpoint.startswith(("haproxy:", "tls:")):
         raise ValueError
     _endpoint(endpoint)
@@ -130,12 +127,12 @@ def _url(value: Any) -> str:
         raise ValueError
     if parts.query or parts.fragment or "@" in parts.netloc or text[-1] in "?#":
         raise ValueError
-    parts.hostname.encode("idna")  # its UnicodeError is a ValueError: nothing has that name
+    parts.hostname.encode("idna")  # raises UnicodeError, a ValueError, for an invalid name
     return text.rstrip("/")
 
 
 def _hook(value: Any) -> str:
-    """Return a URL with its path and query, which webhooks have, and a path in any case."""
+    """Parse a webhook URL, keeping its path and query. The path defaults to "/"."""
     text = matching(_VISIBLE)(value)
     parts = urlsplit(text)
     origin = _url(f"{parts.scheme}://{parts.netloc}")
@@ -145,7 +142,7 @@ def _hook(value: Any) -> str:
 
 
 def _page(value: Any) -> str:
-    """Return where a browser is sent: a page of any host, or a path of the one that it asked."""
+    """Parse a browser redirect target: an absolute URL, or a path on the requested host."""
     text = quote(_text(value), safe=_ASCII)
     parts = urlsplit(text)
     if parts.scheme or parts.netloc:
@@ -156,7 +153,7 @@ def _page(value: Any) -> str:
 
 
 def _path(value: Any) -> str:
-    """Return a path as requests have it: what was typed as it reads is escaped."""
+    """Parse a request path, percent-encoding spaces and non-ASCII characters."""
     text = _text(value)
     if not text.startswith("/") or "#" in text:
         raise ValueError
@@ -164,21 +161,21 @@ def _path(value: Any) -> str:
 
 
 def _rule(value: Any) -> str:
-    """Return a rule as it is matched, against paths without their escapes."""
+    """Parse a route rule and percent-decode it, since it is matched against decoded paths."""
     text = _text(unquote(_text(value), errors="strict"))
     if not text.startswith("/") or "#" in text or text.count("/") > value.count("/"):
         raise ValueError
     return _checked_rule(text)
 
 
-# A file that is read again has mostly the same, and each takes a millisecond.
+# Cached because each check takes a millisecond, and a reload mostly sees the same rules.
 @lru_cache(ROUTES_MAX)
 def _checked_rule(text: str) -> str:
     if set("<>?") & set(_PLACEHOLDER.sub("", text)):
         raise ValueError
     try:
         Map([Rule(text)])
-    except (LookupError, SyntaxError):  # an unknown converter, or one name twice
+    except (LookupError, SyntaxError):  # an unknown converter or a duplicate name
         raise ValueError from None
     return text
 
@@ -219,7 +216,7 @@ def _order(value: Any) -> str:
 def _from(value: Any) -> str:
     text = _text(value)
     start = read_start(text)
-    # The log has one form of it, which each version reads.
+    # Normalize a time to the one form that every version can read from the log.
     return plain_time(start.value) if start.at == "time" else text
 
 
@@ -248,7 +245,7 @@ def _network(value: Any) -> str:
     return _checked_network(_text(value))
 
 
-@lru_cache(1_024)  # each route and each consumer has the same ones by default
+@lru_cache(1_024)  # routes and consumers share the same default networks
 def _checked_network(text: str) -> str:
     return str(ipaddress.ip_network(text))
 
@@ -262,14 +259,14 @@ def _secret(value: Any) -> str:
 
 def _user(value: Any) -> str:
     text = _text(value)
-    # A user's name has no colon (RFC 7617, 2), so a reference is no user's name.
+    # A user name cannot contain a colon (RFC 7617, 2), so it cannot be mistaken for a reference.
     if ":" in text and not _SECRET.match(text):
         raise ValueError
     return text
 
 
 def field_key(name: str) -> str:
-    """Return what names of fields have in common that some servers take for one (RFC 3875, 4.1.18)."""
+    """Normalize a header name's case and underscores, as CGI servers do (RFC 3875, 4.1.18)."""
     return name.lower().replace("_", "-")
 
 
@@ -291,13 +288,13 @@ def _file(value: Any) -> str:
 
 TEXT: Final = Kind("a string that is not empty", "", _text)
 
-# In a consumer's definition, which is one for all nodes, wherever their own files are.
+# Absolute, because a definition is shared by all nodes, wherever their configuration files are.
 FILE: Final = Kind("the absolute path of a file, the same on every node", "", _file)
 
 NAME: Final = Kind(
     "a name of a-z, 0-9 and '-', at most 63 long, beginning and ending with a letter or digit",
     "",
-    matching(_LABEL),  # a DNS label: names stand in certificates
+    matching(_LABEL),  # a DNS label, because names appear in certificates
 )
 
 ENDPOINT: Final = Kind('a Twisted endpoint string such as "tcp:2104"', "", _endpoint)
@@ -322,25 +319,25 @@ RULE: Final = Kind('a path in Klein\'s rule syntax, such as "/leads" or "/<path:
 RULES: Final = array("routes' paths", _rule)
 METHODS: Final = msgspec.structs.replace(
     array("methods in capitals, without GET, HEAD, OPTIONS, CONNECT and TRACE", _method),
-    blank=("POST",),  # with none a route takes nothing, which is another problem
+    blank=("POST",),  # an empty placeholder would cause a second, misleading error
 )
 READS: Final[Kind[Literal["proxy", "refuse"]]] = one_of("proxy", "refuse", blank="refuse")
 
-# 16 MiB: a message is one entry at most, and an entry one frame between peers.
+# 16 MiB: a message must fit in one log entry, and an entry in one peer frame.
 BODY: Final = size("1 B", "16 MiB")
 SIZE: Final = size("1 MiB", "1024 TiB", ", with its unit")
-# Each message of a backlog takes less than 3 bytes of memory on every node: 3 GB at the most.
+# Each backlog message takes under 3 bytes of memory on every node, so at most 3 GB.
 MESSAGES: Final = number(1, 1_000_000_000)
-# Room for a key to come is kept: of one nothing would be remembered.
+# One slot is kept free for the next key, so a limit of 1 would remember nothing.
 KEYS: Final = Kind(f"a whole number from 2 to {KEYS_MAX}, or 0 for none", 0, _keys)
-# Below a second a producer could not try again; above a month the count is the bound.
+# Under a second, a producer has no time to retry. Over a month, the key count is the real limit.
 WINDOW: Final = duration("1 s", "30 d")
 WORKERS: Final = number(0, WORKERS_MAX)
-# Above 1 000 attempts at once to one consumer the sockets, not the consumer, are the bound.
+# Above 1,000 concurrent requests to one consumer, sockets become the bottleneck.
 CONCURRENCY: Final = number(1, 1_000)
 POSITION: Final = number(1, INTEGER_MAX)
 
-# An election takes about a second; below 100 ms every one of them would be an error.
+# An election takes about a second, so under 100 ms every election would fail requests.
 PATIENCE: Final = duration("100 ms", "10 min")
 IDLE: Final = duration("10 s", "24 h")
 TIMEOUT: Final = duration("10 ms", "1 h")
@@ -380,7 +377,7 @@ STATUSES: Final = array(
 )
 NETWORKS: Final = array('networks such as ["10.0.0.0/8", "fe80::/10"]', _network, most=NETWORKS_MAX)
 _REFERENCES: Final = 'references such as ["file:/etc/crowd/secret", "env:SECRET"]'
-# What stands in place of a reference may well be the secret itself.
+# An invalid reference may be the secret itself, so never echo it.
 SECRETS: Final = array(_REFERENCES, _secret, 0, SECRETS_MAX, shown=nothing_of)
 SIGNATURE_SECRETS: Final = array(_REFERENCES, _secret, 1, SECRETS_MAX, shown=nothing_of)
 SECRET: Final = Kind(

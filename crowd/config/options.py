@@ -1,14 +1,14 @@
-"""Options: a line here is all that the configuration, the log and the reference page ask of a new one.
+"""Registry of options: one declaration covers the file, the log and the reference page.
 
-Decides how an option is read from a file and how it stands in the field `options` of what its table becomes:
-as its name and its value, which is TOML's as JSON. Leaves what it does to the code that asks for it with
-`Option.of`. Keys that have a field of their own are none of these; their lines stand where that is filled.
+An option is stored in the `options` field of its table's value as a pair: its name, and its TOML
+value encoded as JSON. Code reads it with `Option.of`. Keys with a dedicated field are not options,
+and are declared where that field is filled.
 
-What is as by default is not there. So a cluster that uses no option writes what it wrote before there were
-any, and nodes' files compare as before. An option in the log that is used takes every member:
-``crowd/raft/formats`` sees to that.
+An option with its default value is omitted. A cluster that uses no options therefore writes the
+same log entries and file hashes as versions without options. A replicated option can be used only
+once every member supports it, which ``crowd.raft.formats`` enforces.
 
-Add one as docs/internals/architecture.md says, "Add an option".
+To add one, see "Add an option" in docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -27,26 +27,26 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 FORMAT_WITH_OPTIONS: Final = 2
-"""The format of the log that brought options; none is older."""
+"""The log format version that introduced options."""
 
 TEXT_MAX: Final = 4_096
-"""Characters of a value as JSON; what a definition in the log may hold (`crowd.model.value.Text`)."""
+"""Maximum characters of a JSON-encoded value, as in the log (`crowd.model.value.Text`)."""
 
 _Plain: TypeAlias = str | int | float | bool | list[Any] | dict[str, Any]
 
 
 class _Optioned(Protocol):
-    """What a table becomes: a definition, or this node's own settings."""
+    """Any value with options: a route or consumer definition, a policy, or node settings."""
 
     @property
     def options(self) -> tuple[tuple[str, str], ...]: ...
 
 
 class Option(msgspec.Struct, Generic[T], frozen=True):
-    """One option. ``default`` is TOML's value, None for an option that need not be set.
+    """The declaration of one option. ``default`` is a TOML value, or None if it may be unset.
 
-    ``about`` is its text in the reference. ``since`` is the format of the log that it came with
-    (`crowd.model.command.FORMAT` at that time); 0 for one that is never in the log.
+    ``about`` is its text in the reference. ``since`` is the log format version that introduced it
+    (`crowd.model.command.FORMAT` at that time), or 0 if it is never replicated.
     """
 
     name: str
@@ -56,9 +56,10 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
     since: int
 
     def of(self, definition: _Optioned) -> T:
-        """Return what the option is in a definition or in settings; ask once, not for each message.
+        """Return this option's value in `definition`. It is parsed on each call, so cache it.
 
-        What a newer crowd allowed and this one does not is as by default: `OptionSet.check` tells of it.
+        A value from a newer version that is invalid here yields the default. `OptionSet.check`
+        reports such values.
         """
         text = dict(definition.options).get(self.name)
         try:
@@ -70,7 +71,7 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
         return self.kind.parse(value) if value is not None else None  # type: ignore[return-value]
 
     def read(self, table: Table) -> str:
-        """Return what stands in the log for the option of a file's table; nothing if it is as by default."""
+        """Read this option from a table and return it as JSON, or "" if it has its default."""
         *tables, key = self.name.split(".")
         for name in tables:
             table = table.table(name)
@@ -93,7 +94,7 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
 
 
 class OptionSet:
-    """All options of one table. ``known`` has them by their names."""
+    """The options of one table. ``known`` maps their names to their declarations."""
 
     def __init__(self) -> None:
         self.known: dict[str, Option[Any]] = {}
@@ -110,28 +111,31 @@ class OptionSet:
     def add(
         self, name: str, kind: Kind[T], default: _Plain | None, about: str, *, since: int = 0
     ) -> Option[Any]:
-        """Declare an option; a dot in its name stands for a table: ``answers.done``.
+        """Declare an option. A dot in its name denotes a subtable, as in ``answers.done``.
 
-        Its `kind` says type and bounds, `about` what people read of it in the reference, in Markdown.
-        As JSON its value has at most `TEXT_MAX` characters.
+        `kind` gives its type and limits, and `about` its Markdown text for the reference. The value
+        is limited to `TEXT_MAX` characters of JSON.
         """
         assert name not in self.known, f"two options {name}"
         option = self.known[name] = Option(name, kind, default, about, since)
         return option
 
     def add_ordered(self, name: str, kind: Kind[T], *, since: int) -> Option[T | None]:
-        """Declare an option that stands in no file: only an order of an operator's brings it."""
+        """Declare an option that only an operator's request can set, never a file."""
         self._ordered.add(name)
         return self.add(name, kind, None, "", since=since)
 
     def read(self, table: Table) -> tuple[tuple[str, str], ...]:
-        """Return a definition's ``options`` from its table in a file, where problems are noted."""
+        """Read the non-default options from `table`, recording any problems there."""
         there = sorted(self.known.keys() - self._ordered)
         read = ((name, self.known[name].read(table)) for name in there)
         return tuple((name, text) for name, text in read if 0 < len(text) <= TEXT_MAX)
 
     def since(self, definition: ConsumerDefinition | RouteDefinition) -> dict[str, int]:
-        """Return the format of the log that each option of a definition takes, as far as this version knows."""
+        """Return the log format version that each of a definition's options requires.
+
+        An unknown option is reported as `FORMAT_WITH_OPTIONS`.
+        """
         known = self.known
         return {
             name: known[name].since if name in known else FORMAT_WITH_OPTIONS
@@ -139,9 +143,9 @@ class OptionSet:
         }
 
     def check(self, definition: ConsumerDefinition | RouteDefinition) -> None:
-        """Raise ValueError if a definition has what this version does not know.
+        """Raise ValueError if a definition has an option or value unknown to this version.
 
-        A released one knows all that its log's format allows; two builds on the way to a release may differ.
+        A release knows everything that its log format allows, but development builds may differ.
         """
         for name, text in definition.options:
             option = self.known.get(name)
@@ -155,10 +159,10 @@ class OptionSet:
 
 
 class Login:
-    """The options that say who crowd is, to whoever a consumer or a route leads to."""
+    """The credential options with which crowd authenticates to a consumer or upstream."""
 
     def __init__(self, where: OptionSet, prefix: str = "") -> None:
-        """Declare them under names that begin with `prefix`."""
+        """Declare the options in `where`, with names that start with `prefix`."""
         self.auth = prefix + "auth"
         self.fields = prefix + "headers"
         self.user = where.add(f"{self.auth}.user", kinds.USER, None, """
@@ -176,17 +180,17 @@ class Login:
 CONSUMER: Final = OptionSet()
 ROUTE: Final = OptionSet()
 DOOR: Final = OptionSet()
-"""Of what a node asks of a route's requests (`crowd.config.policy.Policy`); they stand in the route's table."""
+"""Options of a route's node-local policy (`crowd.config.policy.Policy`), set in ``[[route]]``."""
 
 NODE: Final = OptionSet()
 LIMITS: Final = OptionSet()
 NOTIFY: Final = OptionSet()
-"""Of the URL that is notified, which is a consumer for who asks it, and never in the log."""
+"""Options of the alert webhook, which is modelled as a consumer but never replicated."""
 
 LOGIN: Final = Login(CONSUMER)
 NOTIFY_LOGIN: Final = Login(NOTIFY)
 UPSTREAM_LOGIN: Final = Login(ROUTE, "upstream_")
-"""With a prefix, as a route's own keys say who may post."""
+"""Prefixed to distinguish them from the route's keys for authenticating producers."""
 
 LOG_LEVEL: Final = NODE.add("log_level", kinds.LOG_LEVEL, "info", """
     From which level on the node logs. A change takes a restart.""")  # fmt: skip
@@ -201,11 +205,11 @@ UPSTREAM_KEEP_HOST: Final = ROUTE.add("keep_host", kinds.FLAG, False, _KEEP_HOST
 PASS_HEADERS: Final = CONSUMER.add("pass_headers", kinds.FIELD_NAMES, ["Content-Type"], """
     Which of the producer's headers go along to a [queue or a table](../deliver.md#queues-and-tables). An HTTP service gets all.""", since=2)  # fmt: skip
 REPLAY_OF: Final = CONSUMER.add_ordered("replay.of", kinds.NAME, since=2)
-"""Of a replay: the consumer that it is for (`crowd.config.replays`)."""
+"""The consumer that a replay delivers for (`crowd.config.replays`)."""
 REPLAY_THROUGH: Final = CONSUMER.add_ordered("replay.through", kinds.POSITION, since=2)
-"""Of a replay: the position of the last message that it takes."""
+"""The position of a replay's last message."""
 REPLAY_TEXT: Final = CONSUMER.add_ordered("replay.text", kinds.TEXT, since=2)
-"""Of a replay: what the body of a message has to say to be meant (`crowd.model.body_text`)."""
+"""Text that a message's body must contain to be replayed (`crowd.model.body_text`)."""
 THANKS: Final = DOOR.add("thanks", kinds.PAGE, None, """
     Where people are sent once [their form](../post.md#post-from-a-browser) is stored, with a 303. Programs get the usual
     answer. A path leads to the host that the form went to: crowd has no pages, so a route with `reads` must.""")  # fmt: skip

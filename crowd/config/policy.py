@@ -1,9 +1,9 @@
-"""What a node asks of requests before they become messages: a route's policy, as values.
+"""Value types for a route's admission policy: the checks a request must pass to be stored.
 
-Decides nothing: `crowd.config.policy_tables` reads it from a file, and ``crowd/producers/door`` decides by it. A
-policy is this node's own and is not in the log, as it holds only until a message is accepted.
-Its text, which holds hashes and references and never a secret, is part of the configuration's
-``file_hash``, so that nodes whose policies differ are seen.
+`crowd.config.policy_tables` reads a policy, and ``crowd.producers.door`` enforces it. A policy is
+node-local and not replicated, since it applies only until a message is accepted. It contains hashes
+and references, never secrets, and is included in the configuration's ``file_hash`` so that
+differences between nodes are detected.
 """
 
 from __future__ import annotations
@@ -13,25 +13,25 @@ from typing import Final, Literal
 import msgspec
 
 UNIX: Final = "unix"
-"""Among trusted proxies: whoever comes over a UNIX socket, and so has no address."""
+"""The trusted-proxy entry for clients on a UNIX socket, which have no IP address."""
 
 ANY_METHOD: Final = "*"
-"""Among a pass-through route's methods: every method except CONNECT and TRACE."""
+"""In a pass-through route's methods, matches every method except CONNECT and TRACE."""
 
 
 class KeyPolicy(msgspec.Struct, frozen=True):
-    """A producer's keys: its name, and the SHA-256 of each key in hexadecimal."""
+    """A producer's name and the hexadecimal SHA-256 of each of its API keys."""
 
     name: str
     sha256: tuple[str, ...]
 
 
 class SignatureScheme(msgspec.Struct, frozen=True):
-    """How a provider signs.
+    """A webhook provider's HMAC signature scheme.
 
-    ``content`` is what is signed, with ``{body}``, ``{timestamp}`` and ``{id}`` in it.
-    ``prefix`` stands before each signature. ``list`` says how several stand in one field, and
-    where a timestamp stands that is not in a field of its own.
+    ``content`` is the template of the signed data, with the placeholders ``{body}``,
+    ``{timestamp}`` and ``{id}``. ``prefix`` precedes each signature. ``list`` is the syntax for
+    several signatures in one header, which also locates a timestamp that has no header of its own.
     """
 
     header: str
@@ -54,7 +54,7 @@ FORMS: Final = {
     "github": SignatureScheme("X-Hub-Signature-256", prefix="sha256="),
     # docs.stripe.com, "Verify webhook signatures manually": t=TIME,v1=HEX,v1=HEX,v0=...
     "stripe": SignatureScheme("Stripe-Signature", "{timestamp}.{body}", "v1=", list="pairs"),
-    # developer.calendly.com, "Webhook signatures": as Stripe's
+    # developer.calendly.com, "Webhook signatures": the same scheme as Stripe's
     "calendly": SignatureScheme(
         "Calendly-Webhook-Signature", "{timestamp}.{body}", "v1=", list="pairs"
     ),
@@ -66,7 +66,7 @@ FORMS: Final = {
     ),
     # standardwebhooks.com, the specification: v1,BASE64 v1a,BASE64
     "standard": _STANDARD,
-    # docs.svix.com, "Verifying webhooks manually": the same by other names
+    # docs.svix.com, "Verifying webhooks manually": the standard scheme with other header names
     "svix": msgspec.structs.replace(
         _STANDARD, header="Svix-Signature", timestamp="Svix-Timestamp", id="Svix-Id"
     ),
@@ -74,9 +74,9 @@ FORMS: Final = {
 
 
 class SignaturePolicy(msgspec.Struct, frozen=True):
-    """How requests are signed, and references to the secrets.
+    """A route's signature verification settings. ``secrets`` are references, not values.
 
-    ``custom`` spells ``hmac`` out, or another form with fields of other names.
+    ``custom`` is the scheme for the ``hmac`` form, or a provider's scheme with renamed headers.
     """
 
     name: str
@@ -87,14 +87,14 @@ class SignaturePolicy(msgspec.Struct, frozen=True):
 
 
 class CertificatePolicy(msgspec.Struct, frozen=True):
-    """A producer's name, and the names in its certificates, such as ``dns:shop.example``."""
+    """A producer's name and its accepted certificate names, such as ``dns:shop.example``."""
 
     name: str
     names: tuple[str, ...]
 
 
 class CorsPolicy(msgspec.Struct, frozen=True):
-    """Which pages may post from a browser (``*`` is any), and what a browser is told of it."""
+    """A route's CORS settings. The origin ``*`` matches any origin."""
 
     origins: tuple[str, ...]
     headers: tuple[str, ...]
@@ -104,7 +104,10 @@ class CorsPolicy(msgspec.Struct, frozen=True):
 
 
 class ContentPolicy(msgspec.Struct, frozen=True):
-    """What may be posted. ``types`` empty is any; ``schema_text`` is the schema's file, as read."""
+    """Limits and validation for a request's headers and body.
+
+    An empty ``types`` allows any media type. ``schema_text`` is the content of the ``schema`` file.
+    """
 
     types: tuple[str, ...]
     json: bool
@@ -119,7 +122,7 @@ class ContentPolicy(msgspec.Struct, frozen=True):
 
 
 class RatePolicy(msgspec.Struct, frozen=True):
-    """How often a producer may post: `per_s` on average, `burst` at once."""
+    """A per-producer rate limit: `per_s` requests per second on average, `burst` at once."""
 
     per_s: float
     burst: int
@@ -127,13 +130,16 @@ class RatePolicy(msgspec.Struct, frozen=True):
 
 
 class Policy(msgspec.Struct, frozen=True):
-    """What the route at `path` asks of a request. What is empty or None asks nothing.
+    """The admission policy of the route at `path`. An empty or None field disables its check.
 
-    ``methods`` are the route's. ``key_from`` says where a key may stand: ``bearer``, ``basic``, or
-    ``header:NAME``. ``wait_s`` asks nothing: it is how long a producer may wait for a consumer; nor does
-    ``answer``, which says whose answer a producer gets that does not ask.
-    ``many``: a request may be many messages. ``idempotency`` says what a message's key is. For both a
-    body is decoded up to ``decoded_bytes_max``, that of all bodies. ``options`` are read by `crowd.config.options`.
+    - ``methods``: the route's methods.
+    - ``key_from``: where an API key is accepted: ``bearer``, ``basic`` or ``header:NAME``.
+    - ``wait_s``: how long a producer may wait for a consumer's response.
+    - ``answer``: whose response a producer gets by default.
+    - ``many``: whether one request may contain several messages.
+    - ``idempotency``: the source of a message's idempotency key.
+    - ``decoded_bytes_max``: the limit on a body decompressed for ``many`` or ``idempotency``.
+    - ``options``: see `crowd.config.options`.
     """
 
     path: str
@@ -155,12 +161,12 @@ class Policy(msgspec.Struct, frozen=True):
 
     @property
     def asks_who(self) -> bool:
-        """Whether a request has to show who posts."""
+        """Whether the route requires authentication."""
         return bool(self.keys or self.signature or self.certificates)
 
     @property
     def asks_nothing(self) -> bool:
-        """Whether every request may pass as it is: the route stands open."""
+        """Whether the route admits every request unchanged, without any check."""
         nothing = Policy(
             self.path,
             self.methods,

@@ -1,4 +1,4 @@
-"""What the values of a route's policy may be, one `Kind` each, as in `crowd.config.kinds`."""
+"""Value types for a route's admission policy. See also `crowd.config.kinds`."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from crowd.config.table import nothing_of
 from crowd.model.definition import NETWORKS_MAX
 
 HASHES_MAX: Final = 8
-"""Keys of one producer at once: the old and the new one while it changes them, and some to spare."""
+"""Maximum API keys per producer: the old and new key during a rotation, plus some headroom."""
 
 DEPTH_MAX: Final = 512
-"""Far below where decoders recurse too deep; documents that people make have about ten levels."""
+"""Maximum JSON nesting. Far below decoders' recursion limits; real documents have about ten levels.
+"""
 
 _NOTHING_HASHED = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 _SHA256 = re.compile(rf"(?!{_NOTHING_HASHED})[0-9a-f]{{64}}\Z")
@@ -28,11 +29,13 @@ _CERTIFICATE_NAME = re.compile(r"(?:dns|uri|email|ip|cn):[^\x00-\x1f\x7f]{1,300}
 _TAKEN: Final = frozenset({
     "authorization", "connection", "content-length", "content-type", "host", "transfer-encoding",
 })  # fmt: skip
-"""Fields that mean something else already, or `bearer` and `basic` read."""
+"""Headers that cannot carry an API key: they have another meaning, or `bearer` and `basic` use
+them.
+"""
 
 
 def field_name(value: Any) -> str:
-    """Return the name of a header field; raise ValueError if it is none."""
+    """Validate and return a header name. Raises ValueError if it is invalid."""
     return matching(TOKEN)(value)
 
 
@@ -74,7 +77,7 @@ def _names_or_any(value: Any) -> tuple[str, ...]:
     if value == ["*"]:
         return ("*",)
     names = each(field_name, 0, 64)(value)
-    if "*" in names:  # a token, but no field is called so
+    if "*" in names:  # "*" is a valid token, but is only allowed on its own
         raise ValueError
     return names
 
@@ -95,7 +98,7 @@ HASHES: Final = array(
     matching(_SHA256),
     1,
     HASHES_MAX,
-    shown=nothing_of,  # it may well be the key itself
+    shown=nothing_of,  # an invalid hash may be the key itself
 )
 
 ORIGINS: Final[Kind[tuple[str, ...]]] = Kind(
@@ -107,7 +110,7 @@ ORIGINS: Final[Kind[tuple[str, ...]]] = Kind(
 FIELDS: Final[Kind[tuple[str, ...]]] = Kind(
     'an array of at most 64 names of header fields, or ["*"]', (), _names_or_any
 )
-# Chromium believes an answer for two hours at most, Firefox for a day.
+# Chromium caches a preflight response for at most two hours, and Firefox for a day.
 MAX_AGE: Final = duration("0 s", "24 h")
 
 MEDIA: Final = array(
@@ -126,11 +129,11 @@ PROXIES: Final = array(
 )
 PROXY_FIELD: Final = one_of("X-Forwarded-For", "Forwarded")
 SIGNED: Final = one_of(*FORMS, "hmac")
-# Less would refuse clocks that are a little apart; more would let a request be repeated for long.
+# A lower limit would reject slight clock skew, and a higher one would allow late replay attacks.
 TOLERANCE: Final = duration("1 s", "24 h")
 IDEMPOTENCY: Final[Kind[Literal["header", "event"]]] = one_of("header", "event")
 ANSWER: Final[Kind[Literal["crowd", "upstream"]]] = one_of("crowd", "upstream")
-# Below the time after which a connection without its answer is closed (`crowd.http.server.limits`).
+# Below the timeout for a connection that is waiting for a response (`crowd.http.server.limits`).
 WAIT: Final = duration("0 s", "1 min")
 OWN_WAIT: Final = duration("1 s", "1 min", ', as answer = "upstream"')
 FIELD: Final = Kind("the name of a header field", "", field_name)

@@ -1,7 +1,7 @@
-"""From a route's tables in a file to its `Policy`, every problem noted.
+"""Reads a route's admission `Policy` from its TOML tables.
 
-Decides the keys of a policy, with defaults and help, and what must fit together. Leaves single values
-to `crowd.config.policy_kinds`.
+This module declares the policy's keys, with their defaults and help text, and validates their
+consistency. The value types are in `crowd.config.policy_kinds`.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ if TYPE_CHECKING:
     from crowd.config.table import Table
 
 SCHEMA_BYTES_MAX: Final = 1024 * 1024
-"""Ten times the largest that people write; it is compiled at the start and with each SIGHUP."""
+"""Ten times the largest realistic schema. Schemas are compiled at startup and on every SIGHUP."""
 
 _OWN_PORTS: Final = {"http": ":80", "https": ":443"}
 
 KEYS_MAX: Final = 1_000
-"""Producers with keys at one route; a file with more belongs into a program of its own."""
+"""Maximum producers with API keys on one route. More than that call for a dedicated service."""
 
 
 def read_policy(route: Table, path: str, methods: tuple[str, ...], body_bytes: int) -> Policy:
-    """Return the policy in the tables of the route at `path`; problems are noted there.
+    """Read the policy of the route at `path`, recording any problems in `route`.
 
-    `body_bytes` is the bound of all bodies.
+    `body_bytes` is the node-wide body size limit.
     """
     answer = route.read("answer", policy_kinds.ANSWER, "crowd", """
         Whose answer producers get: crowd's 200 once the message is stored, or [your
@@ -162,7 +162,7 @@ _ID: Final = """
 
 
 def _renamed(table: Table, form: SignatureScheme) -> SignatureScheme | None:
-    """Return a provider's form with the names that its fields have here, or None if those are its own."""
+    """Return a provider's scheme with the configured header names, or None if none is set."""
     names = {
         key: name
         for key, about in (("header", _HEADER), ("timestamp", _TIMESTAMP), ("id", _ID))
@@ -281,10 +281,10 @@ def _content(route: Table, body_bytes: int) -> ContentPolicy | None:
 
 
 def _schema_text(table: Table, path: str) -> str | None:
-    """Return a schema's file, if it is one."""
+    """Read and validate a JSON Schema file. On failure, record the problem and return None."""
     key = table.key("schema")
     try:
-        with open(path, "rb") as file:  # noqa: PTH123 - its bound is what counts
+        with open(path, "rb") as file:  # noqa: PTH123 - needs a size-limited read
             content = file.read(SCHEMA_BYTES_MAX + 1)
     except OSError as error:
         table.findings.problem(key, f"{path}: {error.strerror}", "a file with a JSON Schema")

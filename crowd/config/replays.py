@@ -1,7 +1,8 @@
-"""Replays: a consumer that has a period of the log once more is a consumer of its own, with an end.
+"""Definitions of replays: temporary consumers that redeliver a range of the log.
 
-Decides how one is defined, and how it follows the consumer that it is for. Leaves which messages it takes to
-``crowd/ledger/definitions``, and that its requests say ``Crowd-Replay`` to ``crowd/delivery``.
+A replay derives its settings from the original consumer and follows changes to them.
+``crowd.ledger.definitions`` selects its messages, and ``crowd.delivery`` adds the ``Crowd-Replay``
+header.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
     from crowd.model.message import Position
 
 AT_ONCE_SHARE: Final = 4
-"""A replay has a quarter of its consumer's attempts at once, so that most are left for new messages."""
+"""A replay gets a quarter of its consumer's concurrency, leaving most capacity for new messages."""
 
 _OWN: Final = (options.REPLAY_OF.name, options.REPLAY_TEXT.name, options.REPLAY_THROUGH.name)
 
@@ -33,7 +34,7 @@ def has_erased_text(definition: ConsumerDefinition) -> bool:
 def without_text(definition: ConsumerDefinition) -> ConsumerDefinition:
     """Return a definition of the same encoded length with its search text erased.
 
-    A text of one byte has no room for the marker, and stays.
+    A one-byte text is too short for the marker and is left unchanged.
     """
     found = dict(definition.options)
     size_bytes = len(found.get(options.REPLAY_TEXT.name, "").encode())
@@ -44,7 +45,7 @@ def without_text(definition: ConsumerDefinition) -> ConsumerDefinition:
 
 
 def is_replay(definition: ConsumerDefinition) -> bool:
-    """Return whether a consumer is a replay for another one."""
+    """Return whether a consumer is a replay of another consumer."""
     return options.REPLAY_OF.of(definition) is not None
 
 
@@ -52,9 +53,9 @@ def new_replay(
     of: ConsumerDefinition, name: str, routes: tuple[str, ...], rate: str, first: Position, last: Position,
     text: str | None = None,
 ) -> ConsumerDefinition:  # fmt: skip
-    """Return the definition of a replay for a consumer: of its messages on `routes` from `first` to `last`.
+    """Define a replay of consumer `of` for its messages on `routes`, from `first` to `last`.
 
-    With a `text`, of those whose body has it.
+    If `text` is given, only messages whose body contains it are replayed.
     """
     own = {options.REPLAY_OF.name: of.name, options.REPLAY_THROUGH.name: last}
     if text is not None:
@@ -67,9 +68,10 @@ def new_replay(
 
 
 def following(replay: ConsumerDefinition, of: ConsumerDefinition) -> ConsumerDefinition:
-    """Return a replay's definition by what its consumer's is now: the same messages at the same rate.
+    """Return `replay` updated to the current settings of its consumer `of`.
 
-    It has no bound of its backlog, which it begins with: nobody is refused for it.
+    The replay keeps its own name, message selection and rate. It has no backlog limit, because it
+    starts with its whole backlog and must not cause producers to be rejected.
     """
     own = [option for option in replay.options if option[0] in _OWN]
     others = [option for option in of.options if option[0] not in _OWN]

@@ -1,7 +1,6 @@
-"""Files as people save them: with a byte order mark or without, in UTF-8 or UTF-16.
+"""Decodes hand-edited files: UTF-8 or UTF-16, with an optional byte order mark.
 
-Decides what the text of a file is that somebody typed. Windows' editors and shells write a mark in front, and
-some of them UTF-16. Without a mark, text is UTF-8.
+Windows editors and shells write a byte order mark, and some use UTF-16. Text without one is UTF-8.
 """
 
 from __future__ import annotations
@@ -17,7 +16,10 @@ _MARKS: Final = (
 
 
 def text_of(content: bytes) -> str:
-    """Return a file's text, its lines ended by LF alone. Raises ValueError, which says the line, if it is none."""
+    """Decode a file and normalize its line endings to LF.
+
+    Raises ValueError, with the line number, if the encoding is invalid.
+    """
     coding = _coding(content)
     try:
         return content.decode(coding).replace("\r\n", "\n").replace("\r", "\n")
@@ -27,9 +29,9 @@ def text_of(content: bytes) -> str:
 
 
 def key_of(content: bytes) -> bytes:
-    """Return a secret as it was typed: without a mark, if what is behind one is plain text.
+    """Return a secret file's bytes, converted to plain ASCII if it is ASCII text with a BOM.
 
-    Of random bytes, none begin like that and are text.
+    A random binary secret is very unlikely to match that pattern, so it is returned unchanged.
     """
     coding = _coding(content)
     if coding != "utf-8":

@@ -1,16 +1,17 @@
-"""JSON Schema: from a schema's text to what checks values by it. The one place of jsonschema-rs.
+"""JSON Schema validation that is safe for untrusted input. Wraps jsonschema-rs; no I/O.
 
-Decides how much of JSON Schema is believed: its drafts 4 to 2020-12, every ``$ref`` within the
-schema itself (nothing is ever fetched), and patterns that a linear-time engine can match, as what
-they are matched with is any producer's to choose. Pure.
+Drafts 4 to 2020-12 are supported. Every ``$ref`` must resolve within the schema, since nothing is
+fetched. Patterns must suit a linear-time regex engine, since producers control the matched text.
 
-What is any producer's, too, is a document that costs much. Two things of the library's do so, and
-are not left to it: it tells items apart by a hash that takes whole numbers for doubles and does
-not hear of brackets, and then in pairs; and where no alternative fits it finds for each of them
-all that is wrong, and so again for the alternatives within.
+Two library features let a crafted document consume excessive time, and are replaced here:
 
-The library is only needed where a schema is configured, so it is an extra, imported when asked
-for; docs/internals/decisions/0017-checking-content.md weighs it against others.
+- ``uniqueItems`` uses a hash that treats integers as doubles and ignores nesting, and then compares
+  colliding items pairwise.
+- When no alternative of ``anyOf`` or ``oneOf`` matches, the library collects every error of every
+  alternative, recursively.
+
+The library is an optional extra, imported only when a schema is configured.
+docs/internals/decisions/0017-checking-content.md compares it with the alternatives.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from typing import Any, Final, Never
 import msgspec
 
 _WORDS_MAX: Final = 300
-"""Characters of a mismatch that an answer repeats; it may quote what the producer sent."""
+"""Maximum characters of a validation error in a response. The error may quote the request."""
 
 POINTER_MAX: Final = 1024
-"""Characters of a pointer that an answer repeats: its names are what the producer sent, too."""
+"""Maximum characters of a JSON pointer in a response. Its names also come from the request."""
 
 _OF_NAMES: Final = frozenset({
     "properties", "patternProperties", "dependencies", "dependentSchemas", "definitions", "$defs",
@@ -40,15 +41,15 @@ class Schema:
     """A compiled schema."""
 
     def __init__(self, validator: Any, teller: Any, mismatch: type[Exception]) -> None:
-        """Decide by `validator`, and tell by `teller`, if there is one, what is wrong."""
+        """Use `validator` to decide validity, and the optional `teller` to explain a failure."""
         self._validator = validator
         self._teller = teller
         self._mismatch = mismatch
 
     def mismatch(self, value: Any) -> tuple[str | None, str] | None:
-        """Return where `value` differs first, as a JSON pointer (RFC 6901), and in words; or None.
+        """Return the first violation's JSON pointer (RFC 6901) and message, or None if valid.
 
-        The pointer is None if it is not known, or has over `POINTER_MAX` characters.
+        The pointer is None if it is unknown or longer than `POINTER_MAX` characters.
         """
         if self._validator.is_valid(value):
             return None
@@ -67,9 +68,9 @@ class Schema:
 
 
 def compile_schema(text: str) -> Schema:
-    """Return the schema of a JSON text; raise ValueError, saying why, if it is none."""
+    """Compile a schema from JSON text. Raises ValueError with the reason if it is invalid."""
     try:
-        import jsonschema_rs  # noqa: PLC0415  an extra: only who has a schema needs it
+        import jsonschema_rs  # noqa: PLC0415  optional dependency
     except ImportError:
         raise ValueError(
             "no jsonschema-rs to check it with (pip install 'jsonschema-rs==0.61.*')"
@@ -88,12 +89,12 @@ def compile_schema(text: str) -> Schema:
     try:
         teller = _validator(_telling(document, leaves="unevaluated" in text))
     except (jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError, RecursionError):
-        teller = None  # it refers to within its alternatives
+        teller = None  # a $ref points into an alternative that `_telling` moved
     return Schema(validator, teller, jsonschema_rs.ValidationError)
 
 
 def _validator(document: Any) -> Any:
-    import jsonschema_rs  # noqa: PLC0415  as above
+    import jsonschema_rs  # noqa: PLC0415  optional dependency
 
     return jsonschema_rs.validator_for(
         document,
@@ -104,14 +105,14 @@ def _validator(document: Any) -> Any:
 
 
 class _Unique:
-    """The keyword ``uniqueItems``, in a time that grows with an array's bytes."""
+    """A linear-time implementation of the ``uniqueItems`` keyword."""
 
-    def __init__(self, parent: Any, asked: bool, path: Any) -> None:  # noqa: FBT001  the library's
+    def __init__(self, parent: Any, asked: bool, path: Any) -> None:  # noqa: FBT001  library API
         del parent, path
         self._asked = asked
 
     def validate(self, value: Any) -> None:
-        """Raise ValueError for an array with equal items."""
+        """Raise ValueError if `value` is an array with duplicate items."""
         if self._asked and type(value) is list and len(value) > 1 and not _are_unique(value):
             raise ValueError("an item is there twice")
 
@@ -126,17 +127,18 @@ _decode: Final = msgspec.json.Decoder(float_hook=_number).decode
 
 
 def _are_unique(items: list[Any]) -> bool:
-    """Tell whether no two items are equal. Numbers are, if their values are: 1.0 is 1."""
+    """Return whether all items are distinct. Numbers compare by value, so 1.0 equals 1."""
     if all(type(each) is str for each in items):
         return len(set(items)) == len(items)
-    # As texts, as Python hashes these with a secret, and numbers so that anyone can have them collide.
+    # Compare as JSON text. Python randomizes the hashes of strings, but those of numbers are
+    # predictable and could be made to collide.
     return len(set(map(_encode, _decode(_encode(items))))) == len(items)
 
 
 def _telling(schema: Any, *, leaves: bool) -> Any:
-    """Return a schema that fits what `schema` does, whose alternatives fail without saying why.
+    """Return an equivalent schema whose ``anyOf`` and ``oneOf`` fail without collecting errors.
 
-    `leaves`: the schema looks at what its alternatives leave.
+    Set `leaves` if the schema uses ``unevaluatedProperties`` or ``unevaluatedItems``.
     """
     if type(schema) is list:
         return [_telling(each, leaves=leaves) for each in schema]
@@ -146,7 +148,8 @@ def _telling(schema: Any, *, leaves: bool) -> Any:
     either: list[dict[str, Any]] = []
     for key, value in schema.items():
         if key in _EITHER and type(value) is list:
-            # What `not` is of is only decided. It hides, though, what was looked at; `if` does not.
+            # Under `not`, only validity is computed. But `not` also discards the annotations that
+            # the "unevaluated" keywords need, so `if` is added to produce them.
             either.append({"not": {"not": {key: value}}})
             if leaves:
                 either.append({"if": {key: value}})
@@ -160,7 +163,7 @@ def _telling(schema: Any, *, leaves: bool) -> Any:
 
 
 def _words(error: Any) -> str:
-    """Return what is wrong in words: the library's, but for alternatives."""
+    """Return the library's error message, or a fixed one for a failed ``anyOf`` or ``oneOf``."""
     if error.kind.name == "not" and type(error.kind.schema) is dict:
         inner = error.kind.schema.get("not")
         for key, words in _EITHER.items():
@@ -171,7 +174,7 @@ def _words(error: Any) -> str:
 
 
 def pointer(path: list[str | int]) -> str:
-    """Return the JSON pointer (RFC 6901) of a place in a document."""
+    """Format a path in a document as a JSON pointer (RFC 6901)."""
     return "".join(f"/{str(part).replace('~', '~0').replace('/', '~1')}" for part in path)
 
 

@@ -1,9 +1,8 @@
-"""One table of a TOML file, read key by key while its problems are gathered.
+"""Reads a TOML table key by key while collecting problems.
 
-Decides how a problem is worded (``FILE: key: found X; expected Y``), that an unknown key
-is one, and how defaults are noted for ``crowd check``. Leaves to who reads it which keys
-there are. Nothing here raises for what a file holds: reading goes on behind a problem with
-a blank value, so that a person sees every problem at once.
+Problems have the form ``FILE: key: found X; expected Y``, and include unknown keys. Invalid content
+never raises an exception: reading continues with a placeholder value, so that the user sees every
+problem at once. Effective values, including defaults, are recorded for ``crowd check``.
 """
 
 from __future__ import annotations
@@ -25,21 +24,21 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 REQUIRED: Final = object()
-"""In place of a default: the key must stand in the file."""
+"""Sentinel default for a mandatory key."""
 
 _URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*:/*)?([^/?#\\]*)(.*)", re.DOTALL)
 
 _BARE: Final = re.compile(r"[A-Za-z0-9_-]+\Z")
 
 _SHOWN_MAX: Final = 120
-"""Characters of a found value that a problem repeats; it has to stay one line."""
+"""Maximum characters of a value quoted in a problem, to keep the message on one line."""
 
 
 class Setting(msgspec.Struct, frozen=True):
-    """What one key means: its full name, its value as TOML, and whether that is the default.
+    """A key's effective setting: its full name, its value as TOML, and whether that is the default.
 
-    The rest is for the reference: ``expected`` says what it may be, ``default`` is TOML's value, `REQUIRED` or
-    None, and ``about`` says what it is for, in Markdown.
+    The other fields are for the reference page. ``expected`` describes the valid values,
+    ``default`` is a TOML value, `REQUIRED` or None, and ``about`` is the Markdown help text.
     """
 
     key: str
@@ -51,9 +50,9 @@ class Setting(msgspec.Struct, frozen=True):
 
 
 class Findings:
-    """What a whole file holds: problems, warnings, settings and notes, in the order of their keys.
+    """The problems, warnings and settings of one file, in the order in which keys were read.
 
-    Relative paths in it are taken from `directory`.
+    Relative paths in the file are resolved against `directory`.
     """
 
     def __init__(self, source: str, directory: Path = Path()) -> None:
@@ -64,12 +63,12 @@ class Findings:
         self.settings: list[Setting] = []
 
     def problem(self, key: str, found: str, expected: str) -> None:
-        """Note that `key` holds `found` where `expected` belongs."""
+        """Record a problem: `key` has the value `found` instead of `expected`."""
         self.problems.append(f"{self.source}: {key}: found {found}; expected {expected}")
 
 
 class Table:
-    """One table. ``close`` it when all its keys are read: what is left is unknown."""
+    """A reader for one TOML table. Call `close` after reading it to report unknown keys."""
 
     def __init__(self, content: dict[str, Any], place: str, findings: Findings) -> None:
         self._content = content
@@ -81,26 +80,26 @@ class Table:
         self._is_closed = False
 
     def key(self, name: str) -> str:
-        """Return the full name of the key `name` of this table."""
+        """Return the full dotted name of a key in this table."""
         return f"{self._place}.{_named(name)}" if self._place else _named(name)
 
     def has(self, name: str) -> bool:
-        """Say whether the file holds the key."""
+        """Return whether the file sets this key."""
         return name in self._content
 
     def text(self, name: str) -> str:
-        """Return a key's text as it stands in the file, for what depends on it; empty if it is none."""
+        """Return a key's raw, unvalidated string, or "" if it is absent or not a string."""
         value = self._content.get(name)
         return value if isinstance(value, str) else ""
 
     def absolute(self, path: str) -> str:
-        """Return a path that stands in the file, from wherever this process is."""
+        """Resolve a configured path against the configuration file's directory."""
         return str(self.findings.directory.absolute() / path)
 
     def read(self, name: str, kind: Kind[T], default: object = REQUIRED, about: str = "") -> T:
-        """Return a key's meaning; `default` is TOML's value for a key that was left out.
+        """Parse and return a key's value, using the TOML value `default` if it is absent.
 
-        `about` is the key's text in the reference, in Markdown.
+        `about` is the key's Markdown text for the reference.
         """
         self._known.append(name)
         self._shown[name] = kind.shown or show
@@ -122,7 +121,7 @@ class Table:
         return meant
 
     def read_optional(self, name: str, kind: Kind[T], about: str = "") -> T | None:
-        """Return a key's meaning, or None where it was left out."""
+        """Parse and return a key's value, or return None if it is absent."""
         if name in self._content:
             return self.read(name, kind, None, about)
         self._known.append(name)
@@ -130,7 +129,7 @@ class Table:
         return None
 
     def table(self, name: str) -> Table:
-        """Return the table under a key, an empty one if it was left out; the same one each time."""
+        """Return the subtable `name`, empty if absent. Repeated calls return the same object."""
         if name in self._tables:
             return self._tables[name]
         self._known.append(name)
@@ -142,7 +141,7 @@ class Table:
         return table
 
     def optional_table(self, name: str, about: str = "") -> Table | None:
-        """Return the table under a key, or None where it was left out."""
+        """Return the subtable `name`, or None if it is absent."""
         table = self.table(name)
         if self.has(name):
             return table
@@ -150,14 +149,14 @@ class Table:
         return None
 
     def optional_tables(self, name: str, about: str) -> list[Table]:
-        """Return the tables of an array of tables that may be left out."""
+        """Return an optional array of tables, recording it as "not set" if it is absent."""
         tables = self.tables(name)
         if not self.has(name):
             self.note(name, "not set", about=about)
         return tables
 
     def tables(self, name: str) -> list[Table]:
-        """Return the tables of an array of tables; each is called by its name or number."""
+        """Return an array of tables, each labelled in messages by its name, path or number."""
         self._known.append(name)
         contents = self._content.get(name, [])
         if not isinstance(contents, list) or not all(isinstance(c, dict) for c in contents):
@@ -166,7 +165,7 @@ class Table:
             return []
         tables = []
         for number, content in enumerate(contents, 1):
-            # Not a consumer's path: that may have a secret.
+            # Only routes are labelled by path, since a consumer's path may contain a secret.
             by_path = content.get("path", number) if name == "route" else number
             called = content.get("name", by_path)
             called = called if isinstance(called, str) and called.isprintable() else number
@@ -174,24 +173,24 @@ class Table:
         return tables
 
     def problem(self, name: str, expected: str, *, found: str | None = None) -> None:
-        """Note that a key's value, or `found`, is not what was expected."""
+        """Record a problem with a key. `found` defaults to the key's formatted value."""
         if found is None:
             shown = self._shown.get(name, show)
             found = shown(self._content[name]) if name in self._content else "nothing"
         self.findings.problem(self.key(name), found, expected)
 
     def idle(self, name: str, because: str) -> None:
-        """Warn of a key that changes nothing, `because` of what, if the file holds it."""
+        """Warn that a key has no effect, giving the reason `because`, if the file sets it."""
         if self.has(name):
             self.findings.warnings.append(f"{self.key(name)} has no effect, as {because}")
 
     def note(self, name: str, value: str, expected: str = "", about: str = "") -> None:
-        """Note what a key means that was left out and has no plain default."""
+        """Record the effective setting of an absent key that has no simple default."""
         setting = Setting(self.key(name), value, True, expected, None, about)
         self.findings.settings.append(setting)
 
     def close(self) -> None:
-        """Note each key that nothing has asked for, here and in the tables under it."""
+        """Report every key that was not read, in this table and its subtables."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -204,17 +203,17 @@ class Table:
 
 
 def show(value: object) -> str:
-    """Return a TOML value as a person would write it, on one line of bounded length."""
+    """Format a value as TOML, on one line of limited length."""
     return _bounded(_show(value))
 
 
 def nothing_of(_: object) -> str:
-    """Show nothing of what was found where a secret, or its reference, belongs."""
+    """Format a value that may be a secret, revealing nothing about it."""
     return "something else (not shown)"
 
 
 def outline(value: object) -> str:
-    """Show what a value is, and none of the texts in it: one of them may be a secret."""
+    """Format a value's type and keys, omitting strings because they may be secrets."""
     if isinstance(value, dict) and value:
         return _bounded("{ " + ", ".join(f"{_named(key)} = …" for key in value) + " }")
     if isinstance(value, str | list) and value:
@@ -223,12 +222,12 @@ def outline(value: object) -> str:
 
 
 def host_of(value: object) -> str:
-    """Show scheme, host and port of a URL, right or wrong: what else stands there may be a secret."""
+    """Format a possibly invalid URL as scheme, host and port only. The rest may be secret."""
     match = _URL.match(value) if isinstance(value, str) else None
     if match is None:
         return outline(value)
     scheme, host, rest = match[1] or "", match[2], match[3]
-    if "@" in str(value):  # where a password ends nobody knows
+    if "@" in str(value):  # the end of an embedded password is ambiguous
         host = "…@…"
     return show(scheme + host + ("/…" if rest.strip("/") else rest))
 
@@ -238,12 +237,12 @@ def _bounded(text: str) -> str:
 
 
 def _named(key: str) -> str:
-    """Return a key as TOML writes it."""
+    """Format a key as TOML, quoting it if necessary."""
     return key if _BARE.match(key) else _quoted(key)
 
 
 def _quoted(text: str) -> str:
-    """Return a TOML string in which nothing moves a terminal's cursor, or text's direction."""
+    """Quote a TOML string, escaping terminal control and bidirectional text characters."""
     quoted = json.dumps(text, ensure_ascii=False)
     return "".join(one if one.isprintable() else f"\\U{ord(one):08x}" for one in quoted)
 

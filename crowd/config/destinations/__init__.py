@@ -1,8 +1,8 @@
-"""Queues and tables that a consumer can be, beside HTTP services.
+"""Registry of non-HTTP consumer destinations: message queues and database tables.
 
-Decides which there are, and which of a consumer's keys are for them and which for HTTP alone. Each is a file
-here, a courier in ``crowd/delivery/queues`` and a page in docs/how-to (docs/internals/architecture.md, "Add a
-destination").
+This module also checks that a consumer's keys apply to its destination. Each destination has a
+module here, a sender in ``crowd.delivery.queues`` and a page in docs/how-to. See "Add a
+destination" in docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _HTTP_ONLY: Final = ("path", "answers", "gzip", "secrets", "headers", "keep_host
 
 
 def destination_of(url: str) -> Destination | None:
-    """Return what a consumer's URL leads to; None for an HTTP service."""
+    """Return the destination for a consumer URL's scheme, or None for an HTTP service."""
     return _BY_SCHEME.get(url.partition(":")[0])
 
 
@@ -45,7 +45,7 @@ def _url(value: Any) -> str:
 
 
 def url_kind(text: str) -> Kind[str]:
-    """Return the kind of a consumer's URL, with an example of the kind that `text` begins as."""
+    """Return the value type of a consumer URL, with an example that matches `text`'s scheme."""
     destination = destination_of(text)
     if destination is None:
         expected = kinds.URL.expected
@@ -55,7 +55,7 @@ def url_kind(text: str) -> Kind[str]:
 
 
 def check(table: Table, consumer: ConsumerDefinition) -> None:
-    """Note in a consumer's table what its destination has no use for, or lacks."""
+    """Report consumer keys that do not apply to its destination, or that are missing."""
     destination = destination_of(consumer.url)
     set_here = {name for name, _ in consumer.options}
     scheme = consumer.url.partition(":")[0]

@@ -1,4 +1,4 @@
-"""``amqp://host:5672/vhost``: a queue or an exchange of RabbitMQ."""
+"""Configuration of a RabbitMQ queue or exchange: ``amqp://host:5672/vhost``."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _NAME_BYTES_MAX: Final = 255
-"""Of a "short string", which all names in AMQP 0-9-1 are (section 4.2.5.3)."""
+"""Maximum length of a "short string", the type of all AMQP 0-9-1 names (section 4.2.5.3)."""
 
 
 class Broker(msgspec.Struct, frozen=True):
-    """Where a broker is, and which of its virtual hosts is meant; `secure` says whether by TLS."""
+    """A broker's address and virtual host. `secure` is true for TLS."""
 
     host: str
     port: int
@@ -30,9 +30,9 @@ class Broker(msgspec.Struct, frozen=True):
 
 
 def broker_of(url: str) -> Broker:
-    """Return where a URL leads; ValueError if to no broker.
+    """Parse an AMQP URL. Raises ValueError if it is invalid.
 
-    As RabbitMQ's own URLs have it, a slash in a virtual host's name is written ``%2F``.
+    As in RabbitMQ's own URLs, a slash in the virtual host's name is written ``%2F``.
     """
     parts = urlsplit(url)
     vhost = unquote(parts.path.removeprefix("/"), errors="strict")

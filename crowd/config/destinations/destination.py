@@ -1,7 +1,4 @@
-"""What a destination that is no HTTP service says of itself: a `Destination`, one for each kind.
-
-Pure, but that it looks whether a library is there.
-"""
+"""`Destination`, the descriptor of one type of non-HTTP consumer."""
 
 from __future__ import annotations
 
@@ -19,16 +16,16 @@ if TYPE_CHECKING:
 
 
 def _nothing_more(table: Table, consumer: ConsumerDefinition) -> None:
-    """Find nothing wrong."""
+    """Accept any consumer. This is the default `Destination.check`."""
 
 
 class Destination(msgspec.Struct, frozen=True):
-    """A kind of queue or table that messages can go to.
+    """A type of queue or table to which messages can be delivered.
 
-    ``schemes`` begin the URLs that lead there, of which ``url`` is an example, and ``parse`` returns one in
-    its plain form or raises ValueError. ``options`` are of this kind alone. ``check`` notes in a consumer's
-    table what does not fit together. ``library`` is the module that couriers import, which the extra
-    ``extra`` of crowd's package brings; empty if none is needed.
+    ``schemes`` are its URL schemes, and ``url`` is an example. ``parse`` normalizes a URL or raises
+    ValueError. ``options`` apply only to this type, and ``check`` records inconsistent settings in
+    a consumer's table. ``library`` is the client module that its sender imports, and ``extra`` is
+    the package extra that installs it; both are empty if none is needed.
     """
 
     name: str
@@ -42,7 +39,7 @@ class Destination(msgspec.Struct, frozen=True):
 
     @property
     def lack(self) -> str:
-        """What this machine lacks to deliver there, in words, and what to do; empty if nothing."""
+        """A message on how to install the missing client library, or "" if nothing is missing."""
         if not self.library or find_spec(self.library) is not None:
             return ""
         return f"found no {self.library} for {self.name}; pip install 'crowd-door[{self.extra}]'"

@@ -1,4 +1,4 @@
-"""``kafka://k1:9092,k2:9092``: a topic of Kafka, or of what speaks its protocol."""
+"""Configuration of a topic on Kafka or a compatible broker: ``kafka://k1:9092,k2:9092``."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _PORT: Final = 9092
 
 
 def brokers_of(url: str) -> list[tuple[str, int]]:
-    """Return the hosts and ports that a URL names; ValueError if one of them is none."""
+    """Return the host and port of each broker in a URL. Raises ValueError if any is invalid."""
     brokers = [
         split_address(each if re.search(r":[0-9]+\Z", each) else f"{each}:{_PORT}")
         for each in url.partition("://")[2].split(",")
     ]
     for host, _ in brokers:
-        host.encode("idna")  # its UnicodeError is a ValueError: nothing has that name
+        host.encode("idna")  # raises UnicodeError, a ValueError, for an invalid name
     return brokers
 
 

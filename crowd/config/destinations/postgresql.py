@@ -1,4 +1,7 @@
-"""A table of PostgreSQL, in which each message is there exactly once (docs/how-to/postgresql.md)."""
+"""Configuration of a PostgreSQL table that stores each message exactly once.
+
+See docs/how-to/postgresql.md.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ PORT: Final = 5432
 _TABLE: Final = Kind(
     'the name of a table such as "leads" or "sales.leads"',
     "",
-    # A name has 63 bytes at most, and here neither dots nor quotes.
+    # PostgreSQL limits identifiers to 63 bytes. Dots and quotes within them are not supported here.
     matching(re.compile(r'[^."\x00-\x1f]{1,63}(\.[^."\x00-\x1f]{1,63})?\Z')),
 )
 
@@ -33,14 +36,14 @@ TLS: Final = CONSUMER.add("postgresql.tls", kinds.FLAG, False, """
 
 
 def address(url: str) -> tuple[str, int, str]:
-    """Return the host, port and database that a URL names; ValueError if they are none."""
+    """Return the host, port and database of a URL. Raises ValueError if it is invalid."""
     parts = urlsplit(url)
     database = unquote(parts.path[1:], errors="strict")
     if not parts.hostname or "," in parts.netloc or parts.port == 0 or {*"?#"} & {*url}:
         raise ValueError("expected one host, and no query")
     if parts.path.count("/") != 1 or not database or "\0" in database:
         raise ValueError("expected the name of a database, with %2F for a slash")
-    parts.hostname.encode("idna")  # its UnicodeError is a ValueError: nothing has that name
+    parts.hostname.encode("idna")  # raises UnicodeError, a ValueError, for an invalid name
     return parts.hostname, parts.port or PORT, database
 
 

@@ -1,4 +1,4 @@
-"""``sqs://REGION/ACCOUNT/QUEUE``: a queue of Amazon SQS, or of a service that speaks as it does."""
+"""Configuration of a queue on Amazon SQS or a compatible service: ``sqs://REGION/ACCOUNT/QUEUE``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
 
 PASSED_MAX: Final = 5
-"""Producers' headers that go along beside Content-Type. A message has 10 attributes, and up to 4 are crowd's."""
+"""Maximum producer headers forwarded besides Content-Type. SQS allows 10 attributes per message,
+and crowd uses up to 4.
+"""
 
 _URL: Final = re.compile(
     r"sqs://([a-z0-9-]+)/([0-9]{12})/([A-Za-z0-9_-]{1,75}\.fifo|[A-Za-z0-9_-]{1,80})\Z"
@@ -25,7 +27,7 @@ _ATTRIBUTE: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9_.-]*\Z")
 
 
 class Queue(msgspec.Struct, frozen=True):
-    """A queue, and how its service is reached: ``url`` is what SQS calls it, ``endpoint`` who is asked."""
+    """An SQS queue. ``url`` is its queue URL, and ``endpoint`` is where requests are sent."""
 
     region: str
     endpoint: str
@@ -34,7 +36,7 @@ class Queue(msgspec.Struct, frozen=True):
 
 
 def queue_of(consumer: ConsumerDefinition) -> Queue:
-    """Return where a consumer's messages go; ValueError if its URL names no queue."""
+    """Return a consumer's queue. Raises ValueError if its URL is not a valid SQS URL."""
     match = _URL.match(consumer.url)
     if match is None:
         raise ValueError(f"found the url {consumer.url}; expected one such as {SQS.url}")

@@ -1,4 +1,4 @@
-"""``void:``, where every message is delivered at once and nothing keeps it: to try routes and rates."""
+"""The ``void:`` destination, which acknowledges and discards messages, to test routes and rates."""
 
 from __future__ import annotations
 

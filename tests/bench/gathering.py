@@ -28,8 +28,8 @@ SECONDS = 1.0
 class Stage:
     """Three nodes, and the latencies of what is posted to them."""
 
-    def __init__(self):
-        self.cluster = Cluster().start().run(4)
+    def __init__(self, cluster=None):
+        self.cluster = (cluster or Cluster()).start().run(4)
         self.latencies_s = []
         self.writes = 0
         self._written_s = dict.fromkeys(self.cluster.names)

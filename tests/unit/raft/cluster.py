@@ -193,6 +193,8 @@ class Cluster:
         self.engines, self.writers, self.fatal = {}, {}, []
         self.slow, self.slow_letters = set(), set()
         self.pending_bytes_max = 1 << 20
+        self.cache_bytes = 1 << 12
+        self.definitions = (LEADS,), (REST_API,)
         self.space = Space(100 << 30, 200 << 30)
         self.pace, self.retention_us, self.segment_bytes = pace, retention_us, segment_bytes
 
@@ -218,7 +220,7 @@ class Cluster:
                     FaultyShelf(disk), writers[2], pending_bytes_max=self.pending_bytes_max
                 ),
                 segment_bytes=self.segment_bytes,
-                cache_bytes=1 << 12, seconds=self.clock.seconds, draw=self.chance.randbytes,
+                cache_bytes=self.cache_bytes, seconds=self.clock.seconds, draw=self.chance.randbytes,
             )  # fmt: skip
 
         alone = list(peers) == [name]
@@ -237,7 +239,7 @@ class Cluster:
             seams,
             Bounds(5.0, 1 << 30, self.retention_us, checkpoints=self.pace),
         )
-        define = Define(name, b"f" * 32, (LEADS,), (REST_API,))
+        define = Define(name, b"f" * 32, *self.definitions)
         engine.want("file", lambda ledger: name in ledger.file_hashes, lambda: define)
         engine.startService()
         self.engines[name] = engine

@@ -1,4 +1,4 @@
-"""What a node counts and measures, by keys that `crowd.model.metrics.parse_sample` reads."""
+"""Collects a node's metric values, with keys that `crowd.model.metrics.parse_sample` parses."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ _TOTALS: Final = {
     "purged": "crowd_consumer_letters_purged_total",
     "expired": "crowd_consumer_letters_expired_total",
 }
-"""The metric of each figure that is no state's."""
+"""Metric names for the keys of `letter_figures` that are not letter states."""
 
 
 def _letters(name: str, counts: Mapping[str, int]) -> dict[str, float]:
-    """Return the metrics of a consumer's letters; all else that is counted is a state."""
+    """Return a consumer's letter metrics. Keys that are not in `_TOTALS` are state labels."""
     return {
         f'{_TOTALS[key]}{{consumer="{name}"}}'
         if key in _TOTALS
@@ -40,7 +40,7 @@ def _letters(name: str, counts: Mapping[str, int]) -> dict[str, float]:
 
 
 def of_node(engine: Engine, producers: Mapping[str, float]) -> dict[str, float | Timings]:
-    """Return the metrics of the engine, and of `producers`, as the ingress counts them."""
+    """Return the engine's metrics, merged with the ingress's counters in `producers`."""
     ledger, journal = engine.ledger, engine.journal
     store, scrub = engine.store, journal.upkeep_counters
     votes = [member.votes for member in ledger.members.values()]
@@ -94,7 +94,7 @@ def of_node(engine: Engine, producers: Mapping[str, float]) -> dict[str, float |
         "crowd_producers_waiting": engine.proposer.waiting_count,
         **producers,
     }
-    # Workers refuse without asking, by what the engine told them.
+    # Workers also reject requests locally, based on the state that the engine sent them.
     refused = producers.get("crowd_refused_requests_total", 0) + engine.proposer.refused
     values["crowd_refused_requests_total"] = refused
     if store.newest is not None:
@@ -104,7 +104,7 @@ def of_node(engine: Engine, producers: Mapping[str, float]) -> dict[str, float |
 
 
 def of_waits(waits: EngineWaits) -> dict[str, float]:
-    """Return the metrics of producers that wait for a consumer's answer."""
+    """Return the metrics of producers that wait for a consumer's response."""
     ends = msgspec.structs.asdict(waits.tally).items()
     values = {f'crowd_waits_total{{end="{end}"}}': count for end, count in ends}
     return {"crowd_waits_in_flight": waits.in_flight, **values}
@@ -113,9 +113,9 @@ def of_waits(waits: EngineWaits) -> dict[str, float]:
 def of_consumers(
     engine: Engine, dispatcher: Dispatcher, ages_s: Mapping[str, float]
 ) -> dict[str, float | Timings]:
-    """Return the metrics of each consumer; those of attempts are a leader's.
+    """Return each consumer's metrics. Only the leader has values for attempts.
 
-    `ages_s` are those of their oldest messages, by their names.
+    `ages_s` maps each consumer's name to the age of its oldest pending message.
     """
     values: dict[str, float | Timings] = {}
     for name, age_s in ages_s.items():

@@ -1,7 +1,7 @@
-"""For how long the oldest message of a consumer has waited.
+"""The age of each consumer's oldest pending message.
 
-Decides where its time is read: a message has the time of its entry, which stands in the log, and a letter
-that is still tried that of its first attempt, which the ledger has.
+A message's age comes from the timestamp of its log entry. A parked letter's age counts from its
+first attempt, which the ledger records.
 """
 
 from __future__ import annotations
@@ -18,24 +18,26 @@ if TYPE_CHECKING:
     from crowd.raft.engine import Engine
 
 READS_MAX: Final = 16
-"""Entries read in one look, as each may be a megabyte on the disk, and a millisecond. What a consumer waits
-for mostly stays the same from look to look, so that each has its turn soon."""
+"""Maximum log entries read per call; each can cost 1 MB and 1 ms. Timestamps are cached and the
+oldest message rarely changes, so every consumer is covered within a few calls.
+"""
 
 LETTERS_MAX: Final = 64
-"""Letters of a consumer that are looked at for the first one that was not replayed."""
+"""Maximum letters examined per consumer to find the first parked one."""
 
 
 class Oldest:
-    """The times of the entries that consumers wait for, from one look to the next. In the reactor."""
+    """Computes backlog ages, caching entry timestamps between calls. Reactor thread only."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._times_us: dict[Index, int] = {}
 
     def ages_s(self) -> dict[str, float]:
-        """Return the age of each consumer's oldest message by its name, 0 where none waits.
+        """Return the age of each consumer's oldest pending message by name; 0 if it has none.
 
-        A consumer is left out whose entry could not be read yet, and so is a replay: its messages are old.
+        Omits consumers whose entry has not been read yet, and replays, whose messages are always
+        old.
         """
         engine, ledger = self._engine, self._engine.ledger
         before, self._times_us = self._times_us, {}
@@ -64,7 +66,7 @@ class Oldest:
     def _read(self, index: Index) -> int | None:
         journal = self._engine.journal
         if index < journal.first_index:
-            return None  # this node began from a later snapshot
+            return None  # this node started from a later snapshot
         try:
             command, _, _ = journal.entry(index)
         except DamagedEntryError as error:
@@ -73,7 +75,7 @@ class Oldest:
         return open_entry(command, len(REGULAR))[0]
 
     def _parked_us(self, consumer: Consumer) -> int | None:
-        """Return when the first letter was attempted that made room for others and is still tried."""
+        """Return the time of the first attempt of a consumer's first parked letter, if any."""
         ledger = self._engine.ledger
         if not ledger.letter_counts(consumer.id).get("parked"):
             return None

@@ -1,7 +1,7 @@
-"""What Prometheus gets when it asks a node: its values as text, and what the system says of its process.
+"""Renders node and process metrics in the Prometheus text format.
 
-Decides how values become Prometheus's families. Leaves what they are to ``crowd/model/metrics.py``, and to who
-asks in which thread this is done: with hundreds of consumers it takes long.
+``crowd.model.metrics`` defines the metrics. With hundreds of consumers rendering is slow, so the
+caller should run it outside the reactor thread.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _BOUNDS: Final = (*(f"{bound:g}" for bound in BOUNDS_S), "+Inf")
 
 
 class _Values(Collector):
-    """A node's values at one moment."""
+    """Collector for a snapshot of a node's metric values."""
 
     def __init__(self, values: Mapping[str, float | Timings]) -> None:
         self._values = values
@@ -51,7 +51,7 @@ class _Values(Collector):
 
 
 def exposition(values: Mapping[str, float | Timings]) -> bytes:
-    """Return Prometheus's text for values by keys that `parse_sample` reads. In any thread."""
+    """Render `values`, whose keys `parse_sample` parses, as Prometheus text. Thread-safe."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Values(values))
     ProcessCollector(registry=registry)

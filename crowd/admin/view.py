@@ -1,7 +1,4 @@
-"""A node as operators see it: its state, and whether it is ready, in their words. Reads only.
-
-Leaves the metrics to ``counters``.
-"""
+"""Read-only view of a node for operators: status, readiness checks and metrics."""
 
 from __future__ import annotations
 
@@ -27,11 +24,13 @@ if TYPE_CHECKING:
     from crowd.raft.engine import Engine
 
 RENEW_WITHIN: Final = timedelta(days=14)
-"""Renewals are made some 30 days ahead: one that is not there by now was not made."""
+"""Warn this long before a certificate expires. Renewal is normally 30 days ahead, so by then it has
+been missed.
+"""
 
 
 class EngineView:
-    """One node, for ``/api/status``, ``/readyz`` and ``/metrics``. In the reactor."""
+    """Supplies ``/api/status``, ``/readyz`` and ``/metrics``. Reactor thread only."""
 
     def __init__(
         self,
@@ -43,19 +42,20 @@ class EngineView:
         tls: ProducerTLS | None = None,
         wall: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
-        """Look at these parts; an election may last `within_s` before the node is unready."""
+        """Report the node as unready after `within_s` without a quorum."""
         self.told: Callable[[], Iterable[DeliveryProgress]] = dispatcher.progress
-        """How deliveries go. To be set to what knows the leader's word, too."""
+        """Returns the delivery progress. Replaced later by a source that also queries the leader.
+        """
         self.loose_ends: Callable[[], Iterable[LooseEnd]] = tuple
-        """What is to be said of routes and consumers that do not fit together. To be set."""
+        """Returns the warnings about mismatched routes and consumers. Set after construction."""
         self.own_routes: Callable[[], Iterable[str]] = tuple
-        """The paths of the routes in this node's file. To be set."""
+        """Returns the route paths in this node's configuration file. Set after construction."""
         self.agreement: Callable[[], str] = lambda: ""
-        """Whether the nodes' files agree, in words. To be set."""
+        """Describes whether the nodes' configuration files agree. Set after construction."""
         self.peer_certificate_ends: Callable[[], datetime] | None = None
-        """When the certificate ends that proves this node to its peers. To be set in a cluster."""
+        """Returns the expiry of this node's peer certificate. Set only in a cluster."""
         self.last_backup_s: Callable[[], float] = lambda: 0.0
-        """When the last verified backup from this node was taken, in seconds since 1970. To be set."""
+        """Returns the Unix time of this node's last verified backup. Set after construction."""
         self._waits = waits
         self._tls = tls
         self._wall = wall
@@ -82,7 +82,7 @@ class EngineView:
         }
 
     def readiness(self) -> list[tuple[str, bool, str]]:
-        """Return (part, is it well, in words) for ``/readyz``."""
+        """Return the checks of ``/readyz`` as (name, passed, description)."""
         engine = self._engine
         without_s = engine.without_quorum_s
         standing = engine.membership.standing
@@ -113,7 +113,7 @@ class EngineView:
         ]
 
     def _format(self) -> str:
-        """Return what of this node's file or orders the log cannot hold yet, in words."""
+        """Describe the log format, and any changes that wait for a newer one."""
         formats, held = self._engine.formats, self._engine.ledger.format
         return f"{held} of {formats.newest}" + (formats.waiting and f"; waits: {formats.waiting}")
 
@@ -122,10 +122,10 @@ class EngineView:
         return "opened by the log" if is_open else "the log has not opened it yet"
 
     def _routes(self) -> tuple[str, bool, str]:
-        """Return the part that says whether the log has this node's routes: no request is taken before.
+        """Check that the log has this node's routes; until then, no request is accepted.
 
-        One of them is enough: a new one may have to wait until all nodes know what it asks for, and
-        the others serve meanwhile.
+        One route is enough. A new route may have to wait until all nodes support its options, and
+        the others are served in the meantime.
         """
         paths = list(self.own_routes())
         lacks = sum(self._engine.ledger.route_id(path) is None for path in paths)
@@ -135,7 +135,7 @@ class EngineView:
         return "routes", not lacks or lacks < len(paths), words
 
     def _accepting(self) -> str:
-        """Return what producers hear who are refused, in words."""
+        """Describe why producers are being rejected, if they are."""
         proposer = self._engine.proposer
         refusals = [proposer.refusal] if proposer.refusal is not None else []
         reasons = {each.reason for each in refusals or proposer.refusals.values()}
@@ -146,7 +146,7 @@ class EngineView:
         return f"{where}{words}; Retry-After is {proposer.retry_after_s} s or a little more"
 
     def _consumers(self) -> str:
-        """Return what is wrong with deliveries, in words; how each goes only the leader knows."""
+        """Describe delivery problems. Only the leader knows each consumer's health."""
         leads = self._engine.raft.is_leader
         told = [each.sentence for each in self.loose_ends()]
         told += [
@@ -159,7 +159,7 @@ class EngineView:
         return "all are delivered to, or paused" if leads else "the leader delivers"
 
     def _members(self) -> str:
-        """Return who votes and who learns, in words."""
+        """Describe the voters and learners."""
         members = self._engine.ledger.members
         voters = sorted(name for name, member in members.items() if member.votes)
         learners = sorted(members.keys() - set(voters))
@@ -176,26 +176,26 @@ class EngineView:
         return f"{words}, durable to {journal.durable_index}{ends}"
 
     def _damage(self) -> str:
-        """Return what of this node's disk is damaged, in words: it goes on, and is not unready."""
+        """Describe known corruption on this node. It does not make the node unready."""
         holes, places = self._engine.repairs.holes, self._engine.store.damaged
         entries = [f"{holes} damaged entries, asked of the others"] if holes else []
         return "; ".join([*entries, *places]) or "none known"
 
     def _certificate(self) -> str:
-        """Return how long producers will take the certificate of this node, in words."""
+        """Describe the expiry of the TLS certificate that producers see."""
         if self._tls is None:
             return "none, as no port does TLS"
         return self._ends(self._tls.expires, "producers refuse it")
 
     def _peer_certificate(self) -> list[tuple[str, bool, str]]:
-        """Return the part that says how long peers will take the certificate of this node, if it has any."""
+        """Return the check for the peer certificate's expiry, if this node has one."""
         if self.peer_certificate_ends is None:
             return []
         words = self._ends(self.peer_certificate_ends(), "no new connection with a peer is made")
         return [("peer certificate", True, words)]
 
     def _ends(self, expires: datetime, so: str) -> str:
-        """Return when a certificate ends, in words, and what comes of one that has ended."""
+        """Describe a certificate's expiry. `so` is the consequence if it has expired."""
         left = expires - self._wall()
         day = f"{expires:%Y-%m-%d}"
         if left <= timedelta():
@@ -204,7 +204,7 @@ class EngineView:
         return f"WARNING: it {words}" if left < RENEW_WITHIN else words
 
     def _letters(self) -> str:
-        """Return whether this node has the bytes of all letters, in words."""
+        """Describe whether this node has the payloads of all letters."""
         letters = self._engine.letters
         if letters.stuck:
             return f"{letters.waits_for}: nothing more is applied"
@@ -213,7 +213,7 @@ class EngineView:
         return "all are here" if letters.whole else "being compared with the ledger"
 
     def _idempotency(self) -> str:
-        """Return how many idempotency keys are remembered, and whether that was too few."""
+        """Describe how many idempotency keys are stored, and whether any were evicted early."""
         ledger = self._engine.ledger
         bounds, tally = ledger.key_bounds, ledger.key_tally
         if not bounds.count_max:

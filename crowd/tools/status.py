@@ -1,8 +1,8 @@
-"""`crowd status`: what each node says of itself, side by side.
+"""`crowd status`: fetch ``/api/status`` from several nodes, and format the results.
 
-Decides which node's word counts for the cluster: the leader is who calls itself leader in
-the highest term, or, where other nodes were not asked, whom those that were name. Leaves what a
-node knows to its ``/api/status``, and what it knows of the others to ``surroundings``.
+The leader is the node that reports itself as leader in the highest term. If no queried node does,
+it is the unqueried node that they name as their leader. ``crowd.tools.surroundings`` adds
+information about nodes that were not queried.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 TIMEOUT_S: Final = 3.0
-"""For one node: its answer takes a millisecond, or it is in trouble."""
+"""Timeout per node. A healthy node responds in about a millisecond."""
 
 ANSWER_BYTES_MAX: Final = 1 << 22
 
 
 def ask(address: str, cacert: str | None = None, timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
-    """Return what the node at an admin URL says of itself, or the ``error`` of asking it."""
+    """Fetch a node's status. On failure the result has an ``error`` key instead."""
     connection = connection_to(address, timeout_s, cacert)
     try:
         connection.request("GET", "/api/status")
@@ -52,10 +52,10 @@ def gather(
     at: int | None = None,
     ask: Callable[[str], dict[str, Any]] = ask,
 ) -> dict[str, Any]:
-    """Return the status of a cluster, whose nodes are asked all at once.
+    """Query all nodes concurrently; return the cluster's status.
 
-    ``digest`` is that at the last multiple of 4 096, or at index `at`: null where a node
-    does not remember that one.
+    Each node's ``digest`` is the one at index `at`, or by default at the last multiple of 4,096. It
+    is null if the node no longer has that digest.
     """
     with ThreadPoolExecutor(max(len(addresses), 1)) as threads:
         nodes = [_shaped(node, at) for node in threads.map(ask, addresses)]
@@ -70,9 +70,9 @@ def gather(
 
 
 def _leader_elsewhere(nodes: Sequence[dict[str, Any]]) -> str | None:
-    """Return the leader that these nodes name and that is none of them; None if one is silent.
+    """Return the unqueried leader that these nodes name; None if any did not respond.
 
-    A node goes on naming a leader that has died for a moment; a silent one may be that leader.
+    Nodes briefly keep naming a leader that has died, and an unresponsive node may be that leader.
     """
     if not nodes or any("error" in node for node in nodes):
         return None
@@ -82,9 +82,9 @@ def _leader_elsewhere(nodes: Sequence[dict[str, Any]]) -> str | None:
 
 
 def best_node(status: dict[str, Any]) -> dict[str, Any]:
-    """Return what the leader says of itself, or who is nearest to it.
+    """Return the leader's status, or else that of the most up-to-date node, voters first.
 
-    `status` is as `gather` returns it. Raises CrowdError if no node answered.
+    `status` is a result of `gather`. Raises CrowdError if no node responded.
     """
     nodes = [node for node in status["nodes"] if "error" not in node]
     if not nodes:
@@ -102,7 +102,7 @@ def best_node(status: dict[str, Any]) -> dict[str, Any]:
 
 
 def status_lines(status: dict[str, Any]) -> list[str]:
-    """Return a cluster's status for a person."""
+    """Format a cluster's status as text."""
     if all("error" in node for node in status["nodes"]):
         lines = [painted("leader none known: no node answers", Tone.BAD)]
     else:
@@ -141,12 +141,12 @@ def status_lines(status: dict[str, Any]) -> list[str]:
 
 
 def readiness(node: dict[str, Any]) -> str:
-    """Return whether a node takes messages, for a person."""
+    """Format a node's readiness, in color."""
     return painted("ready", Tone.GOOD) if node.get("ready") else painted("not ready", Tone.BAD)
 
 
 def _teller(status: dict[str, Any]) -> str | None:
-    """Return which node tells of members and consumers: the leader, or who knows most of those that were asked."""
+    """Return the name of the node whose view of members and consumers is shown."""
     try:
         name: str = best_node(status)["name"]
     except CrowdError:
@@ -155,7 +155,7 @@ def _teller(status: dict[str, Any]) -> str | None:
 
 
 def _troubles(consumer: dict[str, Any]) -> list[str]:
-    """Return what makes a consumer's backlog grow, in a few words; what is wrong for longer stands below."""
+    """Return why a consumer's backlog grows. Lasting problems are shown as alerts instead."""
     if consumer.get("paused"):
         return [painted("paused", Tone.WAITS)]
     problem = consumer.get("backlog") and (consumer.get("delivery") or {}).get("last_problem")
@@ -163,7 +163,7 @@ def _troubles(consumer: dict[str, Any]) -> list[str]:
 
 
 def _other_line(node: dict[str, Any]) -> str:
-    """Return what is known of a node that was not asked itself."""
+    """Format a node that is known only from a peer's report."""
     said = node["said"]
     if not node["connected"]:
         return f"{node['name']}: {painted('away', Tone.BAD)}"
@@ -173,16 +173,16 @@ def _other_line(node: dict[str, Any]) -> str:
 
 
 def _alert_lines(alert: dict[str, Any]) -> list[str]:
-    """Return one thing that is wrong, and what to do about it."""
+    """Format an alert and its remedy."""
     title = painted(alert["title"], Tone.BAD if alert["urgent"] else Tone.WAITS)
     look = [f"       {alert['command']}"] if alert["command"] else []
     return ["", title, f"  why: {alert['why']}", f"  do:  {alert['do']}", *look]
 
 
 def _version_lines(nodes: Sequence[dict[str, Any]]) -> list[str]:
-    """Return which version each node runs, and whether the one before it can come back.
+    """Format the nodes' versions, and whether a downgrade is still possible.
 
-    A node that does not say it is of the first one; nothing is told while none does.
+    Release 0.1 reports no version. If all nodes run it, the result is empty.
     """
     there = [node for node in nodes if "error" not in node]
     telling = [node["format"] for node in there if "format" in node]
@@ -198,7 +198,7 @@ def _version_lines(nodes: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def _member_lines(node: dict[str, Any]) -> list[str]:
-    """Return who the members are, by the leader's word; nothing before the cluster is born."""
+    """Format the members that `node` reports; empty before the cluster's bootstrap."""
     told = [
         f"{name} {'votes' if member['votes'] else 'learns'}"
         for name, member in node.get("members", {}).items()
@@ -207,7 +207,7 @@ def _member_lines(node: dict[str, Any]) -> list[str]:
 
 
 def _key_lines(node: dict[str, Any]) -> list[str]:
-    """Return how many idempotency keys are remembered, where there are any."""
+    """Format the idempotency key counts; empty if no key is stored or was evicted."""
     keys = node.get("idempotency", {})
     if not keys.get("held") and not keys.get("evicted"):
         return []
@@ -226,7 +226,7 @@ def _damage_lines(node: dict[str, Any]) -> list[str]:
 
 
 def _shaped(node: dict[str, Any], at: int | None) -> dict[str, Any]:
-    """Add the names that `crowd status --json` promises to what a node said."""
+    """Add the documented keys of `crowd status --json` to a node's status."""
     if "error" in node:
         return node
     digest = node.get("digest")

@@ -1,7 +1,4 @@
-"""`crowd why`: what became of one message, why it waits, and what to do.
-
-Decides how that reads. Leaves what is known to the node that is asked (`/api/why`).
-"""
+"""`crowd why`: client for ``/api/why``, and formatting of its explanation."""
 
 from __future__ import annotations
 
@@ -22,13 +19,13 @@ Found = dict[str, Any]
 
 
 def explain(ports: Sequence[AdminPort], name: str) -> Found:
-    """Return what the leader, or who is nearest to it, knows of a message. Raises CrowdError."""
+    """Fetch a message's explanation, preferably from the leader. Raises CrowdError."""
     port = best_port(ports)
     return send(port, "GET", f"/api/why/{quote(name.strip(), '')}", token=known_token(port))
 
 
 def why_lines(found: Found) -> list[str]:
-    """Return an explanation for a person. What producers and consumers sent is shown as plain text."""
+    """Format an explanation. Text from producers and consumers is made printable."""
     lines = [f"message {found['id']}: {found['state']}", f"  {_accepted(found)}"]
     if not found["consumers"]:
         lines += _sentences(found)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.raft.letters.store import LetterStore
 
 ROWS_AT_ONCE: Final = 128
-"""Stored letters compared per reactor turn. A ledger lookup takes tens of microseconds."""
+"""Stored letters compared per reactor turn. A ledger lookup takes about ten microseconds."""
 LETTERS_AT_ONCE: Final = 1024
 """Maximum ledger letters compared per turn when few are stored: about a millisecond."""
 

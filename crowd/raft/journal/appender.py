@@ -336,8 +336,9 @@ class Appender:
         # Make the name durable before acknowledging any batch in the segment, or a crash could lose
         # the whole file.
         self._filesystem.sync_directory(self._directory)
-        # Durable before a batch in it is told of, so that its loss would show. A crash in
-        # between leaves an empty segment that is not yet expected; it is taken as it is.
+        # Durable before a batch in this segment is acknowledged, so that the file's loss is
+        # detected. A crash just before this leaves an empty, unrecorded segment, which recovery
+        # accepts.
         self.change_memory(last_segment=number)
         if self._file is not None:
             # The old segment is synced, so free its unused space. If a crash undoes this, the

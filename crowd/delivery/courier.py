@@ -138,7 +138,7 @@ class HTTPCourier:
 
     def _answered(self, response: Any, message: Message | None) -> Answered:
         """Return the answer to a producer's `message`, or to a batch."""
-        original = response.original  # what treq puts around it costs more than it gives
+        original = response.original  # treq's wrapper exposes only IResponse's attributes
         headers, status = original.headers, original.code
         if original.is_plain:
             return Answered(status)

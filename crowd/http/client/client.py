@@ -1,22 +1,29 @@
-"""treq, over crowd's own connections: the only place that names it.
+"""Sends HTTP requests with treq, over crowd's own ``IAgent`` (``pool``).
 
-Decides how treq is asked so that it changes nothing: no redirects, no cookies, no decoding, no
-buffer, no timeout of its own (the pool's holds), no address. Leaves what
-is sent, and what an answer means, to whoever asks.
+treq gets the request's method and URL. Its defaults suit an application, but a proxy must not
+change what it forwards, so this module turns them off through treq's public parameters:
 
-Measured with tests/bench/delivery.py; docs/internals/delivery.md has the figures.
+- Redirects are not followed and responses are not buffered. The pool enforces the timeout.
+- The cookie jar stores nothing, so one client's cookies never reach another client's request.
+- The URL is passed already serialized, so hyperlink neither rejects nor normalizes it.
+
+The request's bytes travel as its body, in an `Exchange`, and the pool writes them unchanged. They
+cannot travel as treq's other arguments: treq upper-cases the method and adds ``Accept-Encoding``,
+and Twisted's ``Headers`` loses the order and case of header names. treq decodes gzip only if
+``response.headers`` has a ``Content-Encoding``, which it never has here (see `BareAnswer`).
+
+See docs/internals/decisions/0007-treq-over-own-agent.md.
 """
 
 from __future__ import annotations
 
-from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final
+import string
+from typing import TYPE_CHECKING, Any, Self
+from urllib.parse import quote_from_bytes
 
 from hyperlink import EncodedURL
 from treq.client import HTTPClient
 from treq.cookies import IndexableCookieJar
-
-from crowd.http.client.exchange import NO_HEADERS
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
@@ -25,81 +32,73 @@ if TYPE_CHECKING:
     from crowd.http.client.pool import Pool
 
 
-def _bare(agent: Any, _: object) -> Any:
-    """Return `agent` with nothing around it."""
-    return agent
+class _NullCookieJar(IndexableCookieJar):
+    """A cookie jar that stays empty. Cookie and Set-Cookie are forwarded like any other header."""
+
+    def add_cookie_header(self, request: object) -> None:
+        """Add no cookie to the request."""
+
+    def extract_cookies(self, response: object, request: object) -> None:
+        """Store no cookie from the response."""
 
 
-class _BareClient(HTTPClient):
-    """treq's client, which puts nothing around the agent that it is given.
+class _SerializedURL(EncodedURL):
+    """A URL that is already in its ASCII form, and is parsed only if a component is read.
 
-    treq always wraps it in one that looks for cookies and one that undoes gzip, and merges two jars. Here
-    none of it finds anything to do, and together they cost more than all else that treq does. There is no
-    option to leave them out. So this is treq's own function, for which their names mean `_bare`; should a
-    later treq call them something else, they are there again, and do no harm.
+    hyperlink would re-encode some targets and reject host names such as ``my_api``. Parsing and
+    serializing would also cost several times as much as the rest of treq's work.
     """
 
-    request = FunctionType(
-        HTTPClient.request.__code__,
-        {
-            **HTTPClient.request.__globals__,
-            "CookieAgent": _bare,
-            "ContentDecoderAgent": _bare,
-            "_merge_cookies": _bare,
-        },
-    )
-    request.__kwdefaults__ = HTTPClient.request.__kwdefaults__
+    def __init__(self, text: str) -> None:
+        self.text = text
 
+    def __getattr__(self, name: str) -> Any:
+        return getattr(EncodedURL.from_text(self.text), name)
 
-class _ParsedURL(EncodedURL):
-    """An address that treq need not parse and encode anew at each attempt."""
-
-    _text = ""
-
-    @classmethod
-    def of(cls, text: str) -> _ParsedURL:
-        """Return an address, parsed."""
-        parsed = EncodedURL.from_text(text)
-        url = cls(parsed.scheme, parsed.host, parsed.path, port=parsed.port)
-        url._text = text
-        return url
-
-    def to_uri(self) -> _ParsedURL:
-        """Return itself: it is one."""
+    def to_uri(self) -> Self:
+        """Return this URL, which needs no further encoding."""
         return self
 
-    def to_text(self, with_password: bool = False) -> str:  # noqa: ARG002, FBT001, FBT002  its signature
-        """Return the text as it was parsed."""
-        return self._text
+    def to_text(self, with_password: bool = False) -> str:  # noqa: ARG002, FBT001, FBT002  hyperlink's signature
+        """Return the URL exactly as it was given."""
+        return self.text
 
 
-_ANY: Final = _ParsedURL.of("http://consumer")
-"""What treq is told for every address: the pool's endpoint is fixed, and the request's head holds its target."""
+def _method_and_target(head: bytes) -> tuple[str, str]:
+    """Return the method and target of a serialized request.
+
+    treq accepts only ASCII, so other bytes are percent-encoded here. They are still sent as they are.
+    """
+    line = head[: head.index(b" HTTP/1.1\r\n")]
+    text = line.decode() if line.isascii() else quote_from_bytes(line, string.punctuation + " ")
+    method, _, target = text.partition(" ")
+    return method, target
 
 
 class Client:
-    """Asks through treq and the connections of `pool`."""
+    """A treq client for the origin server that `pool` connects to."""
 
     def __init__(self, pool: Pool) -> None:
         agent: Any = pool
-        self._cookies = IndexableCookieJar()  # which stays empty
-        self._treq = _BareClient(agent, self._cookies, data_to_body_producer=lambda data: data)
-        self._no_reactor: Any = object()  # treq asks it for its own timeout only; there is none
+        self._origin = pool.origin
+        self._reactor: Any = pool.clock  # without one, treq would install the global reactor
+        self._cookies = _NullCookieJar()
+        self._treq = HTTPClient(agent, self._cookies, data_to_body_producer=lambda data: data)
 
     def ask(self, exchange: Exchange) -> Deferred[Any]:
-        """Ask. Fires with treq's response, whose ``original`` is the exchange's, or fails as that does.
+        """Send a request. Fires with treq's response, whose ``original`` is the exchange's response.
 
-        Cancelling it ends the exchange.
+        Fails with AttemptFailedError. Cancelling the Deferred aborts the exchange.
         """
-        # treq writes methods in capitals; the head has the request's own.
-        asked: Deferred[Any] = self._treq.request(
-            "POST",
-            _ANY,
-            headers=NO_HEADERS,
-            data=exchange,
-            cookies=self._cookies,
+        method, target = _method_and_target(exchange.head)
+        body: Any = exchange  # treq passes it to `data_to_body_producer`, and so to the agent
+        response: Deferred[Any] = self._treq.request(
+            method,
+            _SerializedURL(self._origin + target),
+            data=body,
+            cookies=self._cookies,  # otherwise treq builds a jar for each request
             allow_redirects=False,
             unbuffered=True,
-            reactor=self._no_reactor,
+            reactor=self._reactor,
         )
-        return asked
+        return response

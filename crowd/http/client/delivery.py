@@ -17,9 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.python.failure import Failure
 from twisted.web.client import ResponseDone
-from twisted.web.http_headers import Headers
 
-from crowd.http.client.exchange import NO_HEADERS, BareAnswer, Exchange
+from crowd.http.client.exchange import BareAnswer, Exchange
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.odd_head import mended
 from crowd.http.client.request import ENDING
@@ -50,21 +49,18 @@ class KeptAnswer(BareAnswer):
     """
 
     def __init__(self, heard: ClientConnection, body: bytes, *, whole: bool) -> None:
+        super().__init__()
         self.code = heard.status
         self.fields = heard.headers
         self.body = body
         self.whole = whole
         self.length = len(body)
-        if heard.status >= 300 or _RETRY_AFTER in heard.names:
-            self.headers = Headers()
+        self.is_plain = heard.status < 300 and _RETRY_AFTER not in heard.names
+        """Whether the status alone decides the outcome: 2xx without Retry-After."""
+        if not self.is_plain:
             for name, value in heard.headers:
                 if name.lower() in _KEPT:
                     self.headers.addRawHeader(name, value)
-
-    @property
-    def is_plain(self) -> bool:
-        """Whether its status says all: it is 2xx, and asks for nothing."""
-        return self.headers is NO_HEADERS
 
     def deliverBody(self, protocol: Any) -> None:  # noqa: N802  Twisted's name
         """Deliver what is kept of the body, at once."""

@@ -45,7 +45,10 @@ _TOLD_MAX: Final = 4
 
 
 class ClientEndpoint(Protocol):
-    """What is used of Twisted's IStreamClientEndpoint."""
+    """Twisted's IStreamClientEndpoint, together with the address that it connects to."""
+
+    authority: str
+    """Host and port, as written in a URL."""
 
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]:  # noqa: N803  Twisted's name
         """Connect, and return the protocol that the factory built."""
@@ -124,6 +127,7 @@ class ReachingEndpoint:
         self._reactor = reactor
         self._host = host
         self._port = port
+        self.authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._bounds = bounds
         self._address = numeric(host)
         if self._address is None:
@@ -193,6 +197,7 @@ class SecureEndpoint:
     def __init__(self, endpoint: ClientEndpoint, tls: ConsumerTLS) -> None:
         self._endpoint = endpoint
         self._tls = tls
+        self.authority = endpoint.authority
 
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]:  # noqa: N803  Twisted's name
         """Connect, and return the protocol within TLS; its handshake is still to come."""

@@ -6,7 +6,7 @@ deadlines and the reading of HTTP are the same for both: ``pool`` and ``connecti
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import UNKNOWN_LENGTH, IResponse
@@ -18,21 +18,24 @@ if TYPE_CHECKING:
     from crowd.http.client.connection import ClientConnection
     from crowd.model.errors import AttemptFailedError
 
-NO_HEADERS: Final = Headers()
-"""For treq, which asks for a request's and an answer's. The request's head has its own."""
-
 
 @implementer(IResponse)
 class BareAnswer:
-    """What treq asks of an answer, and nobody else does; each kind says the rest."""
+    """The part of ``IResponse`` that buffered and streamed responses share.
+
+    `headers` must never contain Content-Encoding, or treq would decode a gzip body. Subclasses keep
+    the received headers in their own attribute, in their original order and case.
+    """
 
     version = (b"HTTP", 1, 1)
     code = 0
     phrase = b""
-    headers = NO_HEADERS
     length: Any = UNKNOWN_LENGTH
     request = None
     previousResponse = None  # noqa: N815  Twisted's name
+
+    def __init__(self) -> None:
+        self.headers = Headers()  # not shared between responses: treq modifies it
 
     def deliverBody(self, protocol: Any) -> None:  # noqa: N802  Twisted's name
         """Deliver the body to `protocol`."""

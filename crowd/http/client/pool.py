@@ -98,7 +98,7 @@ class Pool:
         asked again after connecting (the fence); `spent` hears the seconds that answers took. What would
         be more than `at_once_max` exchanges waits for one to end; who asks bounds how many those are.
         """
-        self._clock = clock
+        self.clock = clock
         self._endpoint = endpoint
         self._timeout_s = timeout_s
         self._secure = secure
@@ -118,6 +118,11 @@ class Pool:
         self._closed = False
 
     @property
+    def origin(self) -> str:
+        """Scheme, host and port of the server, as the start of a URL."""
+        return f"{'https' if self._secure else 'http'}://{self._endpoint.authority}"
+
+    @property
     def connections(self) -> int:
         """How many connections are open or being opened."""
         return len(self._open) + len(self._connecting)
@@ -126,9 +131,9 @@ class Pool:
 
     def request(
         self,
-        method: bytes,  # noqa: ARG002  the head holds it
-        uri: bytes,  # noqa: ARG002  the head holds the target; the endpoint is fixed
-        headers: Any = None,  # noqa: ARG002  the head holds them
+        method: bytes,  # noqa: ARG002  the exchange has it in its original case
+        uri: bytes,  # noqa: ARG002  the exchange has the target's original bytes
+        headers: Any = None,  # noqa: ARG002  only treq's Accept-Encoding, which is not sent
         bodyProducer: Any = None,  # noqa: N803  Twisted's name
     ) -> Deferred[Any]:
         """Carry an `Exchange`. Fires with its answer, or fails with AttemptFailedError.
@@ -154,7 +159,7 @@ class Pool:
         return under_way >= self.at_once_max
 
     def _begin(self, exchange: Exchange) -> None:
-        now_s = self._clock.seconds()
+        now_s = self.clock.seconds()
         exchange.due_s = now_s + self._timeout_s
         if exchange.login is not None:
             connection = self._logins.pop(exchange.login, None)
@@ -172,7 +177,7 @@ class Pool:
             self._send(connection, exchange)
             return
         if not self._unsent:
-            self._clock.callLater(0, self._send_together)
+            self.clock.callLater(0, self._send_together)
         self._unsent.append((connection, exchange))
 
     def _send_together(self) -> None:
@@ -190,7 +195,7 @@ class Pool:
 
     def due_s(self) -> float:
         """Return when what begins now has taken too long."""
-        return self._clock.seconds() + self._timeout_s
+        return self.clock.seconds() + self._timeout_s
 
     def close(self) -> None:
         """Begin no exchange; close every connection once it carries nothing."""
@@ -235,11 +240,11 @@ class Pool:
     # --- Connecting -----------------------------------------------------------------------------------
 
     def _connect(self, exchange: Exchange) -> None:
-        now_s = self._clock.seconds()
+        now_s = self.clock.seconds()
         exchange.reused = False
         exchange.connect_until_s = min(exchange.due_s, now_s + CONNECT_S)
         connection = ClientConnection(
-            self, exchange, self._clock.seconds, self._spent, secure=self._secure
+            self, exchange, self.clock.seconds, self._spent, secure=self._secure
         )
         connection.due_s = exchange.connect_until_s
         connection.used_until_s = now_s + AGE_S
@@ -274,7 +279,7 @@ class Pool:
 
     def released(self, connection: ClientConnection, exchange: Exchange | None) -> None:
         """Keep a connection if it can carry another one after `exchange`, whose answer is whole."""
-        now_s = self._clock.seconds()
+        now_s = self.clock.seconds()
         connection.due_s = now_s + IDLE_S
         if exchange is None or exchange.is_last or not connection.reusable or self._closed:
             connection.stop()
@@ -308,7 +313,7 @@ class Pool:
         untouched = error.kind == FailureKind.BROKEN and connection.received == 0
         if (
             untouched and exchange.reused and not exchange.resent and exchange.answered is not None
-            and not self._closed and self._clock.seconds() < exchange.due_s
+            and not self._closed and self.clock.seconds() < exchange.due_s
         ):  # fmt: skip
             exchange.resent = True
             self._connect(exchange)
@@ -335,12 +340,12 @@ class Pool:
 
     def _arm(self) -> None:
         if self._sweeping is None and (self._open or self._connecting or self._waiting):
-            self._sweeping = self._clock.callLater(self._sweep_every_s, self._sweep)
+            self._sweeping = self.clock.callLater(self._sweep_every_s, self._sweep)
 
     def _sweep(self) -> None:
         """End what has taken too long, by absolute deadlines; look at the rest."""
         self._sweeping = None
-        now_s = self._clock.seconds()
+        now_s = self.clock.seconds()
         for exchange in [each for each in self._connecting if each.connect_until_s <= now_s]:
             self._give_up(exchange, FailureKind.CONNECT, "no connection in time")
         for connection in list(self._open):

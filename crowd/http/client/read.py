@@ -50,6 +50,7 @@ class StreamedAnswer(BareAnswer):
         abandon: Callable[[ClientConnection], None],
     ) -> None:  # fmt: skip
         """Wrap a response; `abandon` closes the connection if the rest of the body is not wanted."""
+        super().__init__()
         self._abandon = abandon
         self.head = head
         self.code = head.status

@@ -52,6 +52,8 @@ class UpstreamSide:
 class Endpoint:
     """Connects when the test says."""
 
+    authority = "api.example:8080"
+
     def __init__(self):
         self.asked = []
         self.cancelled = 0

@@ -76,15 +76,6 @@ class HTTPCourier:
         self._slots = ResponseSlots()
         self._redirects_said: set[bool] = set()
 
-    @property
-    def at_once_max(self) -> float:
-        """How many exchanges there are at most, those included whose answer is not whole yet."""
-        return self._pool.at_once_max
-
-    @at_once_max.setter
-    def at_once_max(self, count: float) -> None:
-        self._pool.at_once_max = count
-
     def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
         """Make one attempt; fires with its Answer and never fails."""
         try:

@@ -39,7 +39,7 @@ def test_pending_messages_are_delivered_in_order_after_their_log_was_compacted(t
             {"name": "shop", "url": "void:", "routes": ["/orders"]},
             {
                 "name": "mailer", "url": url, "routes": ["/mail"], "order": "all",
-                "breaker": {"most": "2 s"}, "retry": {"most": "2 s"},
+                "breaker": {"most": "2 s"},
             },
         ]  # fmt: skip
         extra = {

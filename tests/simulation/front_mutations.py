@@ -9,6 +9,7 @@ LANE = "crowd/delivery/lane.py"
 PLAN = "crowd/delivery/planning/plan.py"
 BYPASS = "crowd/delivery/planning/breaker_bypass.py"
 TESTS = "tests/unit/delivery/"
+FAILOVER = TESTS + "test_scenarios.py::test_scenario[oldest-first-after-a-failover]"
 
 FRONT = (
     Mutation(
@@ -101,5 +102,13 @@ FRONT = (
         "no memory budget", "messages in flight share a limit", "crowd/delivery/memory_budget.py",
         "if 2 * self.used_bytes < self.limit_bytes:", "if True:",
         test=TESTS + "test_memory_budget.py::test_slow_consumers_stay_within_the_limit_and_get_every_message",
+    ),
+    Mutation(
+        "backoff outlasts an outage", "the next leader does not wait for a backoff from an outage", PLAN,
+        "tried = tuple(_without_backoff(trial, now_s) for trial in tried)", "pass", test=FAILOVER,
+    ),
+    Mutation(
+        "a failover skips ahead", "after an outage the next leader starts with the oldest message", PLAN,
+        "if remembered.held and trial.position > 0", "if False and trial.position > 0", test=FAILOVER,
     ),
 )  # fmt: skip

@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from crowd.delivery.planning.backlog import REMEMBERED_MAX, Backlog
+from crowd.delivery.planning.backlog import RECALLED_S, REFUSED_AGAIN, REMEMBERED_MAX, Backlog
 from crowd.delivery.planning.backoff import AnsweringClock
 from crowd.delivery.planning.concurrency import Concurrency
 from crowd.delivery.planning.death import end_of, judged
@@ -100,10 +100,7 @@ class Plan:
         """Begin at `now_s` behind `watermark`, and where another leader's plan was."""
         self.rules = rules
         self.rate = rate
-        trials = [
-            replace(trial, delivered=FROM_BEFORE)
-            for trial in (remembered.trials if remembered is not None else ())
-        ]
+        trials = _inherited(remembered, now_s) if remembered is not None else []
         self.backlog = Backlog(rules.order, watermark, trials)
         self.endings = Endings()
         self.hold = Hold(rules.breaker, all_in_line=rules.order.by == "all")
@@ -768,13 +765,37 @@ class Plan:
                 each.spared,
                 each.first_s,
                 each.aged_s,
+                not_before_s=each.not_before_s,
             )
             for each in self.endings.dead
         ]
         tried = self.backlog.tried([*under_way, *self._kept_apart(), *dead])
+        if self.hold.held:
+            tried = tuple(_without_backoff(trial, now_s) for trial in tried)
         held = self.hold.held or self.hold.was_held
         return Remembered(self._aged.aged_s(now_s), tried, held)
 
     def _kept_apart(self) -> Iterable[Trial]:
         """Return what is neither in the backlog nor in flight."""
         return chain(self._beside, islice(self.blocked.values(), REMEMBERED_MAX))
+
+
+def _without_backoff(trial: Trial, now_s: float) -> Trial:
+    """Return a message's retry state for the next leader while the circuit breaker is open.
+
+    The backoff grew because the consumer is down, so only a Retry-After is passed on. Letters and
+    poison messages keep their backoff.
+    """
+    if trial.position < 0 or trial.own >= REFUSED_AGAIN:
+        return trial
+    return replace(trial, due_s=max(now_s, trial.not_before_s))
+
+
+def _inherited(remembered: Remembered, now_s: float) -> list[Trial]:
+    """Return the previous leader's retry states. After an outage, due messages go before new ones."""
+    return [
+        replace(trial, delivered=FROM_BEFORE, due_s=RECALLED_S)
+        if remembered.held and trial.position > 0 and trial.due_s <= now_s
+        else replace(trial, delivered=FROM_BEFORE)
+        for trial in remembered.trials
+    ]

@@ -1,7 +1,8 @@
-"""A node's own tables in a file: ``[node]``, ``[cluster]`` and ``[limits]``, and what they mean.
+"""Readers for the ``[node]``, ``[cluster]`` and ``[limits]`` tables.
 
-Decides their keys, with defaults and help, and what must fit together in one of them. An option is
-a line here and a field of the value, or one line in `crowd.config.options`.
+This module declares their keys, with defaults and help text, and validates each table's
+consistency. A new setting needs either a key here and a struct field, or one declaration in
+`crowd.config.options`.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ from crowd.model.definition import KeyBounds
 
 
 class ProducerPortTLS(msgspec.Struct, frozen=True):
-    """What the ports ``tls:`` of producers rest on: files in PEM.
+    """TLS settings for the producers' ``tls:`` listeners. All files are PEM.
 
-    ``client_authority``: whose certificates producers show, if they ``require`` one or ``ask``.
+    ``client_authority`` is the CA for client certificates. ``client_certificate`` says whether one
+    is mandatory (``require``) or optional (``ask``).
     """
 
     certificate: str
@@ -26,14 +28,15 @@ class ProducerPortTLS(msgspec.Struct, frozen=True):
 
 
 class NodeSettings(msgspec.Struct, frozen=True):
-    """This node: ``http``, ``peer`` and ``admin`` are Twisted's endpoint strings.
+    """The ``[node]`` settings. ``http``, ``peer`` and ``admin`` are Twisted endpoint strings.
 
-    Those of ``http`` may begin with ``haproxy:`` and ``tls:`` (`kinds.split_port`).
-    ``balancers`` are the networks that may connect to the former; ``tls`` serves the latter.
-    ``hosts`` are the names that producers may ask for; any, where there are none.
-    Proxies in ``trusted_proxies`` are believed who came to them; they say so in ``proxy_field``.
-    ``workers`` processes take the producers' requests; with 0 the node's own does.
-    ``options`` are read by `crowd.config.options`, as are those of `Limits`.
+    - ``http``: each entry may be prefixed with ``haproxy:`` and ``tls:`` (see `split_port`).
+    - ``balancers``: the networks that may connect to ``haproxy:`` listeners.
+    - ``tls``: the settings for ``tls:`` listeners.
+    - ``hosts``: the accepted Host names. If empty, any is accepted.
+    - ``trusted_proxies``: proxies trusted to report the client address in header ``proxy_field``.
+    - ``workers``: the number of processes that serve producers. With 0, the main process does.
+    - ``options``: see `crowd.config.options`.
     """
 
     name: str
@@ -51,7 +54,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
 
 
 class Cluster(msgspec.Struct, frozen=True):
-    """The cluster that the node is a member of: each member's ``host:port``, and the proofs."""
+    """The ``[cluster]`` settings: each member's ``host:port``, and the TLS files for peers."""
 
     name: str
     peers: dict[str, str]
@@ -61,7 +64,7 @@ class Cluster(msgspec.Struct, frozen=True):
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """What a node holds at most, and how long a producer waits for a quorum."""
+    """The ``[limits]`` settings: a node's resource limits and timeouts."""
 
     body_bytes: int
     in_flight_bytes: int
@@ -75,7 +78,7 @@ class Limits(msgspec.Struct, frozen=True):
 
 
 def read_node(table: Table, *, in_cluster: bool) -> NodeSettings:
-    """Return what ``[node]`` means."""
+    """Read the ``[node]`` table."""
     node = NodeSettings(
         name=table.read("name", kinds.NAME, REQUIRED if in_cluster else "single", """
             The node's name in its cluster. Required with `[cluster]`, else `"single"`. The directory belongs to that name for
@@ -162,7 +165,7 @@ def _port_tls(node: Table) -> ProducerPortTLS | None:
 
 
 def read_cluster(table: Table, node: NodeSettings) -> Cluster:
-    """Return what ``[cluster]`` means, of which `node` is a member."""
+    """Read the ``[cluster]`` table, which must list `node` as a member."""
     cluster = Cluster(
         name=table.read("name", kinds.NAME, about="""
             The cluster's name. It stands in the nodes' certificates, and every peer checks it."""),
@@ -188,7 +191,7 @@ def read_cluster(table: Table, node: NodeSettings) -> Cluster:
 
 
 def read_limits(table: Table, node: NodeSettings) -> tuple[Limits, KeyBounds]:
-    """Return what ``[limits]`` means; the bounds of idempotency keys are the cluster's."""
+    """Read ``[limits]`` into the node's limits and the cluster-wide idempotency key limits."""
     retention = "0 s" if options.RETAIN.of(node) is None else "24 h"
     limits = Limits(
         body_bytes=table.read("body", kinds.BODY, "1 MiB", """

@@ -1,9 +1,9 @@
-"""The table of metrics: their names, types, help and labels. Pure.
+"""Catalogue of metrics: names, types, help texts and labels. No I/O.
 
-Decides what a metric is called and means; ``crowd/admin/site.py`` shows the values and
-``python -m tests.tables`` writes them into ``docs/reference/metrics.md``. Names begin with ``crowd_`` and end with
-their base unit; counters end with ``_total``. Ids, paths and URLs are never labels: a label's
-values must be few.
+``crowd.admin.site`` exports the values, and ``python -m tests.tables`` generates
+``docs/reference/metrics.md`` from this table. Names start with ``crowd_`` and end with their base
+unit; counters end with ``_total``. Ids, paths and URLs are never labels, because labels must have
+low cardinality.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ import msgspec
 
 
 class MetricType(enum.Enum):
-    """How a metric's value moves."""
+    """A Prometheus metric type."""
 
     COUNTER = "counter"
-    """Only grows while the process lives."""
+    """Only increases during the life of the process."""
     GAUGE = "gauge"
     """Goes up and down."""
     HISTOGRAM = "histogram"
-    """Counts how long something took, by `crowd.model.timings.BOUNDS_S`."""
+    """Counts durations in the buckets of `crowd.model.timings.BOUNDS_S`."""
 
 
 class Metric(msgspec.Struct, frozen=True):
-    """One metric. `help` says all that the reference says; `labels` are its labels' names, in order."""
+    """One metric. `help` is its complete reference text, and `labels` are its ordered label names."""
 
     name: str
     type: MetricType
@@ -185,11 +185,11 @@ _LABEL: Final = re.compile(r'([a-z_]+)="([^"]*)"')
 
 
 def parse_sample(key: str) -> tuple[Metric, tuple[str, ...]]:
-    """Return the metric that `key` names, and its labels' values in the table's order.
+    """Return the metric that `key` names, and its label values in the declared order.
 
-    A key is a metric's name, followed by its labels as Prometheus writes them if it has any:
-    ``crowd_consumer_in_flight{consumer="rest-api"}``. Raises LookupError if the table has no
-    such metric or it has other labels.
+    A key is a metric name followed by any labels in Prometheus syntax, such as
+    ``crowd_consumer_in_flight{consumer="rest-api"}``. Raises LookupError if the metric does not
+    exist or has different labels.
     """
     name, _, rest = key.partition("{")
     metric = BY_NAME[name]

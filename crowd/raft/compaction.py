@@ -1,20 +1,20 @@
-"""Checkpoints and compaction: what keeps a restart short and the disk bounded (I3, I7).
+"""Checkpoint scheduling and log compaction, which limit restart time and disk use (I3, I7).
 
-Decides when a checkpoint is taken, when the log's beginning may be released on every node, and
-when this node cuts its own. Leaves the files to ``checkpoints`` and ``journal``, and what a
-release means to the ledger (`crowd.model.command.Release`).
+- A checkpoint holds the ledger as of an applied entry. It becomes valid once that entry and the
+  letters of all entries up to it are durable, and their erasures are complete. Only then can the
+  log drop those entries.
+- The leader proposes a `crowd.model.command.Release` up to a checkpoint below which every message
+  is settled by every consumer and past its retention. A node that starts from that checkpoint is
+  then missing nothing.
+- A few old pending messages do not block a release: ``crowd.raft.relocation`` first copies them to
+  the end of the log.
+- Each node's base checkpoint (its floor) is its newest one at or below the released index. Its log
+  starts there.
+- Log growth normally drives all of this. When disk space is low, producers are rejected and the log
+  stops growing, which would be a deadlock. So in that state every entry triggers a checkpoint, and
+  the leader appends no-op entries until everything settled is released.
 
-- A checkpoint holds the ledger as of an applied entry and becomes one when that entry is durable,
-  and the letters of all entries up to it: the log may lose their bytes then. What they erase is gone by then.
-- The leader proposes a release up to a checkpoint below which every message is settled by every
-  consumer and old enough: then a node that begins from that checkpoint lacks nothing.
-- A few old pending messages do not prevent that: ``relocation`` copies them forward first.
-- Each node's floor is its newest checkpoint at or below what was released; its log begins there.
-- All this follows the log's growth. On a disk that is short the door is closed, and the log does not
-  grow: there a checkpoint is due with each entry, and the leader makes entries, until all that is
-  settled is released. Otherwise the door would stay closed for good.
-
-In the reactor only.
+Reactor thread only.
 """
 
 from __future__ import annotations
@@ -36,23 +36,25 @@ if TYPE_CHECKING:
     from crowd.raft.journal import Journal
 
 SIZE_FACTOR: Final = 2
-"""The log grows by twice a checkpoint's size before the next: its cost stays a third of all
-writing, however large a ledger with a long backlog becomes."""
+"""The log must grow by this multiple of a checkpoint's size before the next one. Checkpoints then
+stay within a third of all writes, however large a long backlog makes the ledger.
+"""
 STILL_S: Final = 5.0
-"""No message for so long, on a disk that is short: the log's growth releases nothing any more."""
+"""After this long without a message on a low disk, log growth is assumed to have stopped."""
 AGAIN_S: Final = 20.0
 ROUNDS_MAX: Final = 3
-"""How often, and how many times more, it is released on a short disk, for a node that came later."""
+"""Interval and number of extra release rounds on a low disk, for nodes whose checkpoints are later.
+"""
 NUDGE_S: Final = 10.0
-"""Between two entries that only move the log on, and its time, while what is settled is retained."""
+"""Interval between no-op entries that advance the log and its time while retention runs out."""
 SEGMENTS_AT_ONCE: Final = 4
-"""Files removed in one job of the journal's writer: tens of milliseconds, between two batches."""
+"""Segments deleted per job of the journal's writer, which delays the next batch by tens of ms."""
 
 
 class Pace(NamedTuple):
-    """How far the log may grow until the next checkpoint: what a restart has to apply again.
+    """Log growth that triggers a checkpoint, and so the most that a restart has to reapply.
 
-    16 384 entries or 64 MiB are applied in about a second.
+    Applying 16,384 entries or 64 MiB takes about a second.
     """
 
     entries: int = 16_384
@@ -60,7 +62,7 @@ class Pace(NamedTuple):
 
 
 class Compaction:
-    """Takes this node's checkpoints and cuts its log."""
+    """Takes this node's checkpoints and compacts its log."""
 
     _log = Logger()
 
@@ -75,9 +77,10 @@ class Compaction:
         retention_bytes: int = 0,
         is_settled: Callable[[int], bool] = lambda _: True,
     ) -> None:
-        """Retain what is settled for `retention_us`, or until `retention_bytes` came behind it, if that is not 0.
+        """Retain settled messages for `retention_us`, or until `retention_bytes` follow them.
 
-        `is_settled` tells whether all that entries up to an index ask of the disk is done.
+        A `retention_bytes` of 0 means no size limit. `is_settled` returns whether the disk work
+        required by all entries up to an index is complete.
         """
         self._ledger = ledger
         self._journal = journal
@@ -93,13 +96,13 @@ class Compaction:
         self._nudged_s = -NUDGE_S
         self._tip = -1
         self._owed = False
-        self._is_refused = False  # the last checkpoint found no space
-        self._goal: int | None = None  # the entry that releases are to go beyond
+        self._is_refused = False  # the last checkpoint failed for lack of space
+        self._goal: int | None = None  # index that releases must reach on a low disk
         self._goal_s = 0.0
         self._rounds = 0
 
     def restored(self) -> None:
-        """Begin to count anew: the ledger is as a checkpoint has it."""
+        """Reset the growth counters after the ledger was restored from a checkpoint."""
         self._grown_entries = self._grown_bytes = self._forgotten = 0
 
     def applied(self, size_bytes: int) -> None:
@@ -117,8 +120,8 @@ class Compaction:
         ):
             return self._grown_entries > 0
         if store.floor is None and len(store.checkpoints) < 2 and self._ledger.released_index:
-            # The floor was damaged, and the next one is to come soon: one that a release can
-            # reach, as it reaches none that is the newest.
+            # The base checkpoint was corrupt. Take another soon, because a release never reaches
+            # the newest checkpoint.
             return self._grown_entries > 0
         if newest is not None and self._grown_bytes < SIZE_FACTOR * newest.size_bytes:
             return False
@@ -127,17 +130,18 @@ class Compaction:
         )
 
     def look(self) -> None:
-        """Take a checkpoint if one is due; hand on those that wait for the journal."""
+        """Take a checkpoint if one is due, and advance any that are waiting for the journal."""
         self._store.poke()
         if self.is_due and not self._store.busy and self._ledger.is_whole:
             self._take()
 
     def mind(self, now_s: float, *, short: bool, can_relocate: bool = False) -> None:
-        """Note whether the disk is `short` of room that a release would make. `now_s` is monotonic.
+        """Update whether compaction must be forced because the disk is `short` of space.
 
-        That is so while no message comes, all are settled or `can_relocate`, and the log still holds them. It goes
-        on until what is released is beyond the entry by which this node's is cut, and some times
-        more: other nodes' checkpoints are at other entries, and may come later.
+        It is forced while no messages arrive, all messages are settled (or `can_relocate`), and the
+        log still holds them. It continues until the released index passes the entry at which this
+        node's log was compacted, and for a few more rounds, because other nodes' checkpoints are at
+        different and possibly later entries. `now_s` is monotonic.
         """
         ledger = self._ledger
         self._now_s = now_s
@@ -166,7 +170,7 @@ class Compaction:
         try:
             entry = journal.entry(index)
         except DamagedEntryError:
-            return  # whoever reads it next has it mended; then it is taken
+            return  # the next reader triggers a repair; the checkpoint is taken after that
         self._grown_entries = self._grown_bytes = 0
         head = CapturePoint(index, entry[2], ledger.tip, ledger.log_time_us)
         self._store.take(
@@ -184,14 +188,14 @@ class Compaction:
         else:
             self.follow()
 
-    # --- Releases ---------------------------------------------------------------------------------
+    # --- Releases ---
 
     def release(self) -> Release | None:
-        """Return what a leader should propose now, or None.
+        """Return the `Release` that the leader should propose now, or None.
 
-        Not up to the newest checkpoint: should that one turn out to be damaged, the one
-        before it and the log bring the same ledger back. But where no further one finds room,
-        nothing else would ever make some.
+        The newest checkpoint is excluded: if it turns out to be corrupt, the previous one and the
+        log can rebuild the ledger. The exception is when there is no space for another checkpoint,
+        since nothing else would free any.
         """
         ledger = self._ledger
         lowest = ledger.lowest_watermark
@@ -212,7 +216,7 @@ class Compaction:
         return oldest if self._was_retained(oldest) else None
 
     def _candidates(self) -> list[Checkpoint]:
-        """Return the checkpoints that a release may reach, newest first."""
+        """Return the checkpoints that are eligible for a release, newest first."""
         found = self._store.checkpoints
         usable = reversed(found if self._is_refused else found[:-1])
         return [each for each in usable if each.index > self._ledger.released_index]
@@ -228,9 +232,10 @@ class Compaction:
         return is_recorded and relocations.covers(Index(checkpoint.index), Position(checkpoint.tip))
 
     def nudge(self) -> Release | None:
-        """Return what a leader should propose to move a log on that does not grow, or None.
+        """Return a no-op `Release` that the leader should propose to advance an idle log, or None.
 
-        It releases nothing that was not released before; a checkpoint at it lets the one before go.
+        It releases nothing new, but it triggers a checkpoint, which makes the previous one
+        releasable.
         """
         waits = self._now_s - self._nudged_s < NUDGE_S
         if not self._owed or waits or self._store.busy or self.is_due:
@@ -239,7 +244,7 @@ class Compaction:
         return Release(floor=Index(max(1, self._ledger.released_index)))
 
     def _was_retained(self, checkpoint: Checkpoint) -> bool:
-        """Tell whether what came before a checkpoint was retained long enough, or was too much."""
+        """Return whether the messages before a checkpoint are past the retention time or size."""
         if checkpoint.log_time_us <= self._until_us:
             return True
         bound = self._retention_bytes
@@ -247,11 +252,11 @@ class Compaction:
 
     @property
     def _until_us(self) -> int:
-        """The log time up to which what is settled was retained long enough."""
+        """The log time up to which the retention period has expired."""
         return self._ledger.log_time_us - self._retention_us
 
     def follow(self) -> None:
-        """Move the floor to what was released, and cut the log behind it, a few files at a time."""
+        """Advance the base checkpoint to the released index, and delete a few segments below it."""
         self._store.released(self._ledger.released_index)
         floor = self._store.floor
         if floor is None:
@@ -260,7 +265,8 @@ class Compaction:
             self._journal.deleteEntriesTo(
                 floor.index - self._journal.first_index, segments_max=SEGMENTS_AT_ONCE
             )
-        # A snapshot's ledger may have to apply the release that let it become the floor.
+        # A ledger restored from a snapshot may not yet have applied the release that made it the
+        # base.
         forgotten = min(floor.index, self._ledger.released_index)
         if forgotten > self._forgotten:
             self._forgotten = forgotten

@@ -1,13 +1,12 @@
-"""How long until there is room again: what ``Retry-After`` says, from how fast a backlog drains. Pure.
+"""Estimation of ``Retry-After`` from the rate at which a backlog drains. No I/O.
 
-Decides the rate at which something goes, and the wait that follows from it. Leaves what is full,
-and who is told, to ``room``. What goes is the ledger's own figure, which entries settle: every
-node applies the same ones, so every node says nearly the same.
+The rate is computed from the ledger's settled totals. Every node applies the same entries, so all
+nodes give nearly the same estimate. ``crowd.raft.room`` determines when a backlog is full.
 
-A rate is the mean of the last `SHORT_S` or of the last `LONG_S`, whichever is higher. The short
-one hears at once of a consumer that is back; the long one bridges pauses of one that takes its
-messages in lumps. Too high a rate costs a producer one more refusal, too low a one its patience.
-Time in which there was nothing to drain says nothing of the rate, and is left out.
+The rate is the higher of the averages over the last `SHORT_S` and the last `LONG_S`. The short
+window reacts quickly when a consumer recovers, and the long one bridges the pauses of a bursty
+consumer. Overestimating costs a producer one more rejection; underestimating makes it wait
+needlessly. Periods with an empty backlog say nothing about the rate and are excluded.
 """
 
 from __future__ import annotations
@@ -24,41 +23,45 @@ if TYPE_CHECKING:
 SHORT_S: Final = 10.0
 LONG_S: Final = 60.0
 STEP_S: Final = 1.0
-"""Samples stand so far apart, so that there are about 60 of each figure; below it there is no rate."""
+"""Sampling interval, which gives about 60 samples. No rate is computed over a shorter period."""
 WAIT_MIN_S: Final = 1
 WAIT_MAX_S: Final = 3_600
-"""After an hour things are otherwise than any estimate has them."""
+"""Maximum Retry-After. No estimate is meaningful beyond an hour."""
 STALLED_S: Final = 60
-"""What is said at most where nothing drains. What has stood still for 3 s may go on in another 3 s."""
+"""Maximum Retry-After while nothing drains. Below it, a backlog stalled for 3 s gives a wait of 3
+s.
+"""
 MARGIN_SHARE: Final = 64
-"""A producer is to come when the backlog is so small a part of its bound below it, so that those
-who came a little earlier have not filled it again; but see `MARGIN_S`."""
+"""A producer should return when the backlog is 1/64 below its limit, so that slightly earlier
+producers have not refilled it. `MARGIN_S` caps this margin.
+"""
 MARGIN_S: Final = 10.0
-"""No margin takes longer than this to drain: with room for some there is no sense in waiting on."""
+"""Maximum time to drain the margin: once there is room for some messages, waiting on is pointless.
+"""
 SPREAD: Final = 16
-"""Producers who are refused together come back in so many groups."""
+"""Number of groups over which the retries of simultaneously rejected producers are spread."""
 _STRIDE: Final = 5
-"""Has no factor in common with `SPREAD`: neighbours stand far apart, and each group has its turn."""
+"""Coprime with `SPREAD`, so that consecutive producers land far apart and every group is used."""
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False):
-    """What had gone until when."""
+    """The cumulative amount drained at a point in time."""
 
     at_s: float
     gone: int
 
 
 class DrainRate:
-    """How fast one figure grows that counts what has gone: bytes, or messages, settled so far."""
+    """Estimates the growth rate of a cumulative counter of settled bytes or messages."""
 
     def __init__(self) -> None:
         self._samples: deque[Sample] = deque()
 
     def note(self, now_s: float, gone: int, *, idle: bool = False) -> None:
-        """Take note of the figure at `now_s` (monotonic); as often as one likes.
+        """Record the counter's value at monotonic time `now_s`. May be called at any frequency.
 
-        `idle`: there is nothing to drain. All begins anew then, and with a figure that falls,
-        which counts something else: the ledger was replaced.
+        The history is reset if there is nothing to drain (`idle`), or if the counter decreased,
+        which means that the ledger was replaced.
         """
         samples = self._samples
         if idle or (samples and gone < samples[-1].gone):
@@ -71,7 +74,7 @@ class DrainRate:
 
     @property
     def rate(self) -> float:
-        """What goes in a second; 0 where nothing does, or nothing is known yet."""
+        """The amount drained per second, or 0 if it is stalled or not yet known."""
         samples = self._samples
         if not samples:
             return 0.0
@@ -81,7 +84,7 @@ class DrainRate:
 
     @property
     def still_s(self) -> float:
-        """For how long nothing has gone, as far as is known: about `LONG_S` at most."""
+        """Seconds since the counter last increased, up to about `LONG_S`."""
         samples = self._samples
         if not samples:
             return 0.0
@@ -95,10 +98,10 @@ def _slope(first: Sample, last: Sample) -> float:
 
 
 class Level(msgspec.Struct, frozen=True, gc=False):
-    """How full something is: `held` of at most `bound`, and the `rate` at which it drains.
+    """A backlog's size (`held`), its limit (`bound`), and the `rate` at which it drains.
 
-    `least` is the least that makes room, about one message. Without a rate, `still_s` is for how
-    long nothing has drained.
+    `least` is the smallest amount that makes room, about one message. If the rate is 0, `still_s`
+    is how long the backlog has been stalled.
     """
 
     held: int
@@ -109,12 +112,12 @@ class Level(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_full(self) -> bool:
-        """Whether nothing more is taken; a bound of 0 is none."""
+        """Whether the limit is reached. A limit of 0 means unlimited."""
         return 0 < self.bound <= self.held
 
     @property
     def wait_s(self) -> int:
-        """In how many seconds there is room, `WAIT_MIN_S` to `WAIT_MAX_S`."""
+        """Estimated seconds until there is room, between `WAIT_MIN_S` and `WAIT_MAX_S`."""
         if self.rate <= 0:
             return min(max(math.ceil(self.still_s), WAIT_MIN_S), STALLED_S)
         margin = max(self.least, min(self.bound / MARGIN_SHARE, self.rate * MARGIN_S))
@@ -123,14 +126,14 @@ class Level(msgspec.Struct, frozen=True, gc=False):
 
 
 def wait_s(levels: Sequence[Level]) -> int:
-    """Return in how many seconds none of these is full any more; 0 if none is now."""
+    """Return the estimated seconds until none of `levels` is full, or 0 if none is full now."""
     return max((level.wait_s for level in levels if level.is_full), default=0)
 
 
 def in_turn(wait: int, turn: int) -> int:
-    """Return what the producer hears who is refused as number `turn`, counted from anywhere.
+    """Return `wait` with deterministic jitter for the `turn`-th rejected producer.
 
-    From `wait` to half as long again, at least a second more: in groups, so that not all of
-    them are back in the same second.
+    The result ranges from `wait` to 1.5 times `wait`, spanning at least one second, so that
+    producers do not all retry at once.
     """
     return wait + (turn * _STRIDE % SPREAD) * (max(1, wait // 2) + 1) // SPREAD

@@ -1,13 +1,12 @@
-"""The engine: one member of the cluster, from the journal to the applied ledger.
+"""The engine: one cluster member, wiring together Raft, storage, the peer transport and the ledger.
 
-Decides when the guarded Raft ticks, what may enter the log, who is told what was applied,
-and when the node must end. Leaves the rules of Raft to ``guard``, bytes on disk to
-``journal``, bytes on the wire to ``links``, batches and answers to ``proposer``, and what a
-command means to ``crowd/ledger``.
+It schedules Raft's ticks, validates what enters the log, notifies listeners of applied entries, and
+stops the node on a fatal error. The Raft rules are in ``crowd.raft.guard``, and the batching of
+producers' messages is in ``crowd.raft.proposer``.
 
-A tick is asked for (`wake`) by a proposal, a peer's message or an fsync, and coalesced; a
-slow clock ticks as well, for elections and heartbeats. Everything runs in the reactor's
-thread; only the journal's writer has another one.
+A proposal, a peer's message or an fsync requests a tick through `wake`, and requests are coalesced.
+A periodic tick drives elections and heartbeats. Everything runs on the reactor thread, except for
+the journal's writer.
 """
 
 from __future__ import annotations
@@ -106,31 +105,35 @@ if TYPE_CHECKING:
     from crowd.raft.wire import PeerMessage
 
 TICK_S: Final = 0.02
-"""The slow clock: a fifth of a heartbeat, so that one is late by no more than that."""
+"""Interval of the periodic tick: a fifth of the heartbeat interval, which limits heartbeat jitter.
+"""
 HOUSEKEEPING_S: Final = LOOK_S
-"""How often disks, their space, bounds, and what the log still lacks are looked at."""
+"""Interval of the periodic checks of disk health, free space, limits and outstanding proposals."""
 WAVES_APART_S: Final = 0.02
-"""Producers who were answered post again within so long, or are not in a hurry."""
+"""Producers under load post again within this time of being acknowledged."""
 FENCE_S: Final = 0.5
-"""A majority must have answered a heartbeat sent within this time for an attempt to start."""
+"""Delivery lease: an attempt may start only if a majority acknowledged a heartbeat sent this
+recently.
+"""
 LEASE_S: Final = 0.55
-"""How long a leader that was elected attempts nothing. Each of its voters answered the leader
-before it for the last time before it voted, so by then that one's fence has closed, even if
-nobody could tell it so: no two leaders deliver at once. The excess is for clocks that run at
-different speeds."""
+"""Time a newly elected leader waits before delivering. Each of its voters last responded to the
+previous leader before voting, so that leader's lease has expired by then, even if it is
+partitioned. Two leaders therefore never deliver at once. The excess over `FENCE_S` allows for clock
+drift.
+"""
 TOLD_AHEAD_S: Final = 60.0
-"""How far log time goes on at once without a line in the log."""
+"""Forward jumps in log time of at least this size are logged."""
 HAND_OVER_S: Final = 2.0
-"""How long a stopping leader waits for a follower that can take over."""
+"""Maximum time that a stopping leader waits for a follower to take over."""
 OFFERED_BY_PEERS: Final = (Accept, OpenSession, Define, Enroll, Expel, Once, RaiseFormat)
-"""What a follower may put into the log; the rest is the leader's own to propose."""
+"""Commands that a follower may forward. Only the leader proposes the others."""
 BIRTH: Final = "birth"
 CHANGES: Final = (Enroll, Promote, Demote, Expel)
-"""What changes the members: one at a time (D14)."""
+"""Membership changes, which are made one at a time (D14)."""
 
 
 class Engine(Service):
-    """One member of a cluster; alone, the whole cluster."""
+    """One member of a cluster, or an entire single-node cluster."""
 
     _log = Logger()
     name = "engine"
@@ -144,9 +147,9 @@ class Engine(Service):
         seams: Seams,
         bounds: Bounds,
     ) -> None:
-        """Make the engine; nothing is opened, and no thread started, before startService.
+        """Create the engine. No file is opened and no thread is started until `startService`.
 
-        `clock` is monotonic, `wall_us` the wall clock in microseconds since 1970.
+        `clock` is monotonic. `wall_us` returns the wall-clock time in microseconds since 1970.
         """
         self._clock = clock
         self._wall_us = wall_us
@@ -160,40 +163,43 @@ class Engine(Service):
         self._housekeeping = _loop(clock, lambda: self._or_die(self._look))
         self._lag = Lag()
         self._log_clock = LogClock()
-        self._stamps_in: int | None = None  # the term in which it stamps entries, or last did
+        self._stamps_in: int | None = None  # last term in which this node stamped an entry
         self._appended: set[tuple[int, int]] = set()
-        # In this term, and not applied yet; and since when.
+        # Proposed in this term and not yet applied, with the time of each proposal.
         self._proposed: deque[tuple[bytes, Command, float]] = deque()
         self.replicated = Timings()
-        """How long entries took that this node proposed as the leader, until they were committed."""
-        self._newest: tuple[int, tuple[bytes, ...]] = 0, ()  # applied last while leading
+        """Histogram of commit latency for the entries that this node appended as leader."""
+        self._newest: tuple[int, tuple[bytes, ...]] = 0, ()  # last batch applied as leader
         self._installing: Checkpoint | None = None
         self._wanted: dict[str, tuple[Callable[[Ledger], bool], Callable[[], Command]]] = {}
         self._seen_applied = 0
         self._standing = MembershipState.UNBORN
         self._leading = self._handing_over = self._dead = self._urgent = False
-        self._offered: dict[str, int] = {}  # the index that each peer's last offer has
+        self._offered: dict[str, int] = {}  # index of each peer's last forwarded proposal
         self._waited_s = self._quorum_s = float("-inf")
-        self._fence_s = float("-inf")  # until when a majority surely follows, as far as was looked
+        self._fence_s = float("-inf")  # cached expiry time of the delivery lease
         self.applied_hooks: list[Callable[[], None]] = []
-        """Called after entries were applied, coalesced."""
+        """Called after entries are applied; calls are coalesced."""
         self.leading_hooks: list[Callable[[bool], None]] = []
-        """Called with True once this node leads and has applied all before its term, and with
-        False once it no longer leads."""
+        """Called with True once this node is leader and has applied all entries of earlier terms,
+        and with False when it stops leading.
+        """
         self.define_hooks: list[Callable[[Define], None]] = []
-        """Called with each file, or operator's definition, right after it was applied."""
+        """Called with each `Define`, from a file or an operator, right after it is applied."""
         self.letter_hooks: list[Callable[[], None]] = []
-        """Called when letters that `letter` was asked for may be at hand."""
+        """Called when a payload requested through `letter` may have become available."""
         self.leaving_hooks: list[Callable[[], None]] = []
-        """Called before a leader hands leadership over: the last moment to propose."""
+        """Called before a leadership transfer, as the last chance to propose."""
         self.left_s: dict[str, float] = {}
-        """When each peer was lost last."""
+        """Time of each peer's most recent disconnect."""
         self.leader_hooks: list[Callable[[], None]] = []
-        """Called when term, role or leader changed, in the middle of a tick: to be asked for a turn."""
+        """Called when the term, role or leader changes. They run in the middle of a tick, so they
+        should only schedule work.
+        """
         self.await_hooks: list[Callable[[str, Await | AwaitEnded], None]] = []
-        """Called with what a peer said of answers that are awaited."""
+        """Called with a peer's message about a consumer response that a producer is waiting for."""
         self.ask_hooks: list[Callable[[str, Ask | Told], None]] = []
-        """Called with what a peer asks of deliveries, or tells of them."""
+        """Called with a peer's query about delivery status, or its response to one."""
         self.ledger = Ledger()
         self.formats = Formats(member.node, self.ledger)
         self.proposer = Proposer(
@@ -201,12 +207,12 @@ class Engine(Service):
             acknowledge_within_s=bounds.acknowledge_within_s,
         )  # fmt: skip
 
-    # --- Life ---------------------------------------------------------------------------------
+    # --- Lifecycle ---
 
     def startService(self) -> None:  # noqa: N802  Twisted's name
-        """Open the journal, take up where it ends, and join the cluster.
+        """Open the data directory, recover its state and join the cluster.
 
-        Raises FatalError if the journal is damaged, foreign, or in use.
+        Raises FatalError if the journal is corrupt, belongs to another node, or is in use.
         """
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
         storage = self._seams.open_storage()
@@ -272,9 +278,9 @@ class Engine(Service):
         self.wake()
 
     def _begin(self, storage: Storage) -> None:
-        """Take up where the directory ends."""
+        """Restore the ledger from storage and create the Raft state machine."""
         if storage.restored is None:
-            self.ledger.skip(Index(1), Term(0))  # any log's first entry is a no-op
+            self.ledger.skip(Index(1), Term(0))  # every log starts with a no-op
             self.letters.begin()
             applied_index = 1
         else:
@@ -294,7 +300,7 @@ class Engine(Service):
         self.changes.follow_ledger()
 
     def _restore(self, checkpoint: Checkpoint, loaded: Loaded) -> None:
-        """Have the ledger be what a checkpoint holds; raises DamagedError if it holds none."""
+        """Restore the ledger from a checkpoint. Raises DamagedError if it is invalid."""
         try:
             self.ledger.restore(loaded.sections)
         except MalformedError as error:
@@ -309,7 +315,7 @@ class Engine(Service):
         self.letters.begin()
 
     async def stop(self) -> None:
-        """Answer what is in flight, hand leadership over where that is possible, and end."""
+        """Finish the proposals in flight, transfer leadership if possible, and shut down."""
         if not self._dead:
             await self.proposer.drain()
             await self._hand_over()
@@ -325,12 +331,12 @@ class Engine(Service):
             self.journal.close()
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
-        """End as :meth:`stop` does."""
+        """Shut down gracefully; see :meth:`stop`."""
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         return Deferred.fromCoroutine(self.stop())
 
     def _rest(self) -> None:
-        """Tick no more."""
+        """Stop all ticks and periodic checks."""
         self._dead = True
         for loop in (self._ticking, self._housekeeping):
             if loop.running:
@@ -339,7 +345,7 @@ class Engine(Service):
             self._waking.cancel()
 
     async def _hand_over(self) -> bool:
-        """Stop proposing, and ask a follower that has everything to lead; tell if one was."""
+        """Stop proposing and ask an up-to-date follower to lead. Return whether one was asked."""
         if self.raft.is_leader:
             for hook in self.leaving_hooks:
                 hook()
@@ -356,37 +362,37 @@ class Engine(Service):
         return asked
 
     async def _write_all(self) -> None:
-        """Wait until the log has what was proposed: who leads on its own would deliver it again after its next start."""
+        """Wait until all proposals are applied, or a single node would redeliver on restart."""
         until_s = self._clock.seconds() + HAND_OVER_S
         while self.raft.is_leader and not self._is_whole and self._clock.seconds() < until_s:
             await self._pass()
 
     def _pass(self) -> Deferred[None]:
-        """Let a tick pass."""
+        """Return a Deferred that fires after one tick interval."""
         passed: Deferred[None] = Deferred()
         self._clock.callLater(TICK_S, passed.callback, None)
         return passed
 
     @property
     def _is_whole(self) -> bool:
-        """Whether all that was proposed is in the log; else an heir's would be behind."""
+        """Whether every proposal is appended and applied, so that a successor would miss none."""
         return not self.raft.gathered and self.raft.applied_index == self.journal.last_index
 
     def _may_hand_over(self, *, asked: bool) -> bool:
-        """Tell whether there is somebody left to ask; or, once `asked`, to wait for.
+        """Return whether there is a follower to ask or, once `asked`, an election to wait for.
 
-        The one who was asked may need this node's vote, which must be on disk before it leaves.
+        The successor may need this node's vote, which must be durable before it is sent.
         """
         if asked and self.raft.leader is None:
             return True
         return bool(self.membership.followers) and self.raft.is_leader
 
     def _step_down(self) -> None:
-        """Have another member lead, as this one is to leave."""
+        """Start a leadership transfer in the background, for example before this node is removed."""
 
         def go_on(asked: bool) -> None:  # noqa: FBT001  a Deferred's result
             if asked and self.raft.is_leader:
-                # Whoever was asked may lead yet, and deliver at once: not beside this one.
+                # The target may still win and deliver immediately, so this node must stop.
                 self.raft.step_down()
             self._handing_over = False
 
@@ -397,17 +403,17 @@ class Engine(Service):
             Deferred.fromCoroutine(self._hand_over()).addCallback(go_on).addErrback(failed)
 
     def _die(self, error: FatalError) -> None:
-        """End the node: nothing is acknowledged from here on (I8)."""
+        """Stop the node after a fatal error. Nothing more is acknowledged (I8)."""
         if self._dead:
             return
         self._rest()
         self._log.critical("the node ends: {error}", error=str(error))
         self._seams.on_fatal(error)
 
-    # --- Ticking ------------------------------------------------------------------------------
+    # --- Ticks ---
 
     def wake(self) -> None:
-        """Tick soon; many calls make one tick."""
+        """Schedule a tick. Multiple calls are coalesced."""
         if self._waking is None and not self._dead:
             self._waking = self._clock.callLater(0, self._wakened)
 
@@ -419,26 +425,26 @@ class Engine(Service):
         self._or_die(self._do_tick)
 
     def _or_die(self, call: Callable[[], None]) -> None:
-        """Do a turn's work; whatever goes wrong in it, what follows is not to be trusted."""
+        """Run `call`, and treat any exception as fatal because the state may be inconsistent."""
         if self._dead:
             return
         try:
             call()
         except FatalError as error:
             self._die(error)
-        except Exception as error:  # noqa: BLE001  whatever it is
+        except Exception as error:  # noqa: BLE001  every error is fatal
             self._log.failure("the engine failed")
             self._die(FatalError(f"the engine failed: {error!r}"))
 
     def _do_tick(self) -> None:
         more = self.raft.tick()
-        self.journal.flush()  # after the followers have it: their disks work side by side
+        self.journal.flush()  # after sending, so that all disks write in parallel
         if more:
             self.wake()
         self._spread()
 
     def _spread(self) -> None:
-        """Tell who waits for it what was applied, and whether this node leads."""
+        """Notify listeners of newly applied entries and of leadership changes."""
         if self.raft.leader is not None:
             self._quorum_s = self._clock.seconds()
         leading = self.raft.leads_fully and not self._handing_over
@@ -454,7 +460,7 @@ class Engine(Service):
         if self.raft.applied_index != self._seen_applied:
             self._seen_applied = self.raft.applied_index
             if self.room.is_full and not self.proposer.retry_after_s:
-                self._mind_door()  # it closes at once, and opens when the house is kept
+                self._mind_door()  # start rejecting at once; housekeeping lifts the rejection
             self.proposer.applied()
             for applied in self.applied_hooks:
                 applied()
@@ -462,7 +468,7 @@ class Engine(Service):
                 self.compaction.look()
 
     def _durable(self) -> None:
-        """Take what the journal's writer made durable."""
+        """Handle the journal's report that more data is durable."""
         self._or_die(self._use_durable)
 
     def _use_durable(self) -> None:
@@ -472,24 +478,24 @@ class Engine(Service):
             self.wake()
 
     def _letters_changed(self) -> None:
-        """Take that more letters are durable, or that one was read."""
+        """Handle the letter store's report that letters were written or read."""
         self._or_die(self._use_letters)
 
     def _use_letters(self) -> None:
-        """Go on where letters were waited for."""
+        """Resume the work that was waiting for letters."""
         self.store.poke()
         for changed in self.letter_hooks:
             changed()
-        self.wake()  # perhaps nothing was applied meanwhile
+        self.wake()  # applying may have been paused
 
     def _finish_install(self) -> None:
-        """Use a received snapshot for good once the log that begins with it is on disk."""
+        """Finish installing a received snapshot once the log that starts with it is durable."""
         if self._installing is not None and self.journal.durable_index >= self._installing.index:
             installed, self._installing = self._installing, None
             self.store.installed(installed)
 
     def _look(self) -> None:
-        """Look whether the disk gets on, and keep the house. Every half a second, and only then."""
+        """Check for stalled disks and run housekeeping. Call exactly every `HOUSEKEEPING_S`."""
         for part in (self.journal, self.store.disk, self._letter_store.disk):
             part.look()
         if self._lag.look(self.journal.durable_index, self.raft.others_index):
@@ -498,21 +504,22 @@ class Engine(Service):
         self._keep_house()
 
     def _keep_house(self) -> None:
-        """Look at the bounds, and propose what the log still lacks."""
+        """Enforce limits, advance background work, and resend outstanding proposals."""
         self.letters.look()
         if self.room.look() or self.letters.stuck:
-            self.raft.step_down()  # nothing commits here, and others may have room
+            self.raft.step_down()  # this node cannot commit, and others may have disk space
         self._mind_door()
-        # A start may find that log on disk already, and nothing may become durable ever after:
-        # not if what comes next is behind another snapshot, which waits for this one.
+        # After a restart that log may already be durable, and no further durability report may
+        # come: the next entries may be behind another snapshot, which waits for this one.
         self._finish_install()
         self._want_birth()
         if self._leading:
             self._propose_changes()
-        if not self.journal.disk.hangs:  # else what is fetched would wait in memory
+        if not self.journal.disk.hangs:  # otherwise fetched entries would pile up in memory
             self.repairs.look()
         if self.repairs.highest > self.raft.commit_index:
-            self.raft.step_down()  # perhaps no other has that entry: those who vote decide
+            # the corrupt entry may exist nowhere else; let an election decide
+            self.raft.step_down()
         short = self.room.is_short
         can_relocate = short and self._relocator.can_free(self.ledger.tip)
         self.compaction.mind(self._clock.seconds(), short=short, can_relocate=can_relocate)
@@ -524,32 +531,33 @@ class Engine(Service):
         wanted = []
         for name, (_, make) in list(self._wanted.items()):
             if name == BIRTH:
-                self.propose(make())  # a leader's own: one that was deposed must not offer it
+                self.propose(make())  # leader only: a deposed leader must not forward it
             elif self.ledger.tag is not None:
                 wanted.append(make())
         for command in self.formats.fit(wanted):
             self.offer(command, encode_command(command))
 
     def _mind_door(self) -> None:
-        """Have the proposer refuse what there is no room for, and nothing else."""
+        """Update the proposer's rejections to match the current capacity."""
         if isinstance(self.proposer.refusal, (type(None), BacklogFullError)):
             self.proposer.refusal = self.room.refusal()
         self.proposer.refusals = self.room.refusals()
 
     def _let_go(self) -> None:
-        """Want no longer what is done."""
+        """Drop the outstanding proposals whose goal has been reached."""
         for name, (done, _) in list(self._wanted.items()):
             if done(self.ledger):
                 del self._wanted[name]
 
     def _propose_changes(self) -> None:
-        """Propose what the log's state asks for: a change of members, and what it may forget."""
+        """Propose any due membership change, release, replay expiry or relocation."""
         change = self.membership.next_change(
             lambda name: self.raft.has_all(name, self.raft.commit_index)
         )
         release = self.compaction.release() or self.compaction.nudge()
         if release is not None and not self.raft.majority_has_all(release.floor):
-            release = None  # what it lets go, letters' bytes among it, must be with a majority
+            # a majority must first store everything being released, including letter payloads
+            release = None
         for command in (change, release, *ended_replays(self.ledger, tight=self.room.is_tight)):
             if command is not None:
                 self.propose(command)
@@ -558,12 +566,13 @@ class Engine(Service):
             if step is not None:
                 self.propose(step)
 
-    # --- What enters the log --------------------------------------------------------------------
+    # --- Proposals ---
 
     def offer(self, command: Command, encoded: bytes) -> bool:
-        """Bring this node's command to the leader; `encoded` are its bytes.
+        """Append a command if this node is leader, or forward it to the leader.
 
-        True if it was appended or sent there, which promises nothing.
+        `encoded` is its encoding. Returns True if it was appended or sent, which does not guarantee
+        that it will commit.
         """
         if self._dead or self._handing_over:
             return False
@@ -580,10 +589,10 @@ class Engine(Service):
         )
 
     def propose(self, command: Command) -> bool:
-        """Append one of the leader's own commands; False if this node does not lead.
+        """Append a leader-only command. Return False if this node is not the leader.
 
-        Raises MalformedError if it is none that could be applied: this node is wrong then, and
-        an entry that holds it would end every node (D13).
+        Raises MalformedError if the command is invalid. That is a bug on this node, and appending
+        the entry would stop every node (D13).
         """
         if self._dead or self._handing_over or not self.raft.is_leader:
             return False
@@ -593,24 +602,24 @@ class Engine(Service):
         return True
 
     def proposed_index(self) -> Index:
-        """Return the index that the last command proposed here has, or is to have."""
+        """Return the index that the most recently proposed command has or will have."""
         return Index(self.journal.last_index + self.raft.gathered)
 
     def want(self, name: str, done: Callable[[Ledger], bool], make: Callable[[], Command]) -> None:
-        """Offer what `make` returns, again and again, until `done` is true of the ledger."""
+        """Repeatedly propose the result of `make` until `done` returns True for the ledger."""
         if name not in self._wanted:
             self._urgent = True
         self._wanted[name] = (done, make)
 
     def _append(self, command: Command, encoded: bytes) -> None:
-        """Stamp and append a checked command; a proposal that is under way is not repeated."""
+        """Timestamp and append a validated command, unless it duplicates a batch in flight."""
         if isinstance(command, Accept):
             proposal = (command.session, command.number)
             if proposal in self._appended:
                 return
             self._appended.add(proposal)
         elif isinstance(command, CHANGES) and not self._may_change(command):
-            return  # it is offered again
+            return  # its proposer will retry
         elif not self.formats.admits(command):
             return
         if self._stamps_in != self.raft.term:
@@ -623,7 +632,7 @@ class Engine(Service):
         self.wake()
 
     def _begin_to_stamp(self) -> None:
-        """Have log time go on from what the clocks of a majority say."""
+        """Advance log time to the time that a majority's wall clocks have reached."""
         voters = max(1, len(self.membership.roster.voters))
         ahead_s = self._log_clock.lead(self._wall_us(), self._clock.seconds(), voters) / 1e6
         if ahead_s < 0:
@@ -638,16 +647,16 @@ class Engine(Service):
             )
 
     def _may_change(self, command: Enroll | Promote | Demote | Expel) -> bool:
-        """Tell whether the leader may append a change of members now (D14)."""
+        """Return whether the leader may append a membership change now (D14)."""
         if isinstance(command, Expel | Demote) and command.name == self.member.node:
             self._step_down()
             return False
         return command.after == self.membership.roster.index and self.raft.roster_is_settled
 
-    # --- What the log says: the guard's host ------------------------------------------------------
+    # --- Host interface for the consensus code ---
 
     def apply(self, index: int, term: int, command: bytes) -> None:
-        """Apply a committed entry to the ledger. Any failure is fatal, with its index (D13)."""
+        """Apply a committed entry to the ledger. Any failure is fatal and names the index (D13)."""
         if command[:1] != REGULAR:
             self.ledger.skip(Index(index), Term(term))
             self.compaction.applied(len(command))
@@ -671,30 +680,31 @@ class Engine(Service):
         if isinstance(value, Accept):
             self._appended.discard((value.session, value.number))
             if self._leading:
-                self._newest = index, value.messages  # delivery asks for these first
+                self._newest = index, value.messages  # delivery will read these next
         else:
             self._follow_rare(value, unborn=unborn)
 
     def _follow_rare(self, value: Command, *, unborn: bool) -> None:
-        """React to an applied command other than `Accept`; `unborn` is the state before it."""
+        """React to an applied command other than `Accept`. `unborn`: it preceded bootstrap."""
         if isinstance(define := value.command if isinstance(value, Once) else value, Define):
             for hook in self.define_hooks:
                 hook(define)
         elif isinstance(value, Refound):
             self.changes.follow_ledger()
-            self._founded()  # who comes from before is refused when it says hello again
+            self._founded()  # nodes of the old cluster are rejected when they reconnect
         elif isinstance(value, CHANGES):
-            self._let_go()  # now: a later order, which undoes this one, must not be undone
+            # immediately, or a retry could undo a later request that reverses this one
+            self._let_go()
             self.changes.follow_ledger()
         elif isinstance(value, Birth) and unborn:
             self.changes.follow_ledger()
             self._urgent = True
-            self.proposer.leader_changed()  # what was offered before the birth is void
+            self.proposer.leader_changed()  # proposals made before bootstrap are void
         elif isinstance(value, Release | Relocate | RaiseFormat):
             self._urgent = True
 
     def _command_in(self, body: bytes) -> Command:
-        """Return the command that an entry's `body` holds: the very one, if it was proposed here."""
+        """Decode an entry's `body`, reusing the command object if this node proposed it."""
         if self._proposed and self._proposed[0][0] == body:
             _, command, since_s = self._proposed.popleft()
             self.replicated.note(self._clock.seconds() - since_s)
@@ -702,18 +712,21 @@ class Engine(Service):
         return read_command(body)
 
     def message(self, index: int, offset: int) -> bytes:
-        """Return the stored message at a place in the log; raise DamagedEntryError on bad bytes."""
+        """Return the stored message at `offset` in entry `index`. Raises DamagedEntryError."""
         return self.messages(index)[offset]
 
     def messages(self, index: int) -> tuple[bytes, ...]:
-        """Return the stored messages of an accepted entry; raise DamagedEntryError on bad bytes."""
+        """Return the stored messages of an entry. Raises DamagedEntryError."""
         newest, messages = self._newest
         if index == newest:
             return messages
         return self.stored(index)[1]
 
     def stored(self, index: int) -> tuple[int, tuple[bytes, ...]]:
-        """Return the log time and messages of an `Accept` or `Relocate` entry. Raises DamagedEntryError."""
+        """Return the log time and messages of an `Accept` or `Relocate` entry.
+
+        Raises DamagedEntryError if the entry is corrupt.
+        """
         log_time_us, body = open_entry(self.journal.entry(index)[0], len(REGULAR))
         value = read_command(body)
         if not isinstance(value, Accept | Relocate):
@@ -721,7 +734,7 @@ class Engine(Service):
         return log_time_us, value.messages
 
     def accepted(self, index: int) -> Accept:
-        """Return what an accepted entry holds; raise DamagedEntryError on bad bytes."""
+        """Return the `Accept` command at `index`. Raises DamagedEntryError."""
         command, _, _ = self.journal.entry(index)
         value = read_command(open_entry(command, len(REGULAR))[1])
         if not isinstance(value, Accept):
@@ -729,35 +742,35 @@ class Engine(Service):
         return value
 
     def letter(self, number: int) -> bytes | None:
-        """Return a letter's stored bytes, verified; None if they are not at hand.
+        """Return a letter's verified payload, or None if it is not immediately available.
 
-        Then they are read from the disk, or fetched from a peer, and `letter_hooks` are called
-        when they may be there: ask again. None for a number that the ledger does not have.
+        In that case it is read from disk or fetched from a peer; call again when `letter_hooks`
+        run. Also returns None if the ledger has no such letter.
         """
         return self.letters.letter(number)
 
     def may_apply(self) -> bool:
-        """Tell whether more may be applied: not while too many letters wait for the disk."""
+        """Return whether to apply more entries: False while too many letters are unwritten."""
         return not self.letters.holds
 
     def may_append(self) -> bool:
-        """Tell whether a leader's entries may be taken now: not while too many wait for the disk."""
+        """Return whether to accept the leader's entries: False while too many are unwritten."""
         return self.room.for_entries and not self.membership.is_switching
 
     def has_letters(self) -> bool:
-        """Tell whether this node has the bytes of every letter of its ledger."""
+        """Return whether this node stores the payload of every letter in its ledger."""
         return self.letters.whole
 
     def log_time_us(self) -> int:
-        """Return the log's time now, in microseconds since 1970: what an entry would be stamped."""
+        """Return the current log time in microseconds since 1970."""
         return self._log_clock.read(self._wall_us(), self._clock.seconds())
 
     def is_voter(self, name: str) -> bool:
-        """Tell whether a member's copy counts."""
+        """Return whether a member counts towards a quorum."""
         return self.membership.is_voter(name)
 
     def voters(self) -> AbstractSet[str]:
-        """Return the members that vote."""
+        """Return the names of the voters."""
         return self.membership.voters
 
     def followers(self) -> AbstractSet[str]:
@@ -765,20 +778,19 @@ class Engine(Service):
         return self.membership.followers
 
     def roster_index(self) -> int:
-        """Return the index of the last change of members that is durable here."""
+        """Return the index of the last locally durable configuration change."""
         return self.membership.roster.index
 
     def roster_term(self) -> int:
-        """Return the term of that change's entry, 0 if it is not known."""
+        """Return the term of the entry at `roster_index`, or 0 if it is unknown."""
         return self.membership.roster.term
 
     def may_stand(self) -> bool:
-        """Tell whether this node could lead: with no hole in its log, and a disk that takes more.
+        """Return whether this node may campaign: its log is intact and its disk accepts writes.
 
-        Of letters, nothing waits that it could not apply any more. (A leader may lack letters:
-        it fetches them.)
-
-        One that hands over does not lead again: it would refuse what it is offered.
+        The letter store must not be stuck, since that would block applying. Missing letters are no
+        obstacle, because a leader can fetch them. A node that is transferring leadership does not
+        campaign, because it would reject all proposals.
         """
         if self._handing_over:
             return False
@@ -786,12 +798,12 @@ class Engine(Service):
         return disk_is_well and not self.repairs.holes
 
     def wants_snapshot(self, name: str) -> None:
-        """Begin to send a follower what the log no longer has, or let another one do so."""
+        """Send a follower a snapshot, or transfer leadership if this node has none."""
         if not self.snapshots.wanted_by(name, self.raft.term):
             self._step_down()
 
     def forgot(self, name: str, last_index: int, had_index: int) -> None:
-        """Tell of a voter that came back with less than was on its disk; it is sent the rest."""
+        """Log an error for a voter that lost acknowledged entries. Replication resends them."""
         if self.membership.is_voter(name):
             self._log.error(
                 "{name} has entries up to {last_index}, and had acknowledged {had_index}: its directory "
@@ -800,11 +812,11 @@ class Engine(Service):
             )  # fmt: skip
 
     def damaged(self, error: DamagedEntryError) -> None:
-        """Have a damaged entry mended."""
+        """Start the repair of a corrupt entry."""
         self.repairs.damaged(error)
 
     def _mended_entry(self, index: int) -> None:
-        """Have erased what a peer's copy of an entry may still say."""
+        """Repeat erasures on a repaired entry, since the peer's copy may still hold erased content."""
         if index <= self.ledger.applied_index:
             self.erasing.have(self.ledger.take_erasures(mended=Index(index)))
 
@@ -813,18 +825,19 @@ class Engine(Service):
         self.wake()
 
     def waits(self, name: str, after: int) -> bool:
-        """Tell whether a peer is to hear at once that what stands behind index `after` is committed.
+        """Return whether a peer must learn immediately of commits after index `after`.
 
-        It offered an entry, or the members changed: should this leader end before the next heartbeat, the others count
-        by those of before, and there may be no majority of them.
+        It must if it forwarded such an entry, or if the configuration changed. If this leader
+        failed before the next heartbeat, the others would still use the old configuration, which
+        may have no quorum.
         """
         return self._offered.get(name, 0) > after or self.ledger.members_index > after
 
     @property
     def producers_wait(self) -> bool:
-        """Whether any node's producers wait for this one, its own or a peer's, or just did.
+        """Whether producers on any node are waiting for a commit, or were very recently.
 
-        Between two waves of producers nobody waits for a moment, and they are still busy.
+        The grace period covers the short gap between two waves of busy producers.
         """
         now_s, committed = self._clock.seconds(), self.raft.commit_index
         if self.proposer.waiting or any(self.waits(name, committed) for name in self._offered):
@@ -832,7 +845,7 @@ class Engine(Service):
         return now_s - self._waited_s < WAVES_APART_S
 
     def role_changed(self) -> None:
-        """Note that term, role or leader changed: what the last leader had may be lost."""
+        """Reset per-term state after a change of term, role or leader; proposals may have been lost."""
         self._fence_s = float("-inf")
         self._appended.clear()
         self._proposed.clear()
@@ -853,13 +866,13 @@ class Engine(Service):
             self.proposer.leader_changed()
 
     def may_attempt(self) -> bool:
-        """Tell whether a delivery may start now: this node surely leads (I4)."""
+        """Return whether a delivery may start now, which requires a valid leader lease (I4)."""
         now_s = self._clock.seconds()
         if now_s >= self._fence_s:
             self._fence_s = self.raft.quorum_heard_s() + FENCE_S
         return self._leading and now_s - self.raft.led_since_s >= LEASE_S and now_s < self._fence_s
 
-    # --- Members --------------------------------------------------------------------------------
+    # --- Membership ---
 
     def _found(self) -> None:
         if self.membership.found():
@@ -867,20 +880,20 @@ class Engine(Service):
             self.changes.remember(self._founded)
 
     def _members_in_force(self) -> None:
-        """Count by the roster that is now durable."""
+        """Switch to the configuration that has just become durable."""
         if self._dead:
             return
         if self.membership.standing is not self._standing:
             self._standing = self.membership.standing
             self._log.info("this node is now {words}", words=self._standing.words)
-        self._fence_s = float("-inf")  # who counts is another majority
+        self._fence_s = float("-inf")  # the lease was based on the old quorum
         self.raft.members_changed()
         if self._links is not None:
             self._links.follow(self.membership.addresses, self.membership.dialled)
         self.wake()
 
     def _founded(self) -> None:
-        """Let every member say hello anew: this node's hello now holds the roster."""
+        """Reconnect to every member, so that they see the new configuration in this node's hello."""
         for name in sorted(self.membership.followers):
             self._disconnect(name, "the cluster is founded, and says hello again")
 
@@ -891,11 +904,11 @@ class Engine(Service):
     def _birth(self) -> Birth:
         return self.changes.birth(self.member.cluster, self._chance.randbytes(4).hex())
 
-    # --- Peers: the guard's outbox and the links' listener ------------------------------------------
+    # --- Peers: outbox for the consensus code, listener for the transport ---
 
     def send(self, name: str, message: PeerMessage) -> bool:
         """Send to a peer, if it is connected."""
-        if type(message) is ResponseVote:  # it may have been set since they were connected
+        if type(message) is ResponseVote:  # the wall clock may have changed since connecting
             self._tell_clock(name)
         return self._links is not None and self._links.send(name, message)
 
@@ -904,7 +917,7 @@ class Engine(Service):
             self._links.send(name, WallClock(self._wall_us()))
 
     def writable(self, name: str) -> bool:
-        """Tell whether a peer keeps up."""
+        """Return whether the peer's send buffer has room for entries."""
         return self._links is not None and self._links.writable(name)
 
     def _hello(self) -> Hello:
@@ -921,14 +934,14 @@ class Engine(Service):
         )
 
     def peer_connected(self, name: str, hello: Hello) -> None:
-        """Take up a peer: its journal id says whether it counts."""
+        """Register a connected peer. Its journal id determines whether it counts as a voter."""
         self._or_die(lambda: self._take_up(name, hello))
 
     def _take_up(self, name: str, hello: Hello) -> None:
         origins = self.ledger.ids.origins
         anew = origins[-1].index if origins else self.membership.founded_alone
         if not hello.empty and hello.roster_index < anew:
-            # It has the log of the cluster before this one, which may have gone on otherwise.
+            # Its log is from the predecessor cluster and may have diverged.
             why = (
                 "its data is from before this cluster was founded anew; expected an empty directory"
             )
@@ -961,7 +974,7 @@ class Engine(Service):
             self._disconnect(name, "this node joined a cluster, and says hello again")
 
     def _joined(self) -> None:
-        self._disconnect_unverified()  # until now this node's hello lacked the roster
+        self._disconnect_unverified()  # the earlier hello lacked the configuration
         self._log.info(
             "joins the cluster {cluster} as {standing}",
             cluster=self.member.cluster,
@@ -972,7 +985,7 @@ class Engine(Service):
         return [n for n in sorted(self.membership.followers) if self.membership.is_present(n)]
 
     def peer_disconnected(self, name: str, why: str) -> None:
-        """Let go of a peer; the links have logged `why`."""
+        """Forget a disconnected peer. The transport has already logged `why`."""
         del why
         self.left_s[name] = self._clock.seconds()
         self.membership.left(name)
@@ -987,11 +1000,14 @@ class Engine(Service):
         self.wake()
 
     def peer_lives(self, name: str) -> None:
-        """Take it for a sign of a peer's life that a large message is on its way from it, or to it."""
+        """Count progress on a large message to or from a peer as evidence that it is alive."""
         self._or_die(lambda: self.raft.hears(name))
 
     def peer_message(self, name: str, message: PeerMessage) -> None:
-        """Take a peer's message; one that cannot be right ends the link, not the node."""
+        """Process a peer's message.
+
+        An invalid one closes the connection but does not stop the node.
+        """
         self._or_die(lambda: self._use_message(name, message))
 
     def _use_message(self, name: str, message: PeerMessage) -> None:
@@ -1005,7 +1021,7 @@ class Engine(Service):
             self.wake()
 
     def _take_message(self, name: str, message: PeerMessage) -> bool:
-        """Hand a message to who it is for; return whether a tick has to do."""
+        """Dispatch a peer's message, and return whether a tick is needed."""
         match message:
             case Offer():
                 self._on_offer(name, message.command)
@@ -1031,7 +1047,7 @@ class Engine(Service):
         return False
 
     def _hand_on(self, name: str, message: Await | AwaitEnded | Ask | Told) -> None:
-        """Hand over what is no business of the log's."""
+        """Pass a message that is unrelated to Raft to its hooks."""
         if isinstance(message, Await | AwaitEnded):
             for await_hook in self.await_hooks:
                 await_hook(name, message)
@@ -1045,7 +1061,7 @@ class Engine(Service):
             self.snapshots.piece(name, piece)
 
     def _received(self, checkpoint: Checkpoint) -> None:
-        """Go on from a snapshot that is whole and durable here."""
+        """Install a received snapshot that is verified and durable."""
         self._or_die(lambda: self._install(checkpoint))
 
     def _install(self, checkpoint: Checkpoint) -> None:
@@ -1063,9 +1079,9 @@ class Engine(Service):
         self.wake()
 
     def _on_offer(self, name: str, encoded: bytes) -> None:
-        """Check a follower's proposal before it may enter the log (D13)."""
+        """Validate a follower's proposal and append it (D13)."""
         if not self.raft.is_leader or self._handing_over or not self.room.for_offers:
-            return  # it is offered again, to whoever leads then
+            return  # the follower will resend it to the leader
         try:
             command = decode_command(encoded)
         except CrowdError as error:
@@ -1081,22 +1097,22 @@ class Engine(Service):
         if self._links is not None:
             self._links.disconnect(name, why)
 
-    # --- What others read -----------------------------------------------------------------------
+    # --- Status ---
 
     @property
     def without_quorum_s(self) -> float:
-        """Seconds since a leader was last known (a leader without a majority steps down)."""
+        """Seconds since a leader was last known. A leader without a quorum steps down."""
         return self._clock.seconds() - self._quorum_s
 
     @property
     def role(self) -> str:
-        """Raft's role in small letters, or ``learner`` or ``unborn``."""
+        """A voter's Raft role in lowercase, otherwise its membership state, such as ``learner``."""
         standing = self.membership.standing
         return self.raft.role.name.lower() if standing is MembershipState.VOTER else standing.value
 
 
 class _Timers:
-    """A clock whose calls end the node if they fail: nobody else would hear of it."""
+    """Clock wrapper that makes an exception in a timer fatal, as it would otherwise go unnoticed."""
 
     def __init__(self, clock: Clock, or_die: Callable[[Callable[[], None]], None]) -> None:
         self._clock, self._or_die = clock, or_die

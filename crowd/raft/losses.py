@@ -1,18 +1,20 @@
-"""What a node of its own lost with damaged entries, and how its log goes on without them.
+"""Salvage of a single-node cluster's log after unrepairable corruption.
 
-The log is applied as a start does it. What becomes of a lost entry depends on one thing: whether a later checkpoint says
-how many messages it held.
+The log is applied as at startup. How a lost entry is handled depends on whether a later checkpoint
+records how many messages it held:
 
-- It does. As many messages without content take their place, so all others keep positions and ids. An `Erase` at the
-  log's end has nobody wait for them.
-- It does not: the entry came after the newest checkpoint. Nobody knows then which positions were given from there on. So
-  the log goes on as that of a cluster founded anew (`Refound`), whose ids are others, and all intact messages that
-  follow are accepted once more. Consumers get them again.
+- If so, the same number of tombstones replaces them, so all other messages keep their positions and
+  ids. An `Erase` at the end of the log stops consumers from waiting for them.
+- If not, the entry is after the newest checkpoint, and the positions assigned from there on are
+  unknown. The log continues as that of a new cluster (`Refound`) with different ids, and all later
+  intact messages are accepted again. Consumers receive them again.
 
-Example: the newest checkpoint is at entry 100, and entries 40 and 120 are lost. By the checkpoint 40 held two messages:
-two empty ones are there now. What entries from 121 on held is accepted again, behind entry 119.
+Example: the newest checkpoint is at entry 100, and entries 40 and 120 are lost. According to the
+checkpoint, entry 40 held two messages, so it now holds two tombstones. The messages from entry 121
+on are accepted again after entry 119.
 
-Leaves the files to ``journal/salvage``, and what people are told and asked to ``crowd/tools/repair``.
+``crowd.raft.journal.salvage`` reads and rewrites the files, and ``crowd.tools.repair`` is the user
+interface.
 """
 
 from __future__ import annotations
@@ -65,13 +67,13 @@ if TYPE_CHECKING:
     from crowd.raft.journal.shape import Entry
 
 NOTHING: Final = b"\x01"
-"""The engine's no-op."""
+"""A no-op entry."""
 ORDERS: Final = (Define, Control, Dismiss)
-"""What stays true whatever positions and letters there are."""
+"""Commands that remain valid when positions and letter numbers change."""
 
 
 class LostMessage(msgspec.Struct, frozen=True):
-    """A message that is gone, and the consumers that had not had it yet."""
+    """A lost message, and the consumers that had not yet received it."""
 
     position: int
     id: str
@@ -79,10 +81,10 @@ class LostMessage(msgspec.Struct, frozen=True):
 
 
 class Losses(msgspec.Struct):
-    """What a log lost: messages, and ``others``, entries that held none.
+    """Summary of a log's losses: ``messages``, and ``others``, the lost entries without messages.
 
-    ``uncounted`` are entries of which nobody knows how many messages they had, if any. They came after the message whose
-    id is ``after``. The ``again`` messages that came later are delivered once more, under other ids.
+    ``uncounted`` is the number of lost entries with an unknown number of messages. They follow the
+    message with id ``after``. The ``again`` messages after them are redelivered under new ids.
     """
 
     messages: list[LostMessage]
@@ -93,12 +95,12 @@ class Losses(msgspec.Struct):
 
     @property
     def missed(self) -> list[LostMessage]:
-        """The messages that somebody still waited for."""
+        """The lost messages that were still pending for some consumer."""
         return [message for message in self.messages if message.waits_for]
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """A whole checkpoint: its entry's index and term, and the ledger's sections."""
+    """An intact checkpoint: the index and term of its entry, and the ledger's sections."""
 
     index: int
     term: int
@@ -106,19 +108,22 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 class Salvage:
-    """A damaged log that is to go on. `examine` first, then `give_up`."""
+    """Salvage of one corrupt log. Call `examine`, then `give_up`."""
 
     def __init__(
         self, filesystem: FileSystem, directory: str, memory: Memory,
         checkpoints: Sequence[Snapshot], tell: Callable[[str], None] = lambda _: None,
     ) -> None:  # fmt: skip
-        """`checkpoints` are the whole ones, by rising index; `tell` hears how far this is."""
+        """`checkpoints` are the intact ones in index order. `tell` receives progress messages."""
         self._filesystem, self._directory, self._memory = filesystem, directory, memory
         self._checkpoints, self._tell = checkpoints, tell
         self._changed: dict[int, Salvaged] = {}
 
     def examine(self) -> Losses:
-        """Return what is lost; changes nothing. Raises CrowdError if the rest can't go on without it, OSError."""
+        """Determine what is lost, without changing any file.
+
+        Raises CrowdError if the rest of the log cannot be used without it, or OSError.
+        """
         first_index, sessions = 0, set()
         for segment in self._segments("reading"):
             first_index = first_index or segment.header.next_index
@@ -135,10 +140,11 @@ class Salvage:
         return story.losses
 
     def give_up(self, keep: Callable[[str, bytes], None]) -> None:
-        """Have the log go on without it. `keep` gets each file's name and bytes before that is changed.
+        """Rewrite the log without the lost data. `keep` first receives each file's name and bytes.
 
-        From the last segment to the first: until the first flaw is gone no start takes the log, and to examine it
-        again comes to the same. Raises OSError.
+        Segments are rewritten from last to first, which makes an interruption safe: the node
+        refuses to start until the first corruption is gone, and examining the log again gives the
+        same result. Raises OSError.
         """
         for _, segment in sorted(self._changed.items(), reverse=True):
             rewrite(self._filesystem, self._directory, segment, keep)
@@ -151,13 +157,13 @@ class Salvage:
 
 
 class _Story:
-    """The log, applied entry by entry, and what is decided of lost ones on the way."""
+    """Applies the log entry by entry, and builds the replacements for lost entries."""
 
     def __init__(
         self, memory: Memory, checkpoints: Sequence[Snapshot], first_index: int,
         sessions: set[SessionId],
     ) -> None:  # fmt: skip
-        """`first_index` is the log's first entry, and `sessions` are those that its messages came by."""
+        """`first_index` is the log's first index. `sessions` are those used by its batches."""
         self.losses = Losses([])
         self._memory, self._first_index, self._sessions = memory, first_index, sessions
         self._terms = {each.index: each.term for each in checkpoints}
@@ -170,15 +176,15 @@ class _Story:
             self._ledger.restore(checkpoints[0].sections)
         self._base_index = self._ledger.applied_index
         self._newest_index = self._newest.applied_index
-        self._entries: list[Entry] = []  # of this segment
+        self._entries: list[Entry] = []  # of the current segment
         self._term = 0
-        self._blank: set[int] = set()  # positions of messages without content
+        self._blank: set[int] = set()  # positions of tombstones
         self._lost: set[int] = set()  # indexes of lost entries
-        self._session = SessionId(0)  # that of messages which are accepted again
+        self._session = SessionId(0)  # session for re-accepted messages
         self._number = self._kept_tip = 0
 
     def take(self, segment: Salvaged) -> Salvaged:
-        """Apply a segment's entries, or what is to stand in their place; return it with these. Raises CrowdError."""
+        """Apply a segment and return it with lost entries replaced. Raises CrowdError."""
         header, self._entries = segment.header, []
         if self._session:
             header = msgspec.structs.replace(header, next_index=self._ledger.applied_index + 1)
@@ -188,7 +194,7 @@ class _Story:
                 self._lost.add(index)
             if self._session:
                 self._accept_again(command)
-            elif index <= self._base_index:  # nobody applies it any more
+            elif index <= self._base_index:  # covered by the base checkpoint, so never applied
                 self._entries.append((command or NOTHING, index, self._term))
                 if command == LOST:
                     self._blank.update(self._positions(index))
@@ -201,13 +207,15 @@ class _Story:
         return msgspec.structs.replace(segment, header=header, entries=self._entries)
 
     def end(self) -> bool:
-        """Add to the last segment what has nobody wait for what is lost; tell whether there is anything."""
+        """Append the commands that settle and erase lost messages. Return whether there were any."""
         ledger, count = self._ledger, len(self._entries)
         before_log = Position(ledger.position_from(Index(self._first_index), 0) - 1)
         for each in list(ledger.consumers.values()):
-            if before_log > each.watermark:  # all consumers had it, or it would be here
+            if before_log > each.watermark:
+                # settled by all consumers, or it would still be in the log
                 self._settle_released(each.id, before_log)
-            if self.losses.others and each.watermark:  # for a node that joins: it applies the log
+            if self.losses.others and each.watermark:
+                # so that a joining node, which applies the log, reaches the same state
                 had = (Position(1), each.watermark), *each.settled
                 self._say(Settle(each.id, had[:RANGES_MAX]))
         lost_copies = self._repair_relocations(before_log)
@@ -261,7 +269,7 @@ class _Story:
         ]
 
     def _put(self, command: bytes) -> None:
-        """Have a command be the next entry."""
+        """Append and apply `command` as the next entry."""
         ledger, index, first = self._ledger, self._ledger.applied_index + 1, self._ledger.tip + 1
         self._entries.append((command, index, self._term))
         log_time_us, value = _read(command)
@@ -281,18 +289,18 @@ class _Story:
             if ledger.tip != self._newest.tip:
                 why = f"{ledger.tip} messages before it, and {self._newest.tip} by a checkpoint"
                 raise _beyond(index, why)
-            self._ledger = self._newest  # as a start does: it lacks nothing of what was lost
+            self._ledger = self._newest  # as at startup; it includes the lost entries' effects
 
     def _say(self, command: Command) -> None:
         self._put(REGULAR + stamp(self._ledger.log_time_us) + encode_command(command))
 
     def _positions(self, index: int) -> range:
-        """Return the positions of an entry's messages, by the newest checkpoint."""
+        """Return the positions of an entry's messages, according to the newest checkpoint."""
         position_from = self._newest.position_from
         return range(position_from(Index(index), 0), position_from(Index(index + 1), 0))
 
     def _replace(self, index: int) -> None:
-        """Put as many messages without content in the place of a lost entry."""
+        """Replace a lost entry with one that has a tombstone for each of its messages."""
         positions, free = self._positions(index), self._ledger.next_proposal(self._memory.node)
         if index in self._sessions:
             self._open_session()
@@ -309,7 +317,7 @@ class _Story:
         self._say(OpenSession(self._memory.node, secrets.token_bytes(16)))
 
     def _found_anew(self, index: int) -> None:
-        """Have all messages from here on get ids that none had before."""
+        """Start a new cluster identity, so that all later messages get unused ids."""
         ledger, node = self._ledger, self._memory.node
         if ledger.cluster is None or node not in ledger.members:
             raise _beyond(index, "been damaged, and with it who the cluster is")
@@ -322,7 +330,7 @@ class _Story:
         self._session = SessionId(ledger.applied_index)
 
     def _accept_again(self, command: bytes) -> None:
-        """Put what an entry says behind the others, but for what it says of positions that are others now."""
+        """Re-append an entry's command, dropping the parts that refer to reassigned positions."""
         log_time_us, value = _read(command)
         ledger, replace = self._ledger, msgspec.structs.replace
         tip, refused, kept = ledger.tip, ledger.refused, self._kept_tip
@@ -345,7 +353,7 @@ class _Story:
 
 
 def _read(entry: bytes) -> tuple[int, Command | None]:
-    """Return an entry's log time and command; None for the engine's own."""
+    """Return an entry's log time and command. The command is None for a no-op."""
     if entry[:1] != REGULAR:
         return 0, None
     log_time_us, body = open_entry(entry, len(REGULAR))

@@ -1,10 +1,11 @@
 """Log cleaner: the leader copies old pending messages forward so that the log can be truncated.
 
-`crowd.ledger.relocations` describes the mechanism; this module decides when to use it and builds
-the entries. The state of a pass is replicated, so a new leader continues where the last one stopped.
+`crowd.ledger.relocations` describes the mechanism; this module determines when to use it and builds
+the entries. The state of a pass is replicated, so a new leader continues where the last one
+stopped.
 
 Invariant: at most one `Relocate` entry is in flight, and building one reads a limited number of
-bytes, so producers and heartbeats are not delayed by more than some milliseconds.
+bytes, so producers and heartbeats are delayed by at most a few milliseconds.
 """
 
 from __future__ import annotations

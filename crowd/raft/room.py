@@ -1,10 +1,9 @@
-"""Whether there is room for more: on the disk, in the backlog, and for what waits for the disk.
+"""Backpressure based on free disk space, backlog limits and unwritten entries (I7).
 
-Decides when producers are refused, when they are told to come back, and when offers wait (I7).
-Leaves to ``drain`` how a wait follows from what was settled, to the journal what a full disk still
-takes, and to the engine who is told.
+Determines when producers are rejected and with which Retry-After, and when proposals and entries
+must wait. ``crowd.raft.drain`` estimates the wait.
 
-In the reactor only.
+Reactor thread only.
 """
 
 from __future__ import annotations
@@ -28,26 +27,30 @@ if TYPE_CHECKING:
     from crowd.raft.seams import Bounds, Space
 
 PENDING_BYTES_MAX: Final = 16 << 20
-"""Entries that wait for the disk: above this a leader takes no offer, and a follower no entry, so
-that a disk that hangs or is full does not fill the memory. What was not taken comes again."""
+"""Limit on entries not yet written to disk. Above it, a leader accepts no proposals and a follower
+no entries, so that a stalled or full disk cannot exhaust memory. The sender retries.
+"""
 TIGHT: Final = 2
-"""Times the floor. A log that grows by 64 MiB between two releases comes back from there."""
+"""Free space is tight below this multiple of the reserve. That leaves room for the log to grow by
+64 MiB between two releases.
+"""
 FULL_S: Final = 1.0
-"""How long a leader whose disk is full goes on leading: others may have room."""
+"""Time after which a leader with a full disk steps down, since other nodes may have space."""
 DISK_S: Final = 30
-"""When to try a node again whose disk is full: nobody knows who will make room there. Others may
-have some, so a producer that asks them meanwhile does well."""
+"""Retry-After for a full disk. It is a fixed value because nobody can predict when space will be
+freed. Other nodes may have space in the meantime.
+"""
 
 
 class Drains(NamedTuple):
-    """How fast a backlog drains, by both of its measures."""
+    """A backlog's drain rates in bytes and in messages."""
 
     bytes: DrainRate
     messages: DrainRate
 
 
 class Room:
-    """The room that this node has."""
+    """This node's remaining capacity for messages and entries."""
 
     def __init__(
         self,
@@ -69,16 +72,19 @@ class Room:
 
     @property
     def for_entries(self) -> bool:
-        """Whether the disk keeps up with a leader's entries."""
+        """Whether the disk is keeping up well enough to accept entries from the leader."""
         return self._journal.pending_bytes < PENDING_BYTES_MAX
 
     @property
     def for_offers(self) -> bool:
-        """Whether the leader's disk keeps up with what is proposed."""
+        """Whether the disk is keeping up well enough for this leader to accept proposals."""
         return not self._journal.full and self.for_entries
 
     def look(self) -> bool:
-        """Try a full disk again; return whether it has been full for long. Note what drained."""
+        """Sample the drain rates and retry a full disk.
+
+        Return whether it has been full for `FULL_S`.
+        """
         self._note()
         if not self._journal.full:
             self._full_since_s = None
@@ -112,7 +118,7 @@ class Room:
 
     @property
     def is_full(self) -> bool:
-        """Whether a backlog may be at its limit: cheap, to be called after every entry."""
+        """Whether any backlog may be at its limit. Cheap enough to check after every entry."""
         return self._may_be_at_limit or any(
             consumer.is_full and consumer.definition.when_full == "refuse"
             for consumer in self._ledger.consumers.values()
@@ -134,27 +140,27 @@ class Room:
 
     @property
     def is_short(self) -> bool:
-        """Whether the disk has less free space than its floor."""
+        """Whether the disk is full or its free space is below the reserve."""
         space = self.space
         return self._journal.full or space.free_bytes < self.floor(space)
 
     @property
     def is_tight(self) -> bool:
-        """Whether it soon has: the log is not to hold more for replays alone."""
+        """Whether free space is close to the reserve, so that replays must not retain the log."""
         space = self.space
         return self._journal.full or space.free_bytes < TIGHT * self.floor(space)
 
     @property
     def space(self) -> Space:
-        """What the disk has, now."""
+        """The disk's current free and total space."""
         return self._space()
 
     def floor(self, space: Space) -> int:
-        """Return how many bytes of it must stay free."""
+        """Return the reserve: the number of bytes that must stay free."""
         return self._bounds.floor(space)
 
     def refusal(self) -> BacklogFullError | None:
-        """Return what a producer hears while there is no room for its message."""
+        """Return the error for all producers if the disk or the total backlog is full, else None."""
         if self.is_short:
             words = "the disk's floor of free space is reached"
             return BacklogFullError(words, retry_after_s=DISK_S)
@@ -169,9 +175,9 @@ class Room:
         return BacklogFullError("the configured backlog is reached", retry_after_s=after_s)
 
     def refusals(self) -> dict[RouteId, RefusedError]:
-        """Return what a producer hears on the routes that a full consumer takes, if there are any.
+        """Return the error for each route that feeds a consumer whose backlog is full.
 
-        Consumers that skip new messages when they are full close no route.
+        Consumers that skip new messages when full do not block a route.
         """
         ledger = self._ledger
         found: dict[RouteId, RefusedError] = {}
@@ -193,7 +199,7 @@ class Room:
 
 
 def _wait_s(drains: Drains, in_bytes: tuple[int, int], in_messages: tuple[int, int]) -> int:
-    """Return when a backlog, held and bound by both measures, has room; 0 if it has some now."""
+    """Return the seconds until a backlog has room, or 0. The tuples are (size, limit)."""
     held_bytes, held = in_bytes[0], in_messages[0]
     return wait_s((
         Level(*in_bytes, drains.bytes.rate, held_bytes // max(1, held), drains.bytes.still_s),

@@ -1,6 +1,6 @@
-"""What an engine is built upon: its identity, its bounds, its disk, its links.
+"""The engine's injected dependencies: identity, limits, storage and peer transport.
 
-Decides nothing. ``service`` fills these in for a real node.
+``crowd.service`` provides them for a real node.
 """
 
 from __future__ import annotations
@@ -24,43 +24,45 @@ if TYPE_CHECKING:
 
 
 class Links(Protocol):
-    """The links to the peers; a Service."""
+    """The peer transport, which is a Twisted service."""
 
     def send(self, name: str, message: PeerMessage) -> bool:
-        """Queue a message to a peer; False if it is not connected or lags too far."""
+        """Queue a message. Return False if the peer is disconnected or its buffer is full."""
 
     def writable(self, name: str) -> bool:
-        """Tell whether the peer keeps up."""
+        """Return whether the peer's send buffer has room for entries."""
 
     def disconnect(self, name: str, why: str) -> None:
-        """End the link; it is dialled again."""
+        """Close the connection to a peer. It will be redialed."""
 
     def follow(self, peers: Mapping[str, str], dialled: Collection[str]) -> None:
-        """Keep a link with each of these, by name and address; call the ones in `dialled`."""
+        """Maintain connections to `peers` (addresses by name), dialing those in `dialled`."""
 
     def startService(self) -> None:  # noqa: N802  Twisted's name
         """Listen and dial."""
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
-        """Close all links; fire when that is done."""
+        """Close all connections. The Deferred fires when they are closed."""
 
 
 class Space(NamedTuple):
-    """A file system's size and what is free of it, in bytes."""
+    """A file system's free and total bytes."""
 
     free_bytes: int
     total_bytes: int
 
 
 class Bounds(NamedTuple):
-    """What ends waiting (`acknowledge_within_s`) and acceptance (I7), and what the log keeps.
+    """The engine's limits on waiting, admission (I7) and log retention.
 
-    A settled message stays in the log for `retention_us` of log time, or until `retention_bytes` came behind it, if
-    that is not 0; `checkpoints` says how
-    far the log grows between two of them. `window` and `piece_bytes` bound what is under way to
-    a follower, of entries and of a snapshot. Between two pieces of a checkpoint the scrub
-    verifies `checkpoints_every` pieces of the log: one checkpoint in about a minute. The backlog is
-    bounded in bytes and in messages; a bound of 0 is none.
+    - `acknowledge_within_s` is the longest that a producer waits for a result.
+    - `backlog_bytes` and `backlog_messages` limit the backlog; 0 means no limit.
+    - A settled message stays in the log for `retention_us` of log time, or until `retention_bytes`
+      (if not 0) of newer messages follow it.
+    - `checkpoints` sets how much the log grows between checkpoints.
+    - `window` and `piece_bytes` limit the entries and snapshot data in flight to a follower.
+    - The scrub verifies `checkpoints_every` log chunks per checkpoint chunk, which covers about one
+      checkpoint per minute.
     """
 
     acknowledge_within_s: float
@@ -77,18 +79,18 @@ class Bounds(NamedTuple):
 
     @property
     def upgrade_bytes(self) -> int:
-        """The size of a pinned log from which the leader raises the log's format to relocate messages."""
+        """The size of a pinned log at which the leader raises the format to enable relocation."""
         return min(self.backlog_bytes or UPGRADE_BYTES, UPGRADE_BYTES)
 
     def floor(self, space: Space) -> int:
-        """Return how many bytes must stay free on this file system."""
+        """Return the number of bytes that must stay free on this file system."""
         return max(self.free_bytes_min, int(space.total_bytes * self.free_share_min))
 
 
 class Identity(NamedTuple):
-    """Who this member is: its name, its cluster's, and its file's members with addresses.
+    """This node's name, its cluster's name, and the member addresses from its configuration file.
 
-    `peers` is empty for a node without peers, else it holds this node too.
+    `peers` includes this node, or is empty for a single-node cluster.
     """
 
     node: str
@@ -97,11 +99,11 @@ class Identity(NamedTuple):
 
 
 class Seams(NamedTuple):
-    """What the engine is built upon, and whom it tells of its end.
+    """The engine's I/O dependencies.
 
-    `open_storage` opens the node's directory; `make_links` is None for a node without peers;
-    `space` looks at the journal's file system; `on_fatal` is called once when the node must
-    end (I8).
+    `open_storage` opens the data directory. `make_links` creates the peer transport, and is None
+    for a single-node cluster. `space` queries the journal's file system. `on_fatal` is called once
+    when the node must stop (I8).
     """
 
     open_storage: Callable[[], Storage]

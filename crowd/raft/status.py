@@ -1,6 +1,6 @@
-"""A member's state, as ``/api/status`` and ``crowd status`` show it.
+"""A member's status document for ``/api/status`` and ``crowd status``.
 
-Decides the names and shapes of these fields (``docs/internals/admin-api.md``); reads only.
+The fields are documented in ``docs/internals/admin-api.md``.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ if TYPE_CHECKING:
 
 
 def describe(engine: Engine) -> dict[str, Any]:
-    """Return an engine's state, ready for JSON: integers, texts, and hexadecimal hashes.
+    """Return the engine's state as JSON-compatible values, with hashes in hexadecimal.
 
-    ``digest`` is the ledger's at the last multiple of 4 096, ``now`` at the applied index.
+    ``digest`` is the ledger's digest at the last index divisible by 4,096, and ``now`` is its
+    digest at the applied index.
     """
     raft, journal, ledger = engine.raft, engine.journal, engine.ledger
     latest = max(ledger.digests, default=Index(0))

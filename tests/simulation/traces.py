@@ -47,15 +47,17 @@ def run_case(case):
     profile, seed = case
     if profile == DISASTERS:
         command = f"python -m tests.simulation.disasters --seed {seed}"
-        violation, scenario = disasters.run_seed(seed)
+        violation, scenario = disasters.run_seed(seed, keep_trace=True)
         world, counts = scenario.world, sorted(scenario.done.values())
+        # Error messages name the temporary directory, which differs in every run.
+        trace = world.trace_text.replace(str(scenario.folder), "")
     else:
         command = f"{COMMAND} --seed {seed}" + (f" --profile {profile}" if profile else "")
         cluster = Cluster(make_plan(seed, profile=profile))
         figures = cluster.run()
-        world, violation = cluster.world, figures.violation
+        world, violation, trace = cluster.world, figures.violation, figures.trace_sha256
         counts = [figures.acknowledged, figures.deliveries, figures.entries]
-    state = json.dumps([world.digest(), world.events, world.chance.random(), counts])
+    state = json.dumps([trace, world.events, world.chance.random(), counts])
     return command, hashlib.sha256(state.encode()).hexdigest(), violation and str(violation)
 
 

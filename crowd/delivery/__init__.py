@@ -1,1 +1,1 @@
-"""Delivery: from accepted messages to answered attempts; see docs/internals/delivery.md."""
+"""Delivery of accepted messages to consumers; see docs/internals/delivery.md."""

@@ -36,26 +36,28 @@ SMALL_BYTES: Final = 4 << 10
 """A response of this size always fits, such as the error that replaces a larger one."""
 
 KEPT_S: Final = 60.0
-"""How long an answer is kept: a follower asks within a commit's time, and after a stall of its own; who heard
-nothing and comes again with the same key, within a client's timeout or two."""
+"""How long a response is kept. A follower requests it within one commit, plus any stall of its own;
+a client that got no response retries with the same key within one or two timeouts.
+"""
 
 KEPT_MAX: Final = 512
 KEPT_BYTES_MAX: Final = 32 << 20
 """Limits of the responses that are kept for repeated requests. The oldest are evicted first."""
 
 ASKED_MAX: Final = 4_096
-"""Who may be told: the waits of four nodes at their bound (`crowd.node.waits.WAITS_MAX`)."""
+"""Maximum number of waiters: four nodes at their limit (`crowd.node.waits.WAITS_MAX`)."""
 
 LOOK_EVERY_S: Final = 0.1
-"""How often the ledger is looked at for all that is asked of a consumer: a millisecond for the most of
-them. Mostly their attempts tell them first."""
+"""Interval for checking all of a consumer's waiters against the ledger: a millisecond at the limit.
+Most waiters are notified earlier, by the attempt itself.
+"""
 
 
 class Ending(msgspec.Struct, frozen=True, gc=False):
-    """How a message ended for its consumer, and the answer if it can be passed back.
+    """A message's final state for one consumer, with the response if it can be returned.
 
-    Without one ``status`` is 0. ``settled`` is said where it is not kept why no attempt follows,
-    ``unknown`` where nobody can tell (any more).
+    Without a response, ``status`` is 0. ``settled`` means that the reason for settling is not
+    recorded, and ``unknown`` that the state cannot be determined.
     """
 
     state: State
@@ -65,7 +67,7 @@ class Ending(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def size_bytes(self) -> int:
-        """What it takes."""
+        """Size of the body and headers."""
         return len(self.body) + sum(len(name) + len(value) for name, value in self.headers)
 
 
@@ -73,17 +75,17 @@ UNKNOWN: Final = Ending("unknown")
 
 
 class Ends(Protocol):
-    """What is asked of the ledger."""
+    """The ledger queries that the waiter table needs."""
 
     def settled_of(
         self, consumer: ConsumerId, positions: Collection[Position]
     ) -> Sequence[Position]:
-        """Return those of some positions, at least one, that are settled."""
+        """Return the settled positions among `positions`, which must not be empty."""
 
     def ended_as(
         self, consumer: ConsumerId, position: Position
     ) -> Literal["delivered", "rejected", "dead", "settled"] | None:
-        """Return how a message ended for a consumer, as far as that is kept; None if it did not."""
+        """Return a message's recorded final state for a consumer, or None if it is pending."""
 
 
 class _Asking(NamedTuple):
@@ -94,13 +96,14 @@ class _Asking(NamedTuple):
 class _KeptEnding(NamedTuple):
     until_s: float
     ending: Ending
-    is_certain: bool  # else the ledger is to show it first
+    is_certain: bool  # if False, the ledger must confirm it first
 
 
 class _OfConsumer:
-    """What is asked of one consumer, by position and node, and what ended and is to be shown so.
+    """One consumer's waiters, by position and node, and its results that await commit.
 
-    As much may have ended as `crowd.delivery.planning.endings` bounds, or as was accepted within moments.
+    The results are limited by `crowd.delivery.planning.endings`, or by the number of recently
+    accepted messages.
     """
 
     __slots__ = ("asked", "dying", "is_passed_over", "look_s")
@@ -113,7 +116,7 @@ class _OfConsumer:
 
 
 class Awaited:
-    """What is asked for, and what is kept. In the reactor's thread."""
+    """The table of waiters and cached responses. Used in the reactor thread only."""
 
     def __init__(self) -> None:
         self._of: dict[ConsumerId, _OfConsumer] = {}
@@ -123,16 +126,16 @@ class Awaited:
         self._pinned: OrderedDict[tuple[ConsumerId, Position], _KeptEnding] = OrderedDict()
         self._pinned_bytes = 0
         self.is_put_off: Callable[[ConsumerId, Position], bool] = lambda *_: False
-        """Tells whether who asks for a message hears at once that its answer takes longer."""
+        """Returns whether a new waiter is told at once that the response is delayed."""
 
     @property
     def asked(self) -> int:
-        """How many wait to be told; some of them perhaps no more."""
+        """Number of registered waiters, including expired ones."""
         return self._asked_count
 
     @property
     def kept(self) -> int:
-        """How many answers are kept."""
+        """Number of cached responses."""
         return len(self._kept) + len(self._pinned)
 
     @property
@@ -155,9 +158,9 @@ class Awaited:
         return kept is not None and kept.is_certain
 
     def asks(self, consumer: ConsumerId, position: Position, until_s: float = 0.0) -> bool:
-        """Return whether anybody waits for this message, and until `until_s` or longer.
+        """Return whether a client waits for this message until at least `until_s`.
 
-        Whoever was to when it was posted.
+        This does not depend on whether the message was marked as awaited when it was posted.
         """
         of = self._of.get(consumer)
         if of is None or position not in of.asked:
@@ -165,20 +168,21 @@ class Awaited:
         return any(each.until_s >= until_s for each in of.asked[position].values())
 
     def asked_of(self, consumer: ConsumerId) -> Sequence[Position]:
-        """Return the messages that anybody waits for."""
+        """Return the positions of a consumer's messages that have waiters."""
         of = self._of.get(consumer)
         return () if of is None else tuple(of.asked)
 
-    # --- Told by those who wait -------------------------------------------------------------------
+    # --- Calls from waiters ---
 
     def ask(
         self, consumer: ConsumerId, position: Position, who: str, tell: Callable[[Ending], None],
         now_s: float, until_s: float, end: State | None,
     ) -> None:  # fmt: skip
-        """Have `tell` called once, now or when the message ends; perhaps never after `until_s`.
+        """Register `tell` to be called once with the message's result, possibly at once.
 
-        `who` is the node that asks: it is told once, for all of its producers that wait. `end` is
-        what the ledger shows, None for nothing yet.
+        After `until_s` it may never be called. `who` is the requesting node, which is notified once
+        for all of its producers. `end` is the state in the ledger, or None if the message is
+        pending.
         """
         self._forget(now_s)
         kept = self._entry(consumer, position)
@@ -206,7 +210,7 @@ class Awaited:
         asking[who] = _Asking(until_s, tell)
 
     def leave(self, consumer: ConsumerId, position: Position, who: str) -> None:
-        """Forget that a node asked: none of its producers waits any more."""
+        """Unregister a node that no longer has producers waiting for this message."""
         of = self._of.get(consumer)
         asking = {} if of is None else of.asked.get(position, {})
         if of is not None and asking.pop(who, None) is not None:
@@ -214,17 +218,17 @@ class Awaited:
             if not asking:
                 del of.asked[position]
 
-    # --- Told by lanes ----------------------------------------------------------------------------
+    # --- Calls from pipelines ---
 
     def delivered(
         self, consumer: ConsumerId, position: Position, ending: Ending, now_s: float
     ) -> None:
-        """Tell who waits for this message, and keep the answer for who asks late."""
+        """Notify the message's waiters, and cache the response for later ones."""
         self._keep(consumer, position, ending, now_s, is_certain=True)
         self._tell(consumer, position, ending)
 
     def put_off(self, consumer: ConsumerId, position: Position, now_s: float) -> None:
-        """Tell who waits for this message, and who asks late, that its answer takes longer."""
+        """Notify the message's current and later waiters that its response is delayed."""
         of = self._of.get(consumer)
         if of is not None and position in of.dying:
             return  # the API has responded, and the outcome is being committed
@@ -239,14 +243,15 @@ class Awaited:
     def ended(
         self, consumer: ConsumerId, position: Position, ending: Ending, now_s: float
     ) -> None:  # fmt: skip
-        """Keep the answer until the ledger shows that the message is settled, or a dead letter."""
+        """Cache a response, to be reported once the ledger shows the message as settled or dead."""
         self._keep(consumer, position, ending, now_s, is_certain=False)
         self._of.setdefault(consumer, _OfConsumer()).dying.add(position)
 
     def look(self, consumer: ConsumerId, ledger: Ends, now_s: float) -> None:
-        """Tell who waits for what the ledger shows to have ended, by whatever.
+        """Notify the waiters of messages that the ledger shows as finished, for any reason.
 
-        At once for what died; for all others now and then, and `due_s` says when next.
+        Results that await commit are checked on every call, and all other waiters every
+        `LOOK_EVERY_S`.
         """
         of = self._of.get(consumer)
         if of is None:
@@ -262,12 +267,12 @@ class Awaited:
                 self._shown(consumer, position, end)
 
     def due_s(self, consumer: ConsumerId) -> float | None:
-        """Return when `look` is to be called next, or None if only an entry asks for it."""
+        """Return when `look` is next due, or None if only an applied entry requires it."""
         of = self._of.get(consumer)
         return of.look_s if of is not None and of.is_passed_over else None
 
     def gone(self, consumer: ConsumerId) -> None:
-        """Tell all that wait for a consumer that it is there no more."""
+        """Report ``unknown`` to all waiters of a removed consumer."""
         of = self._of.pop(consumer, None)
         if of is not None:
             for position in list(of.asked):
@@ -287,7 +292,7 @@ class Awaited:
         for consumer in list(self._of):
             self.gone(consumer)
 
-    # --- Within -----------------------------------------------------------------------------------
+    # --- Internals ---
 
     def _entry(self, consumer: ConsumerId, position: Position) -> _KeptEnding | None:
         return self._pinned.get((consumer, position)) or self._kept.get((consumer, position))
@@ -353,7 +358,7 @@ class Awaited:
         self._kept_bytes -= kept.ending.size_bytes
 
     def _is_full(self, now_s: float) -> bool:
-        """Return whether nobody more can wait, having let go of those whose time is over."""
+        """Return whether the waiter limit is reached, after dropping expired waiters."""
         if self._asked_count >= ASKED_MAX:
             over = [
                 (consumer, position, who)
@@ -368,8 +373,8 @@ class Awaited:
 
 
 def _shows(end: State | None, ending: Ending) -> bool:
-    """Return whether the ledger, which has `end`, shows that a message ended so.
+    """Return whether the ledger's state `end` confirms `ending`.
 
-    It does not always keep why a message was settled.
+    The ledger does not always record why a message was settled.
     """
     return end == ending.state or (end == "settled" and ending.state in {"delivered", "rejected"})

@@ -1,8 +1,8 @@
-"""The lane of a consumer that takes batches.
+"""Delivery pipeline for a consumer that receives batches.
 
-Decides nothing that ``planning/batch_plan`` can decide. Reads the messages that are gathered, a portion a
-turn, and starts the requests that the plan names. Every request is in the form of a batch: a
-probe, a letter, and a message that goes alone are batches of one.
+Reads messages into the pending batch, a limited number per turn, and starts the requests that
+``crowd.delivery.planning.batch_plan`` schedules. Every request uses the batch format: a probe, a
+letter or an isolated message is a batch of one.
 """
 
 from __future__ import annotations
@@ -30,29 +30,31 @@ if TYPE_CHECKING:
     from crowd.model.message import Message, Position
 
 PORTION: Final = 64
-"""Messages read in one turn: about half a millisecond for usual ones, as other lanes wait."""
+"""Maximum messages read per turn: typically half a millisecond, during which other pipelines wait.
+"""
 
 PORTION_BYTES_MAX: Final = 256 << 10
-"""And of what size, as decoding copies."""
+"""Maximum bytes read per turn, because decoding copies them."""
 
 HEAD_SHARE: Final = 4
-"""A message counts as a quarter of its stored bytes where that is more than its body: so what is
-held of a batch is at most four times its bound, however large the heads of the messages are."""
+"""A message counts as the larger of its body and a quarter of its stored size. A batch therefore
+uses at most four times its byte limit in memory, however large the headers are.
+"""
 
 
 class BatchLane(Lane):
-    """Delivery in batches to one consumer, for as long as this node leads."""
+    """Batch delivery to one consumer, while this node is the leader."""
 
     plan: BatchPlan
 
     def _plan_from(
         self, rules: Rules, watermark: Position, now_s: float, remembered: Remembered | None
     ) -> BatchPlan:
-        self._messages: dict[Position, Message] = {}  # of those gathered
+        self._messages: dict[Position, Message] = {}  # contents of the pending batch
         return BatchPlan(rules, watermark, None, now_s, remembered)
 
     def start_one(self, now_s: float) -> bool:
-        """Start one request if one is due, or gather for the next; return whether it did."""
+        """Start a due request or fill the pending batch; return whether any work was done."""
         courier, plan = self._courier, self.plan
         if courier is None or not self._has_memory:
             return False
@@ -66,14 +68,14 @@ class BatchLane(Lane):
             if self._gather(now_s):
                 return True
             if self._more and self._read_from_s <= now_s and plan.wants():
-                return False  # the next look at the ledger brings more, or shows that it was all
+                return False  # the next ledger poll adds messages or shows that there are no more
         return self._start_batch(courier, now_s)
 
     def _gather(self, now_s: float) -> bool:
-        """Read messages for the batch that gathers; return whether there were any."""
+        """Read messages into the pending batch; return whether there were any."""
         plan, messages = self.plan, self._messages
         if messages and not plan.gathered:
-            messages.clear()  # they were given back
+            messages.clear()  # the scheduler returned them to its queue
         read_bytes = count = 0
         for count, trial in enumerate(islice(plan.choose(now_s), PORTION), 1):  # noqa: B007
             position = trial.position
@@ -101,7 +103,7 @@ class BatchLane(Lane):
         return count > 0
 
     def _start_batch(self, courier: Courier, now_s: float) -> bool:
-        """Start the batch that has gathered, if it is to go; return whether it was."""
+        """Send the pending batch if it is due; return whether it was."""
         ledger = self._around.ledger
         batch = self.plan.next_batch(
             now_s, lambda positions: ledger.settled_of(self.consumer, positions)
@@ -147,9 +149,10 @@ class BatchLane(Lane):
         began: tuple[float, Sequence[int]],
         awaited: Sequence[tuple[int, Position]] = (),
     ) -> None:  # fmt: skip
-        """Take the answers to one request. Called once for each, in the reactor.
+        """Process the results of one batch request. Called once per request, in the reactor.
 
-        It `began` then, with messages of these times, in microseconds since 1970. `awaited` are the places and positions of messages whose producers wait.
+        `began` has the request's start time and the messages' arrival times in microseconds since
+        1970. `awaited` has the batch offset and position of each message whose producer is waiting.
         """
         if self._closed:
             late = dict(zip(positions, answers, strict=True))

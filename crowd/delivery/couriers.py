@@ -1,6 +1,6 @@
-"""Which courier brings a consumer its messages, by the scheme of its URL.
+"""Factory that selects a consumer's sender by URL scheme.
 
-Imports a client only for a consumer that needs it: a node that delivers over HTTP alone has none.
+Client libraries are imported on demand, so a node that only delivers over HTTP loads none of them.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ def courier_to(
     may_send: Callable[[], bool],
     spent: Callable[[float], None],
 ) -> Courier:
-    """Return a consumer's courier; ValueError, saying why, if this node has none for it.
+    """Return a sender for a consumer; raise ValueError if this node cannot create one.
 
-    `may_send` says whether this node still leads, and is asked before each write; `spent` is told what time
-    a courier's own work takes of the reactor's.
+    `may_send` is called before each write and returns whether this node is still the leader.
+    `spent` receives the seconds of reactor time that the sender uses.
     """
     destination = destination_of(definition.url)
     if destination is None:

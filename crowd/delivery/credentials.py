@@ -1,10 +1,8 @@
-"""Who crowd says it is to a consumer, or an upstream, that asks: HTTP Basic, Bearer, and headers of one's own.
+"""Authentication headers for consumers and upstreams: HTTP Basic, Bearer and custom headers.
 
-Decides which header fields a request gets for that, and what a secret in one may be. Leaves where secrets
-are, and when they are read again, to ``secrets``, whose invariant holds here too; and to ``forms`` what
-becomes of the producer's own fields of these names.
-
-RFC 7617 (Basic), RFC 6750, 2.1 (Bearer), RFC 9110, 5.5 (what a field's value may hold).
+``crowd.delivery.secrets`` loads and refreshes the secrets, and its invariant applies here too.
+``crowd.delivery.forms`` handles producer headers that have the same names.
+See RFC 7617 (Basic), RFC 6750, 2.1 (Bearer) and RFC 9110, 5.5 (valid header values).
 """
 
 from __future__ import annotations
@@ -29,27 +27,27 @@ _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]")
 
 
 class Credentials:
-    """The fields of requests that say who asks, as fresh as their secrets."""
+    """Builds a request's authentication headers from the current secrets."""
 
     def __init__(
         self, login: Login, definition: ConsumerDefinition | RouteDefinition,
         seconds: Callable[[], float],
     ) -> None:  # fmt: skip
-        """Read nothing yet. `seconds` is a monotonic clock."""
+        """Secrets are read on first use. `seconds` is a monotonic clock."""
         self._user = login.user.of(definition)
         self._bearer = login.bearer.of(definition)
         fields = login.headers.of(definition)
         self._names = [name.encode() for name, _ in fields]
         own = [reference for _, reference in fields]
         said = (login.password.of(definition), self._bearer, self._user)
-        # A user's name has no colon, and a reference has one.
+        # A secret reference contains a colon; a literal user name cannot.
         references = own + [one for one in said if one is not None and ":" in one]
         self._keyring: Keyring[Secret] = Keyring(references, seconds, parse=usable)
 
     def fields(self) -> Fields:
-        """Return the fields, none where nothing is set.
+        """Return the authentication headers, which are empty if none are configured.
 
-        Raises SecretUnreadableError if a secret cannot be read now.
+        Raises SecretUnreadableError if a secret cannot be read.
         """
         secrets = self._keyring.current()
         if not secrets:
@@ -69,13 +67,13 @@ class Credentials:
 
 
 def usable(secret: Secret) -> Secret:
-    """Return a secret as a field can have it, without the line's end and the byte order mark that files have.
+    """Return a secret as a header value, without a trailing newline or byte order mark.
 
-    Raises ValueError, which says nothing of its content.
+    Raises ValueError if it is empty or has control characters. The error never includes the secret.
     """
     text = secret.reveal().removeprefix(BOM_UTF8).rstrip(b"\r\n")
     is_usable = bool(text) and not _CONTROL.search(text)
-    line, text = Secret(text), b""  # so no frame of a traceback holds it
+    line, text = Secret(text), b""  # keep the secret out of traceback frames
     if not is_usable:
         raise ValueError("expected one line of text, without control characters")
     return line

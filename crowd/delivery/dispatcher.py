@@ -1,14 +1,12 @@
-"""The dispatcher: delivery, on the leader only (docs/internals/delivery.md).
+"""Time-slices the consumers' delivery pipelines on the leader (docs/internals/delivery.md).
 
-Decides when lanes get their turns and how long a turn is. Leaves what is attempted to each
-lane's plan, and an attempt to its courier.
-
-It works in *slices*: a slice lets every lane to which something happened, or whose time has come,
-look at the ledger, gives each of them one attempt, and then the rest of its time to them in the order
-of their backlogs, the smallest first.
-What was applied has a slice at once; one is asked for by an answer that leaves something to do, and by
-the earliest due time of any lane; when there is nothing to do, no timer runs. While producers wait, a budget bounds the
-time that slices and answers take together: by what the reactor's other work leaves.
+In a *slice*, every pipeline that has a new event or a due timer polls the ledger and may start one
+attempt. The remaining time goes to those pipelines in order of backlog, smallest first. Each
+pipeline's scheduler chooses the attempts, and its sender performs them.
+A slice runs immediately after entries are applied. One is also scheduled when a response leaves
+work to do, and at the earliest due time of any pipeline. No timer runs while idle. While producers
+are waiting, a budget limits slices and response handling to the time that the reactor's other work
+leaves.
 """
 
 from __future__ import annotations
@@ -43,37 +41,39 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
 
 SLICE_S: Final = 0.005
-"""The longest slice, as long as one of applying; a tenth of a heartbeat."""
+"""Maximum length of a slice: the same as for applying entries, and a tenth of a heartbeat."""
 
 FENCED_S: Final = 0.05
-"""How soon a closed fence is looked at again: a heartbeat's interval or less."""
+"""Polling interval while the leader lease is not valid: at most one heartbeat interval."""
 
 DRAIN_S: Final = 3.0
-"""How long a stopping dispatcher waits for attempts under way. What ends later is repeated."""
+"""How long shutdown waits for attempts in flight. Attempts that take longer are repeated."""
 
 DRAIN_LOOK_S: Final = 0.02
 
 EXPIRE_EVERY_S: Final = 60.0
-"""How often it is asked which dead letters are past their age, which is days, while there are any."""
+"""Interval for checking dead letters for expiry, while any exist. Their maximum age is in days."""
 
 EXPIRE_MAX: Final = 100
-"""Letters given up at once: looking at them costs a millisecond. More follow a second later."""
+"""Maximum letters expired at once, which takes a millisecond. The rest follow a second later."""
 
 
 class DeliveryProgress(msgspec.Struct, frozen=True):
-    """One consumer's delivery, for people and metrics. Counts begin anew with each leadership.
+    """One consumer's delivery status, for operators and metrics.
 
-    ``held`` says why nothing is attempted now, "" for no reason; ``held_for_s`` how long yet, if
-    that is known. ``breaker`` is ``closed``, and while the consumer is held ``open``, or ``probing``
-    with an attempt under way. ``alarm``: dead letters are at their bound, and an operator has to act.
-    ``limit`` is how many attempts may be in flight now. ``troubles`` says by kind what is wrong, since
-    when, and what to do.
-
-    ``last_answer`` is how the last attempt ended, ``last_answer_s`` ago; ``since_s`` how long the consumer
-    has been held, or not; ``next_s`` when the next attempt is due, None while nothing is; ``per_s``
-    how many messages it takes in a second. ``leader`` is the node that said all this, ``age_s`` ago.
-    ``answers`` are the ends of the last attempts and how many seconds ago they were, the last one last.
-    While the consumer is held ``cause`` is a word for why, and ``do`` says what to do about it.
+    Counters reset with each leadership.
+    - ``held``: why no attempt can start, or ""; ``held_for_s``: the remaining time, if known.
+    - ``breaker``: ``closed``, ``open``, or ``probing`` (open, with an attempt in flight);
+      ``since_s``: the time since it opened or closed.
+    - ``cause`` and ``do``: a keyword for why the breaker is open, and advice.
+    - ``alarm``: dead letters are at their limit, and an operator must act.
+    - ``limit``: the current concurrency limit.
+    - ``troubles``: for each health condition, its description, duration and advice.
+    - ``last_answer``: the result of the last attempt, ``last_answer_s`` ago.
+    - ``answers``: recent results with their ages in seconds, oldest first.
+    - ``next_s``: the time until the next attempt, or None if none is scheduled.
+    - ``per_s``: deliveries per second.
+    - ``leader``: the node that reported this status, ``age_s`` ago.
     """
 
     consumer: ConsumerId
@@ -110,7 +110,7 @@ class DeliveryProgress(msgspec.Struct, frozen=True):
 
 
 class Dispatcher(Service):
-    """Delivers accepted messages while this node leads. All in the reactor's thread."""
+    """Delivers accepted messages while this node is the leader. Used in the reactor thread only."""
 
     _log = Logger()
     name = "dispatcher"
@@ -126,11 +126,11 @@ class Dispatcher(Service):
         on_fatal: Callable[[FatalError], None],
         worked_s: Callable[[], float] | None = None,
     ) -> None:
-        """Make a dispatcher that does nothing before it is told to `lead`.
+        """Create a dispatcher that is idle until `lead` is called.
 
-        `clock` is monotonic. `on_fatal` hears, once, why the node must end. `worked_s` is the
-        processor time of the reactor's thread, in seconds since any moment; without it all
-        time counts as worked.
+        `clock` is monotonic. `on_fatal` is called at most once, with the error that must stop the
+        node. `worked_s` returns the reactor thread's CPU time in seconds; it defaults to elapsed
+        time.
         """
         self._clock = clock
         self._ledger = ledger
@@ -138,8 +138,8 @@ class Dispatcher(Service):
         self._producers_wait = producers_wait
         self._on_fatal = on_fatal
         self._worked_s = worked_s or clock.seconds
-        self._left_off_s = 0.0  # what the thread had worked when delivery last did, or was to wait
-        self._answers_s = 0.0  # what answers took of its time since then
+        self._left_off_s = 0.0  # thread CPU time when the last slice ended or was deferred
+        self._answers_s = 0.0  # time spent handling responses since then
         self._entries = Entries(leadership.messages)
         self.awaited = Awaited()
         self.attempts = Attempts()
@@ -152,7 +152,7 @@ class Dispatcher(Service):
         self._lanes: dict[ConsumerId, Lane] = {}
         self._leads = False
         self.since_s = 0.0
-        """Since when it delivers, if it does."""
+        """When this node last started delivering."""
         self._draining = False
         self._failed = False
         self._working = False
@@ -163,13 +163,13 @@ class Dispatcher(Service):
         self._expire_s = float("-inf")
         self.budget = TimeBudget()
 
-    # --- Told by others ---------------------------------------------------------------------------
+    # --- Events ---
 
     def lead(self) -> None:
-        """Begin to deliver, from what the ledger shows.
+        """Start delivering from the ledger's current state.
 
-        To be called once this node leads *and* its ledger has applied every entry of earlier
-        terms: then only outcomes that never reached the log are repeated (I4).
+        Call this once the node is the leader *and* has applied every entry of earlier terms. Then
+        only attempts whose outcomes never reached the log are repeated (I4).
         """
         if self._leads or self._draining or self._failed:
             return
@@ -179,7 +179,7 @@ class Dispatcher(Service):
         self.advanced()
 
     def unlead(self) -> None:
-        """Stop delivering. Attempts under way end unheard; the next leader repeats them."""
+        """Stop delivering. Results of attempts in flight are ignored; the next leader repeats them."""
         if not self._leads:
             return
         self._leads = False
@@ -187,10 +187,10 @@ class Dispatcher(Service):
         self._close_lanes(at_once=False)
 
     def advanced(self) -> None:
-        """Have a slice now: entries were applied, and whose producers are here was told.
+        """Run a slice now, after entries were applied and local producers were notified.
 
-        In a turn of its own a new message would wait until a busy leader has read all that came
-        meanwhile, which takes a millisecond or two.
+        Deferring it to another reactor turn would delay a new message by a millisecond or two,
+        while a busy leader reads its sockets.
         """
         if self._leads:
             self._follow_definitions()
@@ -198,28 +198,28 @@ class Dispatcher(Service):
                 self._slice()
 
     def letters_came(self) -> None:
-        """Look again at letters whose bytes were not on this node: some may be now."""
+        """Recheck letters whose payloads were missing, after some arrived on this node."""
         for lane in self._lanes.values():
             if lane.letters_came():
                 self._wake()
 
     def report(self) -> None:
-        """Propose all that the next leader should know: this one is about to make way."""
+        """Propose all pending outcomes and retry state, before a leadership transfer."""
         for lane in self._lanes.values():
             lane.abandon_unrepeatable()
             lane.settle(self._clock.seconds(), at_once=True)
 
     def spent(self, seconds: float) -> None:
-        """Count time that answers took, outside of slices."""
+        """Charge the time budget for handling responses outside a slice."""
         self.budget.work(seconds)
         self._answers_s += seconds
 
-    # --- Life -------------------------------------------------------------------------------------
+    # --- Lifecycle ---
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
-        """Start no attempt, wait a while for those under way, propose outcomes, and end.
+        """Stop starting attempts, wait up to `DRAIN_S` for those in flight, and propose the outcomes.
 
-        To be stopped before the engine, which can then hand a complete log over.
+        Stop the dispatcher before the engine, so that the engine hands over a complete log.
         """
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         self._draining = True
@@ -252,10 +252,10 @@ class Dispatcher(Service):
         self._ask_nothing()
 
     def _follow_definitions(self) -> None:
-        """Have a lane for each consumer, as it is defined now, and for no other.
+        """Create, update and close pipelines to match the ledger's consumers.
 
-        Those for which there is news want a turn, and no others: a message costs what its own consumers
-        cost.
+        Only pipelines whose consumer has changes get a turn, so a message's cost depends on its own
+        consumers alone.
         """
         for gone in self._lanes.keys() - self._ledger.consumers.keys():
             self._lanes.pop(gone).close()
@@ -273,11 +273,11 @@ class Dispatcher(Service):
             lane.stirred = True
 
     def _redefined(self, lane: Lane, definition: ConsumerDefinition) -> Lane:
-        """Have a lane follow a changed definition; return it, or the one in its place."""
+        """Apply a changed definition to a pipeline; return that pipeline or its replacement."""
         if lane.fits(definition):
             lane.redefine(definition)
             return lane
-        # What is under way was taken by another order: what is not delivered soon is repeated.
+        # Attempts in flight used the old ordering. They are repeated unless they succeed soon.
         now_s = self._clock.seconds()
         lane.abandon_unrepeatable()
         lane.settle(now_s, at_once=True)
@@ -288,12 +288,12 @@ class Dispatcher(Service):
     # --- Slices -------------------------------------------------------------------------------------
 
     def _wake(self, within_s: float = 0.0) -> None:
-        """Ask for a slice soon; many calls make one. A slice under way looks again by itself."""
+        """Schedule a slice; calls are coalesced. A running slice schedules its own successor."""
         if not self._working:
             self._ask(within_s)
 
     def _ask(self, delay_s: float) -> None:
-        """Have the next slice after `delay_s` at the latest."""
+        """Schedule the next slice to run within `delay_s`."""
         next_s = self._clock.seconds() + delay_s
         if self._next is not None:
             if self._next_s <= next_s:
@@ -316,7 +316,7 @@ class Dispatcher(Service):
             return
         started_s = self._clock.seconds()
         if self._next_s <= started_s:
-            self._ask_nothing()  # this is what was asked for
+            self._ask_nothing()  # this slice replaces the scheduled one
         slice_s = SLICE_S
         if self._producers_wait() and not self.awaited.asked:  # else they wait for delivery itself
             slice_s = self.budget.slice_s(started_s, self._others_s())
@@ -342,7 +342,7 @@ class Dispatcher(Service):
             self._ask(delay_s)
 
     def _others_s(self) -> float:
-        """Return what all others worked in this thread since delivery left off."""
+        """Return the thread's CPU time spent on other work since the last slice."""
         return max(0.0, self._worked_s() - self._left_off_s - self._answers_s)
 
     def _leave_off(self) -> None:
@@ -358,7 +358,7 @@ class Dispatcher(Service):
         self._on_fatal(error)
 
     def _work(self, started_s: float, slice_s: float) -> float | None:
-        """Do one slice's work; return the seconds until the next one, or None for none."""
+        """Run one slice; return the seconds until the next, or None if none is needed."""
         known = self._ledger.consumers
         there = [lane for consumer, lane in self._lanes.items() if consumer in known]
         lanes = self._in_turn([lane for lane in there if lane.wants_turn(started_s)])
@@ -372,17 +372,17 @@ class Dispatcher(Service):
         if not may_start:
             return FENCED_S
         if any(lane.stirred for lane in lanes):
-            return 0.0  # an attempt ended as soon as it began
+            return 0.0  # an attempt completed synchronously
         dues = [lane.due_s for lane in there if lane.due_s is not None]
         if self._ledger.letters:
             dues.append(self._expire_s)
         return max(0.0, min(dues) - self._clock.seconds()) if dues else None
 
     def _in_turn(self, lanes: list[Lane]) -> list[Lane]:
-        """Return the lanes in the order of their first attempts: who keeps up is first.
+        """Order the pipelines for their first attempts, smallest backlog first.
 
-        Where time was too short for some last time, another lane is first each time, so that a
-        short slice passes none over for long.
+        If the previous slice ran out of time, rotate the order instead, so that no pipeline
+        starves.
         """
         if not self._passed_over:
             known = self._ledger.consumers
@@ -391,11 +391,11 @@ class Dispatcher(Service):
         return [*lanes[self._first :], *lanes[: self._first]]
 
     def _give_turns(self, lanes: Sequence[Lane], now_s: float, until_s: float) -> bool:
-        """Have each lane look at the ledger, and start attempts until none is due, or no time.
+        """Let each pipeline poll the ledger and start due attempts until `until_s`.
 
-        First one of each lane. Then all of the lane with the smallest backlog, and of the next:
-        where time is short, what is short of it is the consumer that is behind, and not those that
-        keep up. Replays have what time is left. Returns False if none may start (I4).
+        Each pipeline first gets one attempt. The rest of the slice goes to them in order of
+        backlog, smallest first, so a shortage of time only slows consumers that are already behind.
+        Replays come last. Returns False if attempts are not allowed (I4).
         """
         may_start, still = not self._draining, []
         self._passed_over = False
@@ -421,7 +421,7 @@ class Dispatcher(Service):
         return may_start
 
     def _expire(self, now_s: float) -> None:
-        """Propose that dead letters go which were kept for as long as their consumers say."""
+        """Propose purging the dead letters that exceed their consumer's maximum age."""
         numbers = self._ledger.expired(self._leadership.log_time_us(), EXPIRE_MAX)
         if numbers and self._leadership.propose(Purge("age", tuple(numbers))):
             self._log.info(
@@ -432,14 +432,14 @@ class Dispatcher(Service):
             )
         self._expire_s = now_s + (1.0 if len(numbers) == EXPIRE_MAX else EXPIRE_EVERY_S)
 
-    # --- What others read -----------------------------------------------------------------------
+    # --- Queries ---
 
     def lanes(self) -> tuple[Lane, ...]:
-        """Return the lanes, of which only a leader has any."""
+        """Return the pipelines; a follower has none."""
         return tuple(self._lanes.values())
 
     def progress(self) -> tuple[DeliveryProgress, ...]:
-        """Return each consumer's delivery, in the order of their ids; idle ones on a follower."""
+        """Return each consumer's delivery status, ordered by id. A follower reports them as idle."""
         return tuple(self._progress(consumer) for consumer in sorted(self._ledger.consumers))
 
     def _progress(self, consumer: ConsumerId) -> DeliveryProgress:
@@ -472,12 +472,12 @@ class Dispatcher(Service):
         )
 
     def lane(self, consumer: ConsumerId) -> Lane | None:
-        """Return a consumer's lane while this node delivers to it. To look at only."""
+        """Return a consumer's pipeline, if this node delivers to it. Callers must not modify it."""
         return self._lanes.get(consumer)
 
 
 def _lately(lane: Lane, now_s: float) -> dict[str, Any]:
-    """Return what a lane's progress says of the moment."""
+    """Return the `DeliveryProgress` fields that describe recent activity."""
     last, next_s = lane.lately.last, lane.plan.next_due_s()
     cause, do = cause_of_hold(lane) if lane.plan.hold.held else ("", "")
     return {
@@ -498,6 +498,6 @@ def _lane_of(
     around: Surroundings,
     before: Remembered | None = None,
 ) -> Lane:
-    """Return the lane that fits a definition; `before` as `Lane` takes it."""
+    """Create the single-message or batch pipeline for a definition; see `Lane` for `before`."""
     lane = Lane if definition.batch is None else BatchLane
     return lane(consumer, definition, around, before)

@@ -1,7 +1,7 @@
-"""The entries that deliveries read from, the most recent ones at hand.
+"""LRU cache of decoded log entries for delivery.
 
-Decides how many are kept. An entry holds up to thousands of messages and is decoded whole,
-so it is decoded once for all of them, and once for all consumers that are at the same place.
+An entry holds up to thousands of messages and is decoded as a whole. The cache lets all of its
+messages, and all consumers reading it, share one decoding.
 """
 
 from __future__ import annotations
@@ -15,29 +15,26 @@ if TYPE_CHECKING:
     from crowd.model.command import Index
 
 KEPT_BYTES_MAX: Final = 8 << 20
-"""Eight entries of 1 MiB: a few consumers, each at its own place, with retries behind it."""
+"""Eight 1 MiB entries: enough for a few consumers at different positions, plus their retries."""
 
 _MESSAGE_OVERHEAD: Final = 64
-"""About what the interpreter adds to each stored message, so that small ones count too."""
+"""Approximate interpreter overhead per message, so that small messages count too."""
 
 
 class Entries:
-    """A cache of accepted entries' messages, bounded in bytes; the least recently used goes.
-
-    One entry is always kept, however large.
-    """
+    """An LRU cache of the messages in accepted entries, limited in bytes."""
 
     def __init__(
         self, read: Callable[[int], tuple[bytes, ...]], bytes_max: int = KEPT_BYTES_MAX
     ) -> None:
-        """Make an empty cache; `read` gets an entry's messages from the log."""
+        """`read` returns an entry's messages from the log."""
         self._read = read
         self._bytes_max = bytes_max
         self._kept: OrderedDict[int, tuple[tuple[bytes, ...], int]] = OrderedDict()
         self._bytes = 0
 
     def message(self, index: Index, offset: int) -> bytes:
-        """Return a stored message. Raises what `read` raises."""
+        """Return the stored message at `offset` in entry `index`. Errors from `read` propagate."""
         kept = self._kept.get(index)
         if kept is not None:
             self._kept.move_to_end(index)
@@ -52,6 +49,6 @@ class Entries:
         return messages[offset]
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Empty the cache."""
         self._kept.clear()
         self._bytes = 0

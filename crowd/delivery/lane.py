@@ -1,8 +1,8 @@
-"""One consumer's lane: its plan, its courier, and what has been seen of it.
+"""Delivery pipeline for one consumer: connects its scheduler, sender and statistics.
 
-Decides nothing that ``planning/plan`` can decide. Starts the attempts that the plan names, hands it
-their answers, and has ``reports`` propose what came of them. One lane never waits for another;
-whose turn it is the dispatcher says.
+Starts the attempts that ``crowd.delivery.planning.plan`` schedules, returns their results to it,
+and proposes the outcomes through ``crowd.delivery.reports``. Scheduling decisions belong in the
+scheduler. Pipelines never wait for each other; the dispatcher gives them turns.
 """
 
 from __future__ import annotations
@@ -73,26 +73,30 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId, Message, Position
 
 MEND_S: Final = 0.1
-"""How soon a message is looked at again whose bytes were damaged: a peer's copy comes in less."""
+"""Delay before a corrupt message is read again. Fetching a peer's copy takes less."""
 
 LEASE_S: Final = 1.5
-"""How long a new leader waits before it attempts what is in order. The leader before it starts
-nothing more half a second after it last heard a majority (`crowd.raft.engine.FENCE_S`); the rest
-is for what it had just begun to send. A new lane for another order waits as long."""
+"""How long a new leader waits before it starts ordered delivery. The previous leader starts no
+attempt later than half a second after its last contact with a majority
+(`crowd.raft.engine.FENCE_S`); the remainder covers requests that it had just started. A replacement
+pipeline waits equally long.
+"""
 
 READ_BYTES_MAX: Final = 256 << 10
-"""Bytes of messages read in one look to learn their keys: about a millisecond of decoding."""
+"""Bytes of messages decoded per turn to extract ordering keys: about a millisecond."""
 
 HOLDING_MAX: Final = 1_000
-"""Dead letters whose keys a new leader reads. With more, whose keys it does not know, it holds
-the consumer as a whole."""
+"""Maximum dead letters whose ordering keys a new leader reads. With more, it blocks the whole
+consumer.
+"""
 
 LETTERS_EVERY_S: Final = 0.1
-"""How often letters are looked through, if there are any: a millisecond for the most of them."""
+"""Interval for scanning letters, if any exist: a millisecond at the limit."""
 
 CAME_MAX: Final = 4
-"""Letters that are looked at again when bytes came. They come mostly one by one, in the order in
-which they were asked for; what is passed over is looked at again after `LEASE_S`."""
+"""Maximum letters rechecked after a payload arrives from a peer. Payloads mostly arrive singly and
+in request order; other letters are rechecked after `LEASE_S`.
+"""
 
 
 _IDEMPOTENT_METHODS: Final = frozenset({b"PUT", b"DELETE"})
@@ -100,9 +104,10 @@ _IDEMPOTENT_METHODS: Final = frozenset({b"PUT", b"DELETE"})
 
 
 class Surroundings(NamedTuple):
-    """What every lane is given.
+    """Dependencies shared by all pipelines.
 
-    `wake` asks the dispatcher for a turn within so many seconds, or now; `fail` tells it that the node must end.
+    `wake(within_s=0)` schedules the dispatcher's next slice. `fail` reports an error that must stop
+    the node.
     """
 
     clock: Clock
@@ -119,7 +124,7 @@ class Surroundings(NamedTuple):
 
 
 class Counts(msgspec.Struct):
-    """What a lane did since this node leads. ``unknown`` ones may have been had twice."""
+    """A pipeline's counters for this leadership. ``unknown`` attempts may have caused duplicates."""
 
     attempts: int = 0
     delivered: int = 0
@@ -129,23 +134,23 @@ class Counts(msgspec.Struct):
 
 
 class Times:
-    """How long attempts took since this node leads, and how old messages were when they were delivered.
+    """Histograms of attempt duration and of message age at delivery, for this leadership.
 
-    Those that were replayed count for attempts alone: they may be weeks old.
+    Replayed messages may be weeks old, so only their attempt durations count.
     """
 
     def __init__(self, log_time_us: Callable[[], int]) -> None:
         self.attempts = Timings()
         self.delays = Timings()
         self._log_time_us = log_time_us
-        self._log_s = 0.0  # what the log's time is ahead of the lane's clock
+        self._log_s = 0.0  # log time minus the pipeline's clock
         self._read_s = float("-inf")
 
     def delivered(self, received_us: Sequence[int], now_s: float) -> None:
-        """Note the delivery of messages, at least one, that came then, in microseconds since 1970.
+        """Record the delivery of one or more messages, given arrival times in microseconds since 1970.
 
-        The log's time is read once a second: it costs as much as all else here. What a node received whose clock
-        is ahead counts as delivered at once.
+        Log time is read only once a second, because that costs as much as the rest of this method.
+        A negative age, caused by clock skew, counts as zero.
         """
         if now_s >= self._read_s:
             self._read_s = now_s + 1.0
@@ -158,14 +163,14 @@ class Times:
 
 
 class Lane:
-    """Delivery to one consumer, for as long as this node leads."""
+    """Delivery to one consumer, while this node is the leader."""
 
     news = -1
-    """What the ledger last said of news for it."""
+    """The last seen value of the consumer's change counter in the ledger."""
     last_problem = ""
     _gives_way = False
     _letters_skipped = False
-    _opening_s: float | None = None  # when the next letter's key is looked for again
+    _opening_s: float | None = None  # when to retry reading the next letter's key
     _successes = 0  # deliveries that the circuit breaker has counted
     _log = Logger()
 
@@ -176,26 +181,26 @@ class Lane:
         around: Surroundings,
         before: Remembered | None = None,
     ) -> None:
-        """Begin at what the ledger shows, or take the place of a lane with that plan `before`."""
+        """Start from the ledger's state, or from the state `before` of a replaced pipeline."""
         self.consumer = consumer
         self.definition, self.is_replay = definition, is_replay(definition)
         self.counts, self.times = Counts(), Times(around.leadership.log_time_us)
         self.flood = Flood()
         self._herald = Herald(self._log)
         self.stirred = True
-        """Whether something happened since its last turn: it wants another one."""
+        """Whether an event since the last turn requires another turn."""
         self.due_s: float | None = None
-        """When it wants its next turn in any case, as of its last one."""
+        """When the next turn is due even without an event, as computed in the last turn."""
         self._around = around
-        self._couriers: list[Courier] = []  # the present one, and the one before it
+        self._couriers: list[Courier] = []  # the previous sender and the current one
         self._courier: Courier | None = None
         self._closed = False
         self._more = False
-        self._letters_s = float("-inf")  # when letters are looked at again
-        self._lacking: dict[Position, None] = {}  # letters whose bytes are not here yet
-        self._came = 0  # how many of those may be here by now
+        self._letters_s = float("-inf")  # time of the next letter scan
+        self._lacking: dict[Position, None] = {}  # letters whose payloads are missing locally
+        self._came = 0  # how many of them may have arrived
         self._rate_text = ""
-        self._run: RunView | None = None  # the messages around the one that was read last
+        self._run: RunView | None = None  # log location of the last read message and its neighbours
         self._mark, self._sieve = (wait_mark(consumer),), sieve_of(definition, self._stored)
         ledger, leadership = around.ledger, around.leadership
         now_s = around.clock.seconds()
@@ -210,7 +215,7 @@ class Lane:
             remembered = msgspec.structs.replace(remembered, trials=waiting)
         watermark = ledger.watermark(consumer)
         self.plan = self._plan_from(rules, watermark, now_s, remembered)
-        self._passed = ledger.consumers[consumer].passed  # which lies below the watermark
+        self._passed = ledger.consumers[consumer].passed  # already covered by the watermark
         self._read_from_s = float("-inf")
         if before is not None or rules.order.any:
             self._more = True
@@ -226,9 +231,9 @@ class Lane:
         self._gate = RejectionGate(consumer, ledger, around.awaited, self._stored)
         self._barrier = self._make_barrier()
         self._sought, self._sought_until_s = 0, now_s
-        self._read: set[int] = set()  # letters whose keys are known, of those
-        self._keys_unknown = rules.order.any and rules.holds_dead  # of letters from before
-        self._told = leadership.proposed_index()  # what a lane before this one told the log, too
+        self._read: set[int] = set()  # existing letters whose keys have been read
+        self._keys_unknown = rules.order.any and rules.holds_dead  # for existing letters
+        self._told = leadership.proposed_index()  # includes a previous pipeline's proposals
         self._make_courier()
 
     def _make_barrier(self) -> ReplayBarrier | None:
@@ -247,17 +252,17 @@ class Lane:
         return Plan(rules, watermark, None, now_s, remembered)
 
     def _still_waits(self, trial: Trial) -> bool:
-        """Return whether what was remembered did not end after it was told: else it is never taken."""
+        """Return whether restored retry state is still pending; stale state would never be dequeued."""
         ledger, number = self._around.ledger, letter_number(trial.position)
         if not number:
             return not ledger.is_settled(self.consumer, trial.position)
         return number in ledger.letters and ledger.letters[number].target == self.consumer
 
     def fits(self, definition: ConsumerDefinition) -> bool:
-        """Return whether `redefine` can follow a definition.
+        """Return whether `redefine` can apply a definition without replacing the pipeline.
 
-        Its order is the same, messages still go in batches, or still each alone, and no letter
-        from before begins to hold its key.
+        The ordering and the use of batches must be unchanged, and existing letters must not start
+        to block their keys.
         """
         ours = self.definition
         same_way = (definition.batch is None) == (ours.batch is None)
@@ -266,7 +271,7 @@ class Lane:
         return same_way and not (begins_to_hold and self.plan.rules.order.any)
 
     def redefine(self, definition: ConsumerDefinition) -> None:
-        """Follow a changed definition that fits; attempts under way end as they began."""
+        """Apply a definition for which `fits` is true. Attempts in flight keep the old settings."""
         self.definition = definition
         self.plan.follow(_rules_of(definition))
         self._reports.dead_bytes_max = definition.dead.bytes_max
@@ -281,7 +286,8 @@ class Lane:
             self._keep_rate()
             self._courier = self._around.couriers(self.definition)
         except ValueError as error:
-            # A node's file was checked before it was proposed; this is one that checked less.
+            # Configurations are validated before they are proposed, so the proposing node was less
+            # strict.
             self._courier = None
             self._trouble(f"cannot be attempted: {error}")
         else:
@@ -291,26 +297,26 @@ class Lane:
 
     @property
     def is_broken(self) -> bool:
-        """Whether nothing can be attempted for its definition, as `last_problem` says."""
+        """Whether the definition is unusable; `last_problem` has the reason."""
         return self._courier is None
 
     def _keep_rate(self) -> None:
-        """Follow the definition's rate; raise ValueError for a text that is none."""
+        """Apply the definition's rate limit; raise ValueError if it is invalid."""
         text = self.definition.rate or ""
         if text != self._rate_text:
-            # A definition that left the rate as it was must not forgive what was taken of it.
+            # An unchanged rate keeps its limiter, so that redefining does not reset the usage.
             now_s = self._around.clock.seconds()
             self.plan.rate = AttemptRate.from_text(text, now_s) if text else None
             self._rate_text = text
 
-    # --- A turn -----------------------------------------------------------------------------------
+    # --- Turns ---
 
     def wants_turn(self, now_s: float) -> bool:
-        """Return whether a turn could change anything: what it asks for has happened, or is due."""
+        """Return whether an event or a due timer requires a turn."""
         return self.stirred or (self.due_s is not None and self.due_s <= now_s)
 
     def look(self, now_s: float) -> None:
-        """Take from the ledger what was applied meanwhile, and new messages if there is room."""
+        """Catch up with the ledger, and queue new messages if the scheduler has capacity."""
         ledger, plan = self._around.ledger, self.plan
         known = ledger.consumers[self.consumer]
         paused = known.paused or self._courier is None
@@ -356,7 +362,7 @@ class Lane:
         return pending[:count]
 
     def _sift(self, sieve: Sieve, now_s: float) -> None:
-        """Take messages that a replay's filter lets through; the others end here."""
+        """Queue the messages that match a replay's filter, and settle the others."""
         plan = self.plan
         if plan.paused:
             return
@@ -391,7 +397,7 @@ class Lane:
         return self._around.memory.allows(self)
 
     def next_due_s(self) -> float | None:
-        """Return when a turn is wanted next, or None if only an event asks for one."""
+        """Return when the next turn is due, or None if only an event requires one."""
         plan = self.plan
         dues = [self._reports.due_s(), plan.next_due_s() if self._has_memory else None]
         if self._more and not plan.paused and plan.has_room and plan.wants():
@@ -407,7 +413,7 @@ class Lane:
         dues += self.flood.due_s(), self._opening_s, self._own.due_s()
         return min((due_s for due_s in dues if due_s is not None), default=None)
 
-    # --- Order --------------------------------------------------------------------------------------
+    # --- Ordering ---
 
     def _take_with_keys(
         self, pending: Sequence[Position], now_s: float, others: Sequence[Position] = ()
@@ -430,10 +436,10 @@ class Lane:
         try:
             return self.plan.rules.order.key(decode_message(stored))
         except MalformedMessageError:
-            return None  # it will be found undeliverable, on its own
+            return None  # its attempt will fail as undeliverable
 
     def _stored(self, position: Position) -> bytes | None:
-        """Return a stored message; None, having asked for help, if its bytes are damaged."""
+        """Return a stored message. If it is corrupt, request a repair and return None."""
         around, run = self._around, self._run
         is_stale = run is None or run.index <= around.ledger.released_index  # it may be relocated
         if run is None or is_stale or not run.first <= position <= run.last:
@@ -445,15 +451,15 @@ class Lane:
             return None
 
     def _bytes_of(self, place: Position) -> bytes | None:
-        """Return the stored message of a position, or of the letter that stands for one."""
+        """Return the stored message for a position or for a letter's pseudo-position."""
         if place > 0:
             return self._stored(place)
         return self._around.leadership.letter(letter_number(place))
 
     def _learn_held_keys(self, now_s: float) -> None:
-        """Learn which keys are held from before, once all those letters are there and can be read.
+        """Block the keys of existing letters, delaying delivery until all of them can be read.
 
-        What a lane before this one buried is among them, and becomes a letter when it is applied.
+        This includes letters that a previous pipeline proposed and that are not applied yet.
         """
         if now_s < self._read_from_s:
             return
@@ -467,7 +473,7 @@ class Lane:
             self.plan.begin_at(self._read_from_s, "cannot tell yet what its letters hold", now_s)
 
     def _holds(self, number: int) -> bool:
-        """Have a letter hold its key; False if its bytes are not here yet."""
+        """Block a letter's ordering key; return False if its payload is missing locally."""
         stored = self._around.leadership.letter(number)
         if stored is None:
             return False
@@ -476,7 +482,7 @@ class Lane:
         return True
 
     def head_before(self, position: Position) -> Position | None:
-        """Return the first message of its key if one waits for that; None if it waits for none."""
+        """Return the message with the same ordering key that blocks `position`, or None."""
         lines = self.plan.backlog.lines
         message = None if lines is None else self._message(position)
         if lines is None or message is None:
@@ -486,7 +492,7 @@ class Lane:
     # --- Letters ------------------------------------------------------------------------------------
 
     def _look_at_letters(self, now_s: float) -> None:
-        """Take letters that are to be attempted; let keys go whose letter is gone."""
+        """Queue the letters to be attempted, and unblock keys whose letters no longer exist."""
         ledger, plan = self._around.ledger, self.plan
         if self._keys_unknown:
             self._learn_held_keys(now_s)
@@ -509,9 +515,9 @@ class Lane:
             self._letters_s = now_s + LETTERS_EVERY_S
 
     def _open_letters(self, now_s: float) -> None:
-        """Learn the keys of the next letters, in their order, as far as these are at hand.
+        """Read the ordering keys of the next letters in sequence, while payloads are available.
 
-        One that does not come is not waited for longer than `LEASE_S`: it goes without a key.
+        A letter whose payload is still missing after `LEASE_S` proceeds without a key.
         """
         plan, self._opening_s = self.plan, None
         for _ in range(READ_MAX):
@@ -532,13 +538,13 @@ class Lane:
         self._opening_s = now_s
 
     def letters_came(self) -> bool:
-        """Look again, at the next turn, at letters whose bytes were not here; False if none is."""
+        """Recheck missing letter payloads in the next turn; return whether any are missing."""
         self._came += CAME_MAX
         self.stirred = True
         return bool(self._lacking)
 
     def _hasten_letters(self, now_s: float) -> None:
-        """Have letters attempted that may be here now, those first which were asked for first."""
+        """Make letters due whose payloads may have arrived, in the order they were requested."""
         if self._lacking:
             here = set(islice(self._lacking, self._came))
             for place in here:
@@ -549,7 +555,7 @@ class Lane:
     def _start_letter(self, attempt: Attempt, courier: Courier) -> None:
         around, number = self._around, attempt.letter
         letter = around.ledger.letters.get(number)
-        if letter is None or letter.target != self.consumer:  # letters are looked at now and then
+        if letter is None or letter.target != self.consumer:  # the last scan may be stale
             self._lacking.pop(attempt.position, None)
             self.plan.drop(attempt.position)
             return
@@ -561,10 +567,10 @@ class Lane:
         self._lacking.pop(attempt.position, None)
         self._send(attempt, courier, stored, letter.position, replay=letter.state == "replay")
 
-    # --- Own answers --------------------------------------------------------------------------------
+    # --- Waiting clients ---
 
     def puts_off(self, position: Position) -> bool:
-        """Return whether who waits for a message hears at once that its answer takes longer."""
+        """Return whether a message's waiter is told at once that the response is delayed."""
         is_put_off = self._own.puts_off(position)
         if self.plan.urgent:
             self._stir()
@@ -579,7 +585,7 @@ class Lane:
         self._stir()
 
     def _message(self, position: Position) -> Message | None:
-        """Return a message as far as it can be read now."""
+        """Return a decoded message, or None if it is corrupt or malformed."""
         stored = self._stored(position)
         try:
             return None if stored is None else decode_message(stored)
@@ -587,7 +593,7 @@ class Lane:
             return None
 
     def _once_asked(self, answer: Answer, position: Position) -> Answer | Deferred[Answer]:
-        """Put a refusal off that its producer may be about to ask for."""
+        """Delay handling a rejection while its producer may be about to request the response."""
         answers = self.plan.rules.answers
         is_refusal = is_rejection(answer, answers) or is_final(answer, answers)
         if is_refusal and outcome_of(answer, answers) is not Outcome.DELIVERED:
@@ -597,10 +603,10 @@ class Lane:
     # --- Attempts -----------------------------------------------------------------------------------
 
     def _is_settled_meanwhile(self, position: Position, *, again: bool) -> bool:
-        """Tell whether a message was settled after the plan took it; `again`, if it was attempted.
+        """Return whether a message was settled after it was queued; `again` marks a retry.
 
-        What was just taken is pending. What waited may have been settled by an operator, or by the
-        lane before this one, whose last outcomes were under way.
+        A newly queued message is pending. One that waited may have been settled by an operator, or
+        by the previous pipeline's last proposals.
         """
         plan, ledger = self.plan, self._around.ledger
         may_be = again or plan.rules.order.any or position <= plan.backlog.watermark
@@ -608,7 +614,7 @@ class Lane:
         return may_be and ledger.is_settled(self.consumer, position)
 
     def _start(self, attempt: Attempt, courier: Courier, now_s: float) -> None:
-        """Make an attempt, or put it off until damaged bytes of the log are mended."""
+        """Start an attempt, or postpone it until the corrupt log entry is repaired."""
         plan, position = self.plan, attempt.position
         if self._is_settled_meanwhile(position, again=attempt.number > 1):
             plan.drop(position)
@@ -618,7 +624,7 @@ class Lane:
             plan.postpone(position, now_s + MEND_S)
             return
         if attempt.number == 1 and (not plan.rules.order.any or plan.rules.order.by == "all"):
-            self._own.note_turn(position)  # else it may have waited for its own key alone
+            self._own.note_turn(position)  # else the delay may be specific to its key
         self._send(attempt, courier, stored, position)
 
     def _send(
@@ -636,13 +642,13 @@ class Lane:
         repeatable = self.plan.rules.idempotent or (
             self._is_original and message.method in _IDEMPOTENT_METHODS
         )
-        # Only of its own: of a letter the producer heard long ago.
+        # Letters are never awaited: their producers got a response long ago.
         awaited = headers[-1:] == self._mark and attempt.position > 0
         naming = Naming(
             self._around.ledger.ids.of(position), position, attempt.number, replay, awaited,
             repeatable, partial(self._body_is_slow, position) if awaited else None,
         )  # fmt: skip
-        # Who waits asks within moments: of a later attempt it is known whether anybody does.
+        # Waiters register quickly, so by the time of a retry the waiter table is reliable.
         awaited = awaited and (
             attempt.number == 1 or self._around.awaited.asks(self.consumer, position)
         )
@@ -671,11 +677,12 @@ class Lane:
         self, answer: Answer, position: Position, *, awaited: bool = False, own: bool = False,
         began: tuple[float, int] | None = None, marked: bool = False, repeatable: bool = True,
     ) -> None:  # fmt: skip
-        """Take an answer. Called once for each attempt, in the reactor.
+        """Process an attempt's result. Called once per attempt, in the reactor.
 
-        It is `awaited`, or its producer's `own`, whatever it says. The attempt `began` then, with a
-        message of that time, in microseconds since 1970, or 0. The message is `marked` if its
-        client was to wait for this consumer.
+        `awaited` means that a client waits for the result, and `own` that the producer gets the
+        response as its own, whatever the status. `marked` means that the client was to wait for
+        this consumer. `began` has the attempt's start time and the message's arrival time in
+        microseconds since 1970, or 0.
         """
         if self._closed:
             self._heard_late({position: answer}, {position} if awaited or own else set())
@@ -720,7 +727,7 @@ class Lane:
             around.awaited.delivered(self.consumer, position, ending, now_s)
         self.stirred = True
         rests = outcome is Outcome.DELIVERED and not self._more and plan.next_due_s() is None
-        log_s = self._reports.due_s() if rests else None  # there is nothing to do but tell the log
+        log_s = self._reports.due_s() if rests else None  # only the outcome remains to be proposed
         around.wake(0.0 if log_s is None else max(0.0, log_s - now_s))
 
     def _count(
@@ -750,7 +757,7 @@ class Lane:
         self, place: Position, answer: Answer, outcome: Outcome, now_s: float,
         began: tuple[float, int] | None,
     ) -> None:  # fmt: skip
-        """Keep how an attempt ended and how long it took, for who asks; a letter's under the message that it was."""
+        """Record an attempt's result and duration; for a letter, under its original message."""
         if isinstance(answer, Failed) and answer.kind is FailureKind.FENCED:
             return  # nothing was sent
         if began is not None:
@@ -768,13 +775,13 @@ class Lane:
         self._around.attempts.note(whose, position, tried)
 
     def _buries(self, count: int, now_s: float, answer: Answer) -> None:
-        """Count messages that died."""
+        """Count new dead letters and schedule their proposal."""
         self.counts.dead += count
         self.flood.died(count, now_s, in_words(answer))
         self._reports.heard(now_s)
 
     def _ended(self, state: State, position: Position, answer: Answer, now_s: float) -> None:
-        """Have who waits for a message told how it ended, soon: once the log has it."""
+        """Expedite the outcome's proposal; waiters get the response once it is committed."""
         self._around.awaited.ended(self.consumer, position, self._response(state, answer), now_s)
         self._reports.hurry(now_s)
 
@@ -791,7 +798,7 @@ class Lane:
         return gets_original_request(self.definition)
 
     def _broke(self, failure: Failure) -> None:
-        """End the node: the plan is not what the attempts are, which is never to be."""
+        """Stop the node: after an error in a result handler, the scheduler's state is inconsistent."""
         self._log.failure("an answer could not be taken", failure)
         self._around.fail(FatalError(f"delivery failed: {failure.getErrorMessage()}"))
 
@@ -802,7 +809,7 @@ class Lane:
     # --- Outcomes -------------------------------------------------------------------------------------
 
     def settle(self, now_s: float, *, at_once: bool = False) -> None:
-        """Propose outcomes, and what the next leader should know, if due or to go `at_once`."""
+        """Propose outcomes and retry state when they are due, or immediately if `at_once`."""
         self._reports.send(now_s, at_once=at_once)
         self.flood.look(now_s)
         self.lately.look(now_s, self.counts.delivered)
@@ -810,16 +817,16 @@ class Lane:
 
     @property
     def held_s(self) -> float:
-        """For how long the consumer has been held, 0 while it is not."""
+        """How long the circuit breaker has been open; 0 if it is closed."""
         hold = self.plan.hold
         return self._around.clock.seconds() - hold.since_s if hold.held else 0.0
 
     @property
     def no_room(self) -> str:
-        """Which bound leaves no room for its dead letters, for people."""
+        """A description of the limit that prevents storing more dead letters."""
         return self._reports.no_room
 
-    # --- Ends ---------------------------------------------------------------------------------------
+    # --- Shutdown ---
 
     def abandon_unrepeatable(self) -> None:
         """Abort the requests in flight if the consumer is not idempotent, so they become dead letters.
@@ -837,7 +844,7 @@ class Lane:
         self.close()
 
     def _heard_late(self, answers: Mapping[Position, Answer], awaited: Container[Position]) -> None:
-        """Have the log know of deliveries that ended after this lane, if it gave way to another one."""
+        """Propose deliveries that succeeded after this pipeline was replaced."""
         around, now_s = self._around, self._around.clock.seconds()
         rules, done = self.plan.rules.answers, []
         for position, answer in answers.items() if self._gives_way else ():
@@ -853,7 +860,7 @@ class Lane:
             around.leadership.propose(Conclude(self.consumer, tuple(letters)))
 
     def close(self, *, at_once: bool = False) -> None:
-        """End the lane. What is under way ends by itself, unheard, or is cut off `at_once`."""
+        """Close the pipeline. Attempts in flight finish unreported, or are aborted if `at_once`."""
         self._closed = True
         for courier in self._couriers:
             if at_once:
@@ -868,7 +875,10 @@ def _has_response(answer: Answer) -> bool:
 
 
 def _rules_of(definition: ConsumerDefinition) -> Rules:
-    """Return a definition's rules. An order that is none stands for all: no courier is made then."""
+    """Return a definition's scheduler settings.
+
+    An invalid order becomes ``all`` and gets no sender.
+    """
     try:
         return Rules.from_definition(definition)
     except ValueError:

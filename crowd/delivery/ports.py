@@ -1,6 +1,6 @@
-"""What delivery asks of others: small protocols, declared by who uses them.
+"""Interfaces that delivery needs from the ledger, the engine and the senders.
 
-Everything here runs in the reactor's thread.
+All calls are made in the reactor thread.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ if TYPE_CHECKING:
 
 
 class RunView(Protocol):
-    """Messages that are one behind the other in one entry."""
+    """A run of consecutive messages within one log entry."""
 
     @property
     def first(self) -> Position:
-        """The first one's position."""
+        """The first message's position."""
 
     @property
     def last(self) -> Position:
-        """The last one's position."""
+        """The last message's position."""
 
     @property
     def index(self) -> Index:
@@ -37,15 +37,15 @@ class RunView(Protocol):
 
     @property
     def offset(self) -> int:
-        """The first one's place in the entry, from 0."""
+        """The first message's zero-based offset in the entry."""
 
 
 class ConsumerView(Protocol):
-    """A consumer as the ledger knows it."""
+    """A consumer's state in the ledger."""
 
     @property
     def definition(self) -> ConsumerDefinition:
-        """How it is delivered to; another object once it was redefined."""
+        """The delivery settings. Redefining the consumer replaces this object."""
 
     @property
     def replay_of(self) -> str | None:
@@ -53,19 +53,19 @@ class ConsumerView(Protocol):
 
     @property
     def paused(self) -> bool:
-        """Whether an operator holds it."""
+        """Whether an operator has paused the consumer."""
 
     @property
     def backlog(self) -> int:
-        """How many of its messages are not settled."""
+        """Number of unsettled messages."""
 
     @property
     def passed(self) -> Passed:
-        """Through which position an operator last skipped: all up to it are settled."""
+        """The operator's most recent skip. All positions up to it are settled."""
 
     @property
     def news(self) -> int:
-        """Another number once something was applied that may concern it."""
+        """A counter that changes whenever an applied entry may affect the consumer."""
 
 
 class LetterView(Protocol):
@@ -73,11 +73,11 @@ class LetterView(Protocol):
 
     @property
     def consumer(self) -> ConsumerId:
-        """Whose message it was; another one may be to have it now."""
+        """The original consumer, which may differ from `target`."""
 
     @property
     def position(self) -> Position:
-        """The message's position, which names it."""
+        """The original message's position, which identifies it."""
 
     @property
     def state(self) -> str:
@@ -85,11 +85,11 @@ class LetterView(Protocol):
 
     @property
     def target(self) -> ConsumerId:
-        """Who is to have it, if it waits."""
+        """The consumer to deliver to, if the letter awaits delivery."""
 
 
 class LedgerView(Protocol):
-    """What the dispatcher reads of the ledger, and never changes."""
+    """The dispatcher's read-only view of the ledger."""
 
     ids: MessageIds
     applied_index: Index
@@ -116,34 +116,34 @@ class LedgerView(Protocol):
     def ended_as(
         self, consumer: ConsumerId, position: Position
     ) -> Literal["delivered", "rejected", "dead", "settled"] | None:
-        """Return how a message ended for a consumer, as far as that is kept; None if it did not."""
+        """Return a message's recorded final state for a consumer, or None if it is pending."""
 
     def settled_of(
         self, consumer: ConsumerId, positions: Collection[Position]
     ) -> Sequence[Position]:
-        """Return those of some positions, at least one, that are settled; all were pending once."""
+        """Return the settled positions among one or more that were previously pending."""
 
     def watermark(self, consumer: ConsumerId) -> Position:
-        """Return the position up to which, inclusive, nothing needs an attempt."""
+        """Return the position up to and including which all messages are settled."""
 
     def run(self, position: Position) -> RunView:
-        """Return where a message, and those beside it in its entry, are in the log."""
+        """Return the log location of the run of messages that contains `position`."""
 
     @property
     def letters(self) -> Mapping[int, LetterView]:
         """Every letter by its number."""
 
     def letters_due(self, consumer: ConsumerId, after: int, limit: int) -> Sequence[int]:
-        """Return the next letters that are to be attempted: above `after`, rising, to `limit`.
+        """Return up to `limit` numbers of letters to attempt, above `after` and ascending.
 
-        Those are its parked ones, and those replayed to it, whosever they were.
+        These are the consumer's parked letters, and any consumer's letters that are replayed to it.
         """
 
     def letters_of(self, consumer: ConsumerId, after: int, limit: int) -> Sequence[int]:
-        """Return the next letters of a consumer's messages, in whatever state, likewise."""
+        """Return up to `limit` of a consumer's letters in any state, above `after` and ascending."""
 
     def expired(self, log_time_us: int, limit: int) -> Sequence[int]:
-        """Return dead letters, rising, at most `limit`, that are past their age at a log time."""
+        """Return up to `limit` dead letters that have expired at `log_time_us`, ascending."""
 
     def is_letter(self, consumer: ConsumerId, position: Position) -> bool:
         """Return whether a consumer has a letter of this position, in whatever state."""
@@ -152,10 +152,10 @@ class LedgerView(Protocol):
         """Return whether the cluster may keep so many more letters, with words of so many bytes."""
 
     def dead_bytes(self, consumer: ConsumerId) -> int:
-        """Return how many bytes of a consumer's letters are kept."""
+        """Return the total size of a consumer's letters."""
 
     def remembered(self, consumer: ConsumerId) -> Remember | None:
-        """Return what a leader last said of its delivery to a consumer, if any did."""
+        """Return the consumer's most recently replicated retry state, if any."""
 
 
 class MemberFormats(Protocol):
@@ -166,64 +166,64 @@ class MemberFormats(Protocol):
 
 
 class Leadership(Protocol):
-    """What only a leader can do. The engine is one."""
+    """Leader-only operations, implemented by the engine."""
 
     @property
     def formats(self) -> MemberFormats:
         """The members' log formats."""
 
     def may_attempt(self) -> bool:
-        """Return whether this node surely leads right now; asked before every attempt."""
+        """Return whether this node holds the leader lease. Called before every attempt."""
 
     def messages(self, index: int) -> tuple[bytes, ...]:
-        """Return the stored messages of an accepted entry, in their order.
+        """Return the stored messages of an accepted entry, in order.
 
-        May read the disk. Raises DamagedEntryError if the bytes there are damaged.
+        May read from disk. Raises DamagedEntryError if the entry is corrupt.
         """
 
     def letter(self, number: int) -> bytes | None:
-        """Return a letter's stored message, or None if it is not here (yet)."""
+        """Return a letter's stored message, or None if it is missing on this node."""
 
     def log_time_us(self) -> int:
-        """Return the log's time now, in microseconds since 1970."""
+        """Return the current log time, in microseconds since 1970."""
 
     def damaged(self, error: DamagedEntryError) -> None:
-        """Have a damaged entry mended; it can be read once it is."""
+        """Request the repair of a corrupt entry, after which it can be read."""
 
     def proposed_index(self) -> Index:
-        """Return the index of the last command that was proposed; a ledger that is there knows it."""
+        """Return the log index of the most recently proposed command."""
 
     def propose(self, command: Command) -> bool:
-        """Append a command to the log; False if this node does not lead (any more).
+        """Append a command to the log; return False if this node is not the leader.
 
-        Nothing is durable when it returns. An appended command takes effect in the order of
-        proposals, or this node stops leading and the dispatcher is told.
+        The command is not durable on return. Either it is applied in proposal order, or this node
+        loses leadership and the dispatcher is notified.
         """
 
 
 class Courier(Protocol):
-    """Brings messages to one consumer."""
+    """Sends messages to one consumer."""
 
     def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
         """Make one attempt. The Deferred fires once, in bounded time, and never fails."""
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
-        """Make one attempt with many messages, at least one; the consumer takes batches.
+        """Make one attempt with a non-empty batch, for a consumer that receives batches.
 
-        The Deferred fires once, in bounded time, with an Answer for each message in their
-        order, and never fails. Where the request's answer is everyone's, it is the same object
-        (`outcome.is_shared`).
+        The Deferred fires once, in bounded time, with one Answer per message in order, and never
+        fails. If one response applies to the whole batch, all items are the same object
+        (`crowd.delivery.planning.outcome.is_shared`).
         """
 
     def close(self) -> None:
-        """Let attempts under way end, and start no more."""
+        """Let attempts in flight finish, and start no more."""
 
     def abort(self) -> None:
-        """End attempts under way at once."""
+        """Abort the attempts in flight."""
 
 
 class CourierFactory(Protocol):
-    """Makes the courier that fits a consumer's definition."""
+    """Creates the sender for a consumer's definition."""
 
     def __call__(self, definition: ConsumerDefinition) -> Courier:
-        """Return a courier; ValueError if the definition's address is none."""
+        """Return a sender; raise ValueError if the definition's address is invalid."""

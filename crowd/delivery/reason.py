@@ -1,7 +1,8 @@
-"""Why a message waits at the moment, and what to do about it: one sentence each.
+"""Explains why a pending message is waiting, with advice for the operator.
 
-Decides which of several reasons is told: the one that has to go first. Leaves what is wrong with a consumer
-as a whole to ``trouble``, and what is said of messages that ended to `crowd.admin.why`.
+If several reasons apply, the one that must be resolved first is reported.
+``crowd.delivery.trouble`` covers a consumer's overall health, and `crowd.admin.why` covers finished
+messages.
 """
 
 from __future__ import annotations
@@ -35,9 +36,10 @@ class WaitReason(msgspec.Struct, frozen=True):
 
 
 class SoughtMessage(NamedTuple):
-    """The message that is asked about, at `position`.
+    """The message to explain.
 
-    ``place`` is its position too, or what stands there for its letter; ``tried`` are its last attempts.
+    ``place`` equals ``position``, or is the pseudo-position of the message's letter. ``tried`` has
+    its recent attempts.
     """
 
     place: Position
@@ -46,7 +48,7 @@ class SoughtMessage(NamedTuple):
 
 
 def cause_of(answer: Answer, name: str) -> tuple[str, str]:
-    """Return what kind of failure an answer of consumer `name` is, and what to do about it."""
+    """Classify a failed attempt for consumer `name`; return the category and advice."""
     if not isinstance(answer, Answered):
         found = _OF_FAILURES.get(answer.kind, _FAILS)
     elif answer.status == 508:
@@ -112,15 +114,15 @@ _OF_FAILURES: Final = {
 def reason_of(
     lane: Lane, known: ConsumerView, sought: SoughtMessage, ids: MessageIds, now_s: float
 ) -> WaitReason:
-    """Return why a message that is not done waits in the lane of a consumer that is not paused.
+    """Return why a pending message waits for a consumer that is not paused.
 
-    `ids` is for other messages' ids. Costs some ten milliseconds for the longest lanes.
+    `ids` formats the ids of other messages. Takes about ten milliseconds for the longest queues.
     """
     return _of_consumer(lane, sought, now_s) or _of_message(lane, known, sought, ids, now_s)
 
 
 def _of_consumer(lane: Lane, sought: SoughtMessage, now_s: float) -> WaitReason | None:
-    """Return why nothing is attempted at all, or that this message is; None for neither."""
+    """Return a reason if the whole consumer is blocked or the message is in flight, else None."""
     plan, name = lane.plan, lane.definition.name
     if lane.is_broken:
         return WaitReason(
@@ -188,7 +190,7 @@ def _of_line(lane: Lane, head: Position, first: str) -> WaitReason:
 
 
 def _held(lane: Lane, now_s: float) -> tuple[str, float | None]:
-    """Return why nothing is attempted, "" for no reason, and for how long yet, if that is known."""
+    """Return why no attempt can start (or ""), and the remaining seconds if known."""
     held, until_s = lane.plan.held(now_s)
     return held, None if until_s is None else max(0.0, until_s - now_s)
 

@@ -1,11 +1,9 @@
-"""What a leader has the log know of one consumer's delivery.
+"""Proposes one consumer's delivery progress to the log.
 
-Decides when outcomes, dead messages, delivered letters and the state of what is tried go into
-the log, and how much of them at once. Leaves what they are to ``planning/plan``, and what they do to
-``crowd/ledger``.
-
-All of it is proposed, and may be lost with the leadership: then the next leader finds the same
-messages pending, and attempts them again (I4).
+Batches and paces the proposals for deliveries, new dead letters, delivered letters and retry state.
+``crowd.delivery.planning.plan`` produces them, and ``crowd.ledger`` applies them.
+Proposals can be lost in a leader change. The next leader then finds the same messages pending and
+attempts them again (I4).
 """
 
 from __future__ import annotations
@@ -39,36 +37,40 @@ if TYPE_CHECKING:
     from crowd.model.message import Position
 
 SETTLE_EVERY_S: Final = 0.1
-"""Outcomes wait this long for others: at most ten entries a second for each consumer, and a
-leader's death repeats no more than a tenth of a second's deliveries."""
+"""How long outcomes are batched: at most ten entries per second per consumer, and a leader crash
+repeats at most a tenth of a second of deliveries.
+"""
 
 UNBURIED_EVERY_S: Final = 1.0
 """How often a message that must not be repeated is offered to a full dead-letter queue again."""
 
 SETTLE_AT: Final = 500
-"""Outcomes that do not wait longer: about 5 000 deliveries a second make an entry each 0.1 s."""
+"""Number of outcomes that triggers an immediate proposal: one per 0.1 s at 5,000 deliveries per
+second.
+"""
 
 SETTLE_PROPOSED_MAX: Final = 8
-"""Proposals of one lane under way. While commits stand still, outcomes gather instead."""
+"""Maximum uncommitted proposals per pipeline. While commits stall, outcomes accumulate instead."""
 
 BURY_BYTES_MAX: Final = 512 << 10
-"""Bytes of messages in one `Bury`, half of what an entry usually holds; a larger message goes
-alone."""
+"""Maximum message bytes in one `Bury`: half of a typical entry. A larger message is proposed alone.
+"""
 
 PARKED_MAX: Final = 16
-"""Messages that make room in the window at once. Each may be in an entry that is to be read."""
+"""Maximum messages parked at once to free the window. Each may require reading a log entry."""
 
 REMEMBER_EVERY_S: Final = 1.0
-"""Between two reports of what waits: a leader's death forgets a second of failures at most."""
+"""Interval between proposals of retry state. A leader crash loses at most a second of failures."""
 
 
 BURIED_S: Final = 5.0
-"""A `Bury` without effect so long after it was proposed is proposed anew, if there is room: others
-may have taken its room meanwhile. Twice does no harm. A commit takes milliseconds."""
+"""A `Bury` that has had no effect after this long is proposed again, capacity permitting. Other
+letters may have used its capacity. Duplicates are harmless, and a commit takes milliseconds.
+"""
 
 
 class _UnderWay(NamedTuple):
-    """A `Bury` under way: the last position in it, what it adds, and when it was proposed."""
+    """An unconfirmed `Bury`: its last position, the capacity it uses, and when it was proposed."""
 
     position: Position
     letters: int
@@ -78,9 +80,10 @@ class _UnderWay(NamedTuple):
 
 
 class Reports:
-    """One lane's proposals. `stored` reads a position's message, or says None for later.
+    """Proposes the outcomes and retry state of one pipeline.
 
-    `last_failure` returns how the last attempt at a consumer's message failed, if that is kept.
+    `stored` reads a message, or returns None if it is temporarily unreadable. `last_failure`
+    returns a message's last failed result, if it is recorded.
     """
 
     def __init__(
@@ -107,10 +110,10 @@ class Reports:
         self._burials: list[_UnderWay] = []
         self.dead_bytes_max = 0
         self.no_room = ""
-        """Which bound leaves no room for the next letter, for people."""
+        """A description of the limit that prevents storing the next letter."""
 
     def heard(self, now_s: float, within_s: float = SETTLE_EVERY_S) -> None:
-        """Have an outcome proposed within `within_s`; others may come with it."""
+        """Schedule a proposal of the accumulated outcomes within `within_s`."""
         if self._due_s is None or self._due_s > now_s + within_s:
             self._due_s = now_s + within_s
 
@@ -128,7 +131,7 @@ class Reports:
         return self._is_urgent and is_idle and not self.rejections.awaits_format
 
     def due_s(self) -> float | None:
-        """Return when `send` has something to do, or None if only an event brings it."""
+        """Return when `send` is next due, or None if only an event requires it."""
         if self._may_hurry:
             return float("-inf")
         due_s = self._due_s
@@ -144,7 +147,7 @@ class Reports:
         return self._tell_s if due_s is None else min(due_s, self._tell_s)
 
     def send(self, now_s: float, *, at_once: bool = False) -> None:
-        """Propose what is due, enough of it, or to go `at_once`."""
+        """Propose outcomes and retry state when due, when a batch is full, or if `at_once`."""
         plan = self._plan
         plan.park(now_s, PARKED_MAX)
         if self._burials:
@@ -173,7 +176,7 @@ class Reports:
         return all(all_gone)
 
     def _propose(self, command: Command) -> bool:
-        """Propose a command; False if this node leads no more: the lane is closed soon."""
+        """Propose a command; return False if leadership was lost, which soon closes the pipeline."""
         return self._leadership.propose(command)
 
     def _settle(self) -> bool:
@@ -186,7 +189,7 @@ class Reports:
         return not plan.endings.delivered
 
     def _conclude(self, now_s: float) -> bool:
-        """Propose what became of letters; return whether none is left."""
+        """Propose the delivered letters; return whether none is left."""
         concluded = self._plan.endings.concluded[:LETTERS_MAX]
         if not concluded:
             return True
@@ -195,12 +198,13 @@ class Reports:
         self._plan.endings.conclude_proposed(len(concluded), now_s)
         return not self._plan.endings.concluded
 
-    # --- The dead -----------------------------------------------------------------------------------
+    # --- Dead letters ---
 
     def _bury(self, now_s: float) -> bool:
-        """Propose that dead messages become letters; return whether none is left to be tried.
+        """Propose turning failed messages into letters; return whether none is left.
 
-        What finds no room waits on: nothing is thrown away, and the others go on.
+        A message that exceeds the letter limits is set aside, never discarded, and the others
+        proceed.
         """
         plan = self._plan
         while plan.endings.dead and plan.endings.proposed < SETTLE_PROPOSED_MAX:
@@ -229,18 +233,18 @@ class Reports:
         return not plan.endings.dead
 
     def _waits(self, number: int) -> bool:
-        """Return whether a letter is there, and waits for this consumer."""
+        """Return whether a letter exists and targets this consumer."""
         letter = self._ledger.letters.get(number)
         return letter is not None and letter.target == self._consumer
 
     def _owner(self, dead: Dead) -> ConsumerId:
-        """Return whose message it is: a letter may have been replayed to another consumer."""
+        """Return the message's original consumer: a letter may be replayed to a different one."""
         if dead.position > 0:
             return self._consumer
         return self._ledger.letters[letter_number(dead.position)].consumer
 
     def _look_at_burials(self, now_s: float) -> None:
-        """Forget those that took effect; have one that took none for long be proposed again."""
+        """Drop the `Bury` proposals that took effect, and retry those older than `BURIED_S`."""
         plan, ledger = self._plan, self._ledger
         self._burials = [each for each in self._burials if plan.endings.buries(each.position)]
         if self._burials and self._burials[0].since_s + BURIED_S <= now_s:
@@ -252,9 +256,10 @@ class Reports:
             ]
 
     def _next_burials(self, now_s: float) -> list[Burial] | None:
-        """Return the next letters; None if the first one finds no room, which `no_room` tells.
+        """Return the letters for the next `Bury`.
 
-        None at all if its bytes cannot be read now.
+        Returns None and sets `no_room` if the first exceeds a limit, or an empty list if it is
+        unreadable.
         """
         ledger, under_way = self._ledger, self._burials
         kept_bytes = ledger.dead_bytes(self._consumer)
@@ -266,7 +271,7 @@ class Reports:
         for dead in map(self._answered, self._plan.endings.dead[:LETTERS_MAX]):
             is_letter = dead.position < 0
             if burials and is_letter:
-                break  # it goes alone: it may be another consumer's
+                break  # proposed alone: it may belong to another consumer
             stored = self._stored(dead.position)
             if stored is None:
                 break
@@ -280,7 +285,7 @@ class Reports:
                 self.no_room = "the cluster's letters are at their bound"
                 return burials or None
             if is_letter:
-                return [burial]  # its bytes are kept already
+                return [burial]  # its payload is already stored
             kept_bytes += len(stored)
             if kept_bytes > self.dead_bytes_max:
                 self.no_room = "its dead letters are at their bound"
@@ -289,7 +294,7 @@ class Reports:
         return burials
 
     def _answered(self, dead: Dead) -> Dead:
-        """Return it with its last answer, which a plan does not keep of a message that only makes room."""
+        """Add the last failure to a parked message, for which the scheduler does not keep it."""
         answer = (
             self._last_failure(self._consumer, dead.position) if dead.reason == "window" else None
         )
@@ -310,10 +315,10 @@ class Reports:
         )  # fmt: skip
 
     def _log_us(self, at_s: float, now_s: float) -> int:
-        """Return a time of the lane's clock as one of the log's."""
+        """Convert a time on the pipeline's clock to log time."""
         return max(0, self._leadership.log_time_us() + round((at_s - now_s) * 1e6))
 
-    # --- For the next leader ------------------------------------------------------------------------
+    # --- Retry state for the next leader ---
 
     def _remember(self, now_s: float) -> None:
         told, log_us = self._plan.remember(now_s), self._log_us(now_s, now_s)
@@ -338,7 +343,7 @@ class Reports:
                 )
             )
         trials.sort(key=lambda trial: (trial.position, trial.letter))
-        # Until when a consumer is held the next leader finds out by itself.
+        # The next leader determines for itself how long the breaker stays open.
         command = Remember(
             self._consumer, int(told.held), 0, round(told.aged_s * 1e6), tuple(trials)
         )
@@ -352,9 +357,9 @@ def _words_bytes(burial: Burial) -> int:
 
 
 def remembered_of(command: Remember | None, now_s: float, log_time_us: int) -> Remembered | None:
-    """Return what a leader before this one said, in times of this one's clock.
+    """Convert a previous leader's retry state to this node's clock.
 
-    `now_s` and `log_time_us` are the same moment.
+    `now_s` and `log_time_us` must denote the same instant.
     """
     if command is None:
         return None

@@ -1,9 +1,8 @@
-"""Where the secrets of signatures are read: files and the environment.
+"""Loads and periodically reloads secrets from files and environment variables.
 
-Decides when they are read again. A definition or a policy holds references only, ``file:/path``
-and ``env:NAME``; each node reads what they refer to by itself. Leaves what a secret may be to
-``forms.signing``, for what is sent, and to ``crowd/producers/door/signatures.py``, for what comes in; their
-invariant holds here too.
+Definitions and policies contain only references (``file:/path`` or ``env:NAME``), which each node
+resolves locally. ``crowd.delivery.forms.signing`` parses keys for outgoing requests, and
+``crowd.producers.door.signatures`` for incoming ones. Their invariant applies here too.
 """
 
 from __future__ import annotations
@@ -22,20 +21,20 @@ if TYPE_CHECKING:
 K = TypeVar("K")
 
 READ_EVERY_S: Final = 60.0
-"""A secret that was changed in its file signs a minute later, on every node, with no one told."""
+"""Reload interval: every node picks up a changed secret file within a minute, without a signal."""
 
 READ_AGAIN_S: Final = 1.0
-"""How soon one that could not be read is looked for again: as soon as a first retry comes."""
+"""Delay before an unreadable secret is read again, matching the delay of a first retry."""
 
 FILE_BYTES_MAX: Final = 4096
-"""Many times a secret's length: a larger file is another file."""
+"""Maximum size of a secret file. Secrets are far shorter, so a larger file is the wrong file."""
 
 
 class Keyring(Generic[K]):
-    """The keys of one consumer, or of one route, as fresh as `READ_EVERY_S`.
+    """The keys of one consumer or route, reloaded every `READ_EVERY_S`.
 
-    It reads in the reactor's thread: a few small files once a minute, which docs/ asks to be
-    on a local disk.
+    Reads block the reactor thread. They cover a few small files once a minute, which the
+    documentation requires to be on a local disk.
     """
 
     def __init__(
@@ -46,13 +45,12 @@ class Keyring(Generic[K]):
         parse: Callable[[Secret], K] = parse_key,  # type: ignore[assignment]  # K is a Key then
         tell: Callable[[SecretUnreadableError], None] = lambda _: None,
     ) -> None:
-        """Make a keyring that has read nothing yet. `seconds` is a monotonic clock.
+        """Create a keyring that reads on first use. `seconds` is a monotonic clock.
 
-        `parse` makes a key of a secret, or raises ValueError, which says nothing of its content.
-        `tell` hears each time that one could not be read: once in `READ_AGAIN_S` at most.
-
-        `variable` returns one of the environment. The environment itself is handed nowhere:
-        where it is shown, as a traceback may, every secret in it is.
+        `parse` turns a secret into a key, or raises a ValueError that does not reveal it. `tell` is
+        called for each failed read, at most once per `READ_AGAIN_S`. `variable` looks up one
+        environment variable. The whole environment is never passed, because a traceback could print
+        all of its secrets.
         """
         self._references = tuple(references)
         self._seconds = seconds
@@ -64,10 +62,10 @@ class Keyring(Generic[K]):
         self._read_at_s = float("-inf")
 
     def current(self) -> tuple[K, ...]:
-        """Return a key for each reference, in their order; none where there are none.
+        """Return one key per reference, in order.
 
-        Raises SecretUnreadableError if one cannot be read now. Older keys are then not used:
-        a secret that was taken away signs nothing more.
+        Raises SecretUnreadableError if any is unreadable. Previously loaded keys are not used then,
+        so a revoked secret stops signing.
         """
         if not self._references:
             return ()
@@ -95,7 +93,7 @@ class Keyring(Generic[K]):
 def read_key(
     reference: str, variable: Callable[[str], str | None], parse: Callable[[Secret], K]
 ) -> K:
-    """Return the key that `reference` leads to; raise SecretUnreadableError if there is none."""
+    """Resolve `reference` to a key; raise SecretUnreadableError on failure."""
     try:
         return parse(_read_secret(reference, variable))
     except OSError as error:
@@ -116,7 +114,7 @@ def _read_secret(reference: str, variable: Callable[[str], str | None]) -> Secre
 
 
 def _read_file(path: str) -> Secret:
-    # Without waiting, should it be a pipe that nobody writes to.
+    # Non-blocking, in case the path is a FIFO without a writer.
     opened = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         if not stat.S_ISREG(os.fstat(opened).st_mode):

@@ -1,8 +1,8 @@
-"""A replay's filter: which of the messages that its lane takes are not meant, and end without an attempt.
+"""Incremental body-text filter for replays.
 
-Decides how much is looked through in one turn. Leaves what a text in a message is to ``crowd/model/body_text``, and
-what follows to the plan. What is not meant is settled as if it had been delivered: it takes nothing of the replay's
-rate, and the next leader does not look at it again.
+Limits the searching done per turn; ``crowd.model.body_text`` does the matching. A message that does
+not match is settled as if delivered, without an attempt. It does not count against the replay's
+rate, and the next leader does not search it again.
 """
 
 from __future__ import annotations
@@ -19,29 +19,34 @@ if TYPE_CHECKING:
     from crowd.model.message import Position
 
 SIFTED_MAX: Final = 64
-"""Messages looked through in one turn, in half a millisecond for usual ones: producers and other lanes wait."""
+"""Maximum messages searched per turn: typically half a millisecond, while other work waits."""
 
 SIFTED_BYTES: Final = 256 << 10
-"""And of what size, as they are once decoded. A larger one is gone on with in the next turn."""
+"""Maximum decoded bytes searched per turn. The search of a larger message resumes in the next turn.
+"""
 
 SIFT_EVERY_S: Final = 0.002
-"""Between two turns, so that a long period with few messages that are meant leaves the leader most of its time."""
+"""Pause between turns, so that a long run of non-matching messages leaves the leader mostly free.
+"""
 
 
 class Sieve:
-    """Looks through messages for one lane, in the order of their positions."""
+    """Filters one pipeline's messages by body text, in position order."""
 
     def __init__(self, text: str, stored: Callable[[Position], bytes | None]) -> None:
-        """Let through whose body has `text`; `stored` reads a message, None if its bytes are damaged."""
+        """Match bodies that contain `text`.
+
+        `stored` reads a message, or returns None if it is corrupt.
+        """
         self._text = BodyText(text)
         self._stored = stored
         self._position = 0
         self._search: Generator[int, None, bool] | None = None
         self.is_damaged = False
-        """Whether it stopped last at a message that cannot be read now."""
+        """Whether the last call stopped at an unreadable message."""
 
     def sift(self, positions: Sequence[Position]) -> tuple[Sequence[Position], list[Position]]:
-        """Return the first of these as far as they were looked through, and which of those are not meant."""
+        """Return the prefix of `positions` that was searched, and its positions that do not match."""
         left, self.is_damaged = SIFTED_BYTES, False
         others: list[Position] = []
         for count, position in enumerate(positions[:SIFTED_MAX]):
@@ -67,6 +72,6 @@ class Sieve:
 def sieve_of(
     definition: ConsumerDefinition, stored: Callable[[Position], bytes | None]
 ) -> Sieve | None:
-    """Return a replay's sieve, or None for a consumer that gets all. It stays, however else that is redefined."""
+    """Return a replay's filter, or None if it has none. Redefinition does not change the filter."""
     text = options.REPLAY_TEXT.of(definition)
     return None if text is None else Sieve(text, stored)

@@ -1,7 +1,7 @@
-"""What is wrong with delivery to one consumer, in an operator's words: what, since when, and what to do.
+"""Consumer health conditions, each described with its duration and advice for the operator.
 
-Decides what counts as trouble, and how it is said: for ``/readyz``, the commands, the dashboard, and in the
-log with one line when it begins and one when it is over. Leaves what a lane does about it to others.
+The descriptions appear in ``/readyz``, the CLI and the dashboard. The log gets one line when a
+condition starts and one when it clears.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ KINDS: Final = {
     "no_room": "has room for its dead letters again",
     "stuck": "takes new messages again",
 }
-"""What may be wrong, and what is said when it is over: the consumer is held, many messages become dead
-letters, those have no room, or so much waits that nothing new is taken."""
+"""Each condition, with the text logged when it clears. In order: the circuit breaker is open, there
+is a burst of dead letters, dead letters are at their limit, and the queue is too full for new
+messages.
+"""
 
 
 def kinds_of(lane: Lane) -> frozenset[str]:
-    """Return which of `KINDS` there are. Costs a microsecond, as it is asked in every turn.
+    """Return the active conditions from `KINDS`. Called every turn, and takes a microsecond.
 
-    What holds a replay is told of its consumer, if that is so for new messages, too.
+    A replay's open breaker is omitted: its consumer reports the condition if new messages fail too.
     """
     plan = lane.plan
     if not (plan.hold.held or plan.aside or lane.flood.count or plan.is_stuck):
@@ -42,7 +44,7 @@ _NONE: Final[frozenset[str]] = frozenset()
 
 
 def sentence(kind: str, lane: Lane, now_s: float) -> str:
-    """Return what is said of one kind of trouble that there is."""
+    """Describe one active condition."""
     plan, name = lane.plan, lane.definition.name
     if kind == "held":
         why, next_s = plan.held(now_s)
@@ -67,32 +69,34 @@ def sentence(kind: str, lane: Lane, now_s: float) -> str:
 
 
 def cause_of_hold(lane: Lane) -> tuple[str, str]:
-    """Return a word for why a consumer is held, by its last answer, and what to do about it."""
+    """Return a keyword for why the circuit breaker is open, based on the last result, and advice."""
     last = lane.lately.last
-    if last is None:  # an earlier leader heard it
+    if last is None:  # it opened under an earlier leader
         return "held", "See that it runs, and that its url, certificate and passwords are right"
     return cause_of(last.answer, lane.definition.name)
 
 
 def troubles_of(lane: Lane, now_s: float) -> dict[str, str]:
-    """Return a sentence for each of `KINDS` that there is."""
+    """Return a description of each active condition, by kind."""
     there = kinds_of(lane)
     return {kind: sentence(kind, lane, now_s) for kind in KINDS if kind in there}
 
 
 HELD_TOLD_S: Final = 2.0
-"""An API that takes so many requests a second, and refuses the rest, is held and back every second: that is no news."""
+"""An open breaker is logged only after this long. A rate-limited API opens and closes it every
+second.
+"""
 
 
 class Herald:
-    """Says in the log once that a trouble began, and once that it is over."""
+    """Logs each health condition once when it starts and once when it clears."""
 
     def __init__(self, log: Logger) -> None:
         self._log = log
-        self._told: dict[str, float] = {}  # since when
+        self._told: dict[str, float] = {}  # start time of each logged condition
 
     def look(self, lane: Lane, now_s: float) -> None:
-        """Say what is new. To be called in every turn."""
+        """Log the conditions that changed. Call it every turn."""
         there = kinds_of(lane)
         if (
             "held" in there

@@ -1,1 +1,1 @@
-"""What an answer means, whose turn it is, and when it is tried again. Pure."""
+"""Delivery scheduling without I/O: response classification, ordering and retries."""

@@ -1,8 +1,8 @@
-"""What came of the last attempts, so that somebody may ask why a message does not arrive.
+"""Recent attempt history, used to explain why a message has not been delivered.
 
-Decides how many are kept, in the leader's memory alone: the next leader begins without them. Pure:
-time is an argument. Leaves to ``crowd/delivery/reason`` what follows from them. Failures and deliveries are
-kept apart, or a busy consumer's deliveries would drive out what another one refuses.
+The history is only in the leader's memory, so a new leader starts with none. Failures and
+deliveries are stored separately, or a busy consumer's deliveries would evict another's failures.
+``crowd.delivery.reason`` interprets the history.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId, Position
 
 FAILED_MAX: Final = 2_000
-"""Messages whose failures are kept, those that failed last: with all their attempts some 5 MB."""
+"""Most recently failed messages kept: about 5 MB with their attempts."""
 
 EACH_MAX: Final = 5
-"""Attempts kept of each of them. One that fails for a day does so in the same way for the most part."""
+"""Attempts kept per message. Repeated failures are mostly alike."""
 
 PIECE_BYTES_MAX: Final = 200
-"""Kept of what a consumer said: enough for the words of an error."""
+"""Response body bytes kept: enough for an error message."""
 
 DELIVERED_MAX: Final = 10_000
-"""Deliveries kept, some 2 MB: those of ten seconds at a thousand a second."""
+"""Deliveries kept: about 2 MB, or ten seconds at 1,000 per second."""
 
 ANSWERS_MAX: Final = 12
-"""Attempts of each consumer that are shown beside it, the last ones."""
+"""Recent attempts shown in each consumer's status."""
 
 SPAN_S: Final = 10.0
-"""Over this time, and at most twice as much, a consumer's speed is taken."""
+"""Throughput is averaged over one to two times this interval."""
 
 
 class Tried(msgspec.Struct, frozen=True, gc=False):
-    """How an attempt ended, when by the leader's clock, and whether the message was done with it."""
+    """An attempt's result, its end time on the leader's clock, and whether it succeeded."""
 
     at_s: float
     answer: Answer
@@ -47,14 +47,14 @@ class Tried(msgspec.Struct, frozen=True, gc=False):
 
 
 class Attempts:
-    """The last attempts of all consumers."""
+    """Recent attempts of all consumers."""
 
     def __init__(self) -> None:
         self._failed: OrderedDict[tuple[ConsumerId, Position], tuple[Tried, ...]] = OrderedDict()
         self._delivered: deque[tuple[ConsumerId, Position, Tried]] = deque(maxlen=DELIVERED_MAX)
 
     def note(self, consumer: ConsumerId, position: Position, tried: Tried) -> None:
-        """Keep how an attempt ended. On the hot path: a delivery costs half a microsecond."""
+        """Record an attempt. On the hot path: a delivery costs half a microsecond."""
         if tried.is_done:
             self._delivered.append((consumer, position, tried))
             return
@@ -65,12 +65,12 @@ class Attempts:
             self._failed.popitem(last=False)
 
     def last_failure(self, consumer: ConsumerId, position: Position) -> Answer | None:
-        """Return how a message's last attempt failed, if that is kept."""
+        """Return a message's most recent failure, if it is still recorded."""
         failed = self._failed.get((consumer, position))
         return None if failed is None else failed[-1].answer
 
     def at(self, position: Position) -> dict[ConsumerId, tuple[Tried, ...]]:
-        """Return what is kept of a message by consumer, the last attempt last. Costs a millisecond."""
+        """Return a message's attempts by consumer, oldest first. Takes about 1 ms."""
         found = {
             whose: tried for (whose, which), tried in self._failed.items() if which == position
         }
@@ -80,13 +80,13 @@ class Attempts:
         return found
 
     def clear(self) -> None:
-        """Forget all: this node leads no more."""
+        """Discard the history when this node loses leadership."""
         self._failed.clear()
         self._delivered.clear()
 
 
 def tried_of(answer: Answer, now_s: float, *, is_done: bool) -> Tried:
-    """Return what is kept of an attempt that ended now: of a long answer its beginning."""
+    """Return the record of an attempt that just ended, with the response body truncated."""
     if isinstance(answer, Answered) and (
         answer.whole is not None or len(answer.piece) > PIECE_BYTES_MAX
     ):
@@ -95,9 +95,9 @@ def tried_of(answer: Answer, now_s: float, *, is_done: bool) -> Tried:
 
 
 class Lately:
-    """What one consumer did of late: how the last attempts ended, and how many messages it takes.
+    """One consumer's recent attempts and throughput.
 
-    The speed is told by the count of deliveries at two moments.
+    Throughput is computed from two samples of the delivery count.
     """
 
     def __init__(self, now_s: float) -> None:
@@ -107,17 +107,17 @@ class Lately:
 
     @property
     def last(self) -> Tried | None:
-        """How the last attempt ended."""
+        """The most recent attempt."""
         return self.tried[-1] if self.tried else None
 
     def look(self, now_s: float, delivered: int) -> None:
-        """Take the count now and then; to be called in every turn."""
+        """Sample the delivery count if a sample is due. Call on every dispatcher run."""
         since_s = now_s - self._newer[0]
         if since_s >= SPAN_S:
             now = (now_s, delivered)
             self._older, self._newer = now if since_s >= 2 * SPAN_S else self._newer, now
 
     def per_s(self, now_s: float, delivered: int) -> float:
-        """Return how many messages it takes in a second now."""
+        """Return the current throughput in messages per second."""
         at_s, before = self._older
         return round((delivered - before) / max(1.0, now_s - at_s), 1)

@@ -1,14 +1,14 @@
-"""One consumer's messages that wait to be attempted, and whose turn it is.
+"""Queue of one consumer's pending messages.
 
-Decides which message comes next of those that were taken from the ledger: new ones, those that
-failed and are due again, those behind another one of their key, and letters. Pure. Leaves to
-``plan`` whether anything is attempted at all, and what an answer means.
+Selects the next message among new messages, retries that are due, and dead letters, in order per
+key. `Plan` decides whether an attempt may start and interprets its result.
 
-A position is in exactly one place here, or with ``plan``: in line behind another one of its key,
-*fresh*, *leapt* over by a probe, or *waiting* for its next attempt. A letter is in one of its own.
+Each loaded position is either with `Plan` or in exactly one place here: queued behind an earlier
+message of its key, `fresh`, `leapt` (skipped by a probe), or `waiting` for a retry. Letters have
+their own queue.
 
-Invariant: cursor - watermark <= WINDOW, and positions in lines are at most LINES_MAX, so what is
-held here is bounded whatever the backlog.
+Invariant: cursor - watermark <= WINDOW, and the key queues hold at most LINES_MAX positions, so
+memory use is limited however large the backlog is.
 """
 
 from __future__ import annotations
@@ -33,111 +33,115 @@ if TYPE_CHECKING:
     from crowd.delivery.planning.order import Order
 
 WINDOW: Final = 1_000_000
-"""How far the cursor runs ahead of the watermark: one message that fails pins it, and all behind it
-are read anew by the next leader."""
+"""Maximum distance from watermark to cursor. One failing message pins the watermark, and a new
+leader rereads everything after it.
+"""
 
 WAITING_MAX: Final = 100_000
-"""Messages that failed and wait, about 25 MB. With more of them none is taken that is new."""
+"""Maximum messages awaiting a retry, about 25 MB. At the limit no new message is loaded."""
 
 PARK_AT: Final = 100_000
-"""From so many positions behind the first that waits on, the oldest that wait become letters, where
-there is no order: so that the log can be cut (docs/internals/delivery.md)."""
+"""Distance from the watermark beyond which an unordered consumer's oldest retries are parked as
+letters, so that the log can be compacted (docs/internals/delivery.md).
+"""
 
 FRESH_MAX: Final = 256
-"""Positions asked of the ledger at once: many attempts to one question, few to remember."""
+"""Positions per ledger query: enough to amortize the query, few enough to keep in memory."""
 
 LEAPT_MAX: Final = 100_000
-"""Messages that probes leap over, about 4 MB. Behind so many that are refused in a row the next are tried one by one."""
+"""Maximum messages skipped by probes, about 4 MB. Beyond it, probes advance one by one."""
 
 RECENT_MAX: Final = 8_192
-"""How far back a waiting client's message is looked for: twice as many as can wait."""
+"""How far back to search for a waiting client's message: twice the limit on waiting clients."""
 
 LINES_MAX: Final = 500_000
-"""Positions in lines: how far is looked behind keys that fail for others. Some 20 MB at the worst."""
+"""Maximum positions in key queues (about 20 MB): limits the lookahead past failing keys."""
 
 READ_MAX: Final = 64
-"""Positions asked for at once whose messages must be read to know their keys: about half a
-millisecond for usual ones."""
+"""Positions per query if messages must be read for their keys: typically about 0.5 ms."""
 
 _BEFORE_S: Final = 1e-3
-"""By how much a letter that goes first is due before the others."""
+"""How much earlier than the other letters a prioritized letter is due."""
 
 RECALLED_S: Final = -1.0
-"""When those are due that go first: before any time of the clock, and so in the order of positions."""
+"""Due time of prioritized retries. It precedes any clock time, so they sort by position."""
 
 RECALL_MAX: Final = 10_000
-"""Messages recalled at once, in some milliseconds. In an outage one a second fails: there are more only
-where many messages are refused for reasons of their own."""
+"""Retries prioritized at once, in a few milliseconds. An outage fails one message per second, so
+this is exceeded only when many messages are rejected individually.
+"""
 
 LETTERS_MAX: Final = 10_000
-"""Letters taken to be attempted, about 2 MB; the rest wait in the ledger."""
+"""Maximum letters loaded for delivery, about 2 MB; the rest stay in the ledger."""
 
 LEARNT_MAX: Final = 500
-"""Letters of which it is learnt at once where their messages stood, in some milliseconds."""
+"""Letters whose original positions are looked up per call, in a few milliseconds."""
 
 LETTER_EVERY: Final = 8
-"""While messages are due, one attempt at most in so many, and one, is a letter's."""
+"""While messages are due, letters get at most one in `LETTER_EVERY` + 1 attempts."""
 
 REFUSED_AGAIN: Final = 2
-"""From so many failures of its own on a message is likely to be refused once more, and ..."""
+"""Message-specific failures after which a message is treated as a poison message."""
 
 REFUSED_LATER_S: Final = 1.0
-"""... comes so much later while new ones wait, but for one attempt in `LETTER_EVERY` and one. So what is
-refused takes a ninth of a busy consumer's time at most."""
+"""Extra delay for a poison message while new messages wait, except for one in `LETTER_EVERY` + 1
+attempts. Poison messages thus get at most a ninth of a busy consumer's attempts.
+"""
 
 LATER_MAX: Final = 64
-"""Messages put off at once, in some microseconds each."""
+"""Poison messages deferred per call, at a few microseconds each."""
 
 PARK_SPAN: Final = 10_000
-"""Those that wait among so many at its beginning make room at once."""
+"""Only retries within this many positions of the watermark are parked."""
 
 REMEMBERED_MAX: Final = 2_000
-"""Waiting messages in one report, about 60 KB each second at the worst. Of more, the oldest
-among `REMEMBERED_LOOK`; the next leader attempts the others as if they were new."""
+"""Maximum retry states per report: at worst about 60 KB per second. The oldest are chosen, and the
+next leader treats the other messages as new.
+"""
 
 REMEMBERED_LOOK: Final = 10_000
-"""How many are looked at for that, so that it takes a few milliseconds at most."""
+"""Retries examined for one report, which limits it to a few milliseconds."""
 
 assert REMEMBERED_MAX <= TRIALS_MAX
 
 
 class Backlog:
-    """What was taken of one consumer's backlog and is not under way."""
+    """One consumer's messages that are loaded from the ledger and not in flight."""
 
     def __init__(self, order: Order, watermark: Position, known: Iterable[Trial] = ()) -> None:
-        """Begin behind `watermark`; `known` are trials of which an earlier leader told."""
+        """Start after `watermark`, with the retry states `known` from an earlier leader."""
         self.cursor = watermark
         self.watermark = watermark
         self.lines = Lines() if order.any else None
         self.fresh: deque[Position] = deque()
         self.leapt: deque[Position] = deque()
-        """Not tried yet, as probes leapt over them; all before those that are fresh."""
+        """Unattempted messages that probes skipped. All precede those in `fresh`."""
         self.refused_to = watermark
-        """The last message that tried in vain whether the consumer is back."""
+        """The highest position that failed as a probe."""
         self.waiting: list[Trial] = []  # a heap
         self.letters: list[Trial] = []  # a heap
         self.letters_known: set[int] = set()
         self.letter_lines = LetterLines() if order.any else None
         self.holding: set[Position] = set()
-        """Dead messages in lines that hold their keys, at a head or behind another one."""
-        # Asked for in whole portions: one place that is free is not worth a question.
+        """Dead-lettered messages that block their keys, anywhere in a key queue."""
+        # Load in full portions: a single free slot is not worth a query.
         self._portion = READ_MAX if order.reads else FRESH_MAX
-        self._known = {trial.position: trial for trial in known}  # not taken yet
+        self._known = {trial.position: trial for trial in known}  # not loaded yet
         self._beyond = watermark  # the next pending position, if it was found past the window
         self._fresh_went = False
-        self._in_turns = False  # whether those leapt over take turns with new ones
+        self._in_turns = False  # whether `leapt` alternates with new messages
         self._since_letter = 0
         self._since_refused = 0
         self.passed = Passed()
-        """What an operator had the consumer give up: what comes back of it is let go of."""
+        """Positions that an operator skipped. They are dropped if they return to the queue."""
 
-    # --- Taking -----------------------------------------------------------------------------------
+    # --- Loading ----------------------------------------------------------------------------------
 
     def wants(self, leap: int = 0, through: int = 0) -> int:
-        """Return how many pending positions to ask for behind the cursor; 0 for none now.
+        """Return how many pending positions to load after the cursor; 0 for none.
 
-        While the consumer is held, new messages are wanted for a probe's `leap` alone. Those up to
-        position `through` are wanted in any case.
+        With the breaker open, only the next probe's `leap` is loaded. Positions up to `through` are
+        loaded even if new messages are already queued.
         """
         if through > self.cursor:
             leap = 0
@@ -149,36 +153,36 @@ class Backlog:
 
     @property
     def full_of(self) -> str:
-        """What there is so much of that no new message is taken, in words; "" while one can be."""
+        """A description of the limit that prevents loading more messages, or ""."""
         if len(self.waiting) >= WAITING_MAX:
             return f"{WAITING_MAX} messages that failed"
         if self.lines is not None and len(self.lines) + self._portion > LINES_MAX:
             return f"{LINES_MAX} messages behind others of their key"
-        # Between the cursor and the window's end there may be positions, none of which is pending.
+        # The window may have positions left after the cursor, but no pending ones.
         if max(self.cursor + 1, self._beyond) > self.watermark + WINDOW:
             return f"{WINDOW} messages behind the first that is not done"
         return ""
 
     @property
     def is_crowded(self) -> bool:
-        """Whether messages that wait have the log keep many others, and no order forbids to park them."""
+        """Whether retries pin too much of the log, and no ordering prevents parking them."""
         behind = max(self.cursor + 1, self._beyond) - self.watermark
         held_up = behind > PARK_AT and not self.leapt
         return held_up and bool(self.waiting) and self.lines is None
 
     @property
     def has_new(self) -> bool:
-        """Whether a message is here that was not tried yet."""
+        """Whether any queued message has not been attempted yet."""
         return bool(self.fresh or self.leapt)
 
     def take(
         self, positions: Iterable[Position], keys: Sequence[bytes | None] = (),
         others: Collection[Position] = (),
     ) -> None:  # fmt: skip
-        """Take pending positions, rising, all above the cursor; those past the window stay.
+        """Load ascending pending positions above the cursor, up to the end of the window.
 
-        `keys` are theirs if the order reads messages to know them. `others` of them are not to be attempted:
-        the cursor passes them.
+        `keys` are their ordering keys, if the order needs them. The cursor passes the positions in
+        `others` without queueing them.
         """
         for number, position in enumerate(positions):
             assert position > self.cursor, "a position is taken once"
@@ -192,7 +196,7 @@ class Backlog:
                 self._ready(position)
 
     def _ready(self, position: Position) -> None:
-        """Have a position attempted; when it was attempted before, at its time."""
+        """Queue a position as new, or as a retry if it has an inherited retry state."""
         known = self._known.pop(position, None) if self._known else None
         if known is not None:
             heappush(self.waiting, known)
@@ -200,7 +204,7 @@ class Backlog:
             self.fresh.append(position)
 
     def leave(self, positions: Iterable[Position]) -> None:
-        """Let those behind these in line come forward: messages behind messages, letters behind letters."""
+        """Remove messages or letters from their key queues, and queue their successors."""
         if self.lines is not None:
             for position in positions:
                 if position < 0:
@@ -219,9 +223,9 @@ class Backlog:
                 return
 
     def pass_over(self, passed: Passed) -> None:
-        """Let go of all messages that an operator had the consumer give up. Letters stay.
+        """Drop all messages that an operator skipped. Letters are not affected.
 
-        Costs some milliseconds for the most that may be held.
+        Takes a few milliseconds when the queues are full.
         """
         self.passed = passed
         if self.lines is not None:
@@ -240,11 +244,11 @@ class Backlog:
         self, numbers: Iterable[int], now_s: float, in_flight: Container[Position],
         position_of: Callable[[int], Position],
     ) -> bool:  # fmt: skip
-        """Take letters that are to be attempted, which are all that there are, at once.
+        """Synchronize with `numbers`, the ascending list of all letters to be attempted.
 
-        `numbers` rise. Those taken before stay as they are; those gone are forgotten. Where there is an
-        order, `position_of` says where a letter's message stood; it is asked once for each. Return whether
-        all were taken: else the others want another call soon, and none is attempted before.
+        Loaded letters keep their state, and letters no longer listed are dropped. For an ordered
+        consumer, `position_of` is called once per letter for its original position. Return whether
+        loading is complete. If not, call again soon: no new letter is attempted until then.
         """
         there = set(islice(numbers, LETTERS_MAX))
         gone = self.letters_known - there
@@ -262,7 +266,7 @@ class Backlog:
         for number in new:
             position = letter_place(number)
             if position in in_flight:
-                continue  # it was gone and is there again: another time
+                continue  # removed and added again while in flight: load it later
             self.letters_known.add(number)
             trial = self._known.pop(position, None)
             trial = trial or Trial(now_s, position, 0, 0, now_s, 0.0)
@@ -273,19 +277,18 @@ class Backlog:
         return self.letter_lines is None or self.letter_lines.is_whole
 
     def open_letter(self, key: bytes | None) -> None:
-        """Have the next letter, whose key this is, attempted once it is the first of its key."""
+        """Set the next letter's key. The letter is queued once it is first for that key."""
         assert self.letter_lines is not None
         first = self.letter_lines.open(key)
         if first is not None:
             heappush(self.letters, first)
 
-    # --- Turns ------------------------------------------------------------------------------------
+    # --- Selection --------------------------------------------------------------------------------
 
     def choose(self, now_s: float, aged_s: float) -> Trial | None:
-        """Return the next message, which is in no place any more, or None if none is due.
+        """Remove and return the next due message, or None.
 
-        New messages and those that failed take turns, so that neither starves the other; a
-        letter has its turn now and then.
+        New messages and retries alternate so that neither starves. Letters get an occasional turn.
         """
         if self.is_recalled:
             return self._next_old(now_s, aged_s)
@@ -304,14 +307,14 @@ class Backlog:
         return None
 
     def _next_old(self, now_s: float, aged_s: float) -> Trial:
-        """Return the first that is due again, or that was leapt over, whichever came earlier."""
+        """Pop the first due retry or probe-skipped message, whichever is older."""
         due = _is_due(self.waiting, now_s)
         if not self.leapt or (due and self.waiting[0].position < self.leapt[0]):
             return heappop(self.waiting)
         return Trial(now_s, self.leapt.popleft(), 0, 0, now_s, aged_s)
 
     def _put_off_refused(self, now_s: float) -> None:
-        """Have what is refused again and again make way while new messages wait, but for a few turns."""
+        """Defer poison messages while new messages wait, except for an occasional turn."""
         if not self.fresh:
             return
         self._since_refused += 1
@@ -341,9 +344,9 @@ class Backlog:
         return self._next_letter(now_s, aged_s)
 
     def choose_ahead(self, now_s: float, aged_s: float, leap: int, tried: Position) -> Trial | None:
-        """Return the second probe of a round whose first one was `tried`; None if there is none.
+        """Return the second probe of a round whose first was `tried`, or None.
 
-        It is the `leap`-th new message, or else the failed message that has been due longest.
+        It is the `leap`-th new message, or else the retry that has been due longest.
         """
         if self.has_new:
             if len(self.leapt) < LEAPT_MAX:
@@ -359,7 +362,7 @@ class Backlog:
         return trial
 
     def take_new(self, position: Position) -> bool:
-        """Remove a recently taken message from those not tried yet; return whether it was there."""
+        """Remove a recently loaded, unattempted message; return whether it was found."""
         for queue in (self.fresh, self.leapt):
             for back, found in enumerate(islice(reversed(queue), RECENT_MAX), 1):
                 if found == position:
@@ -368,9 +371,9 @@ class Backlog:
         return False
 
     def probe_due_s(self, new_s: float, until_s: float) -> float | None:
-        """Return when `choose_oldest` has something, None for never.
+        """Return when `choose_oldest` will have a probe, or None for never.
 
-        That is `new_s` if a message was not tried yet, and otherwise `until_s` at the earliest.
+        This is `new_s` if there is an unattempted message, and otherwise `until_s` or later.
         """
         if self.has_new:
             return new_s
@@ -378,11 +381,10 @@ class Backlog:
         return min((max(until_s, heap[0].not_before_s) for heap in heaps if heap), default=None)
 
     def choose_messages(self, now_s: float, aged_s: float, *, turn: bool) -> Iterator[Trial]:
-        """Yield the next messages as `choose` returns them, no letter.
+        """Yield due messages for a batch, without letters.
 
-        Each is in its place until it is asked for. New messages and those that failed change at a
-        `turn` only, and when there is none of a kind: those of one batch are of one kind, as far as
-        there are enough.
+        Each stays queued until it is yielded. The source switches between new messages and retries
+        only when `turn` is true or one source is empty, so batches mix them as little as possible.
         """
         if turn:
             self._since_letter += 1
@@ -398,7 +400,7 @@ class Backlog:
                 return
 
     def choose_letter(self, now_s: float, aged_s: float) -> Trial | None:
-        """Return the next letter if one is due and it has its turn among the batches, or None."""
+        """Return the next letter if it is due and has its turn between batches, or None."""
         if not _is_due(self.letters, now_s):
             return None
         if self._since_letter < LETTER_EVERY and self.message_due_s() <= now_s:
@@ -406,35 +408,35 @@ class Backlog:
         return self._next_letter(now_s, aged_s)
 
     def _next_letter(self, now_s: float, aged_s: float) -> Trial:
-        """Take the first letter; it ages from its first attempt on, not while it waits here."""
+        """Pop the first letter. Its age counts from its first attempt, not from loading."""
         self._since_letter = 0
         trial = heappop(self.letters)
         return trial if trial.attempts else replace(trial, first_s=now_s, aged_s=aged_s)
 
     def key_of(self, position: Position) -> bytes | None:
-        """Return the key of a message or a letter that is the first of its kind there, if it has one."""
+        """Return the key of a message or letter at the head of a key queue, or None."""
         lines = self.letter_lines if position < 0 else self.lines
         return None if lines is None else lines.key_of(position)
 
     def prefer_letter(self) -> None:
-        """Have a letter go next, as soon as one is due."""
+        """Give the next turn to a letter, as soon as one is due."""
         self._since_letter = LETTER_EVERY
 
     def due_s(self) -> float | None:
-        """Return when `choose` has something; a time that is past means now, None never."""
+        """Return when `choose` will have a result: a past time for now, None for never."""
         due_s = self.message_due_s()
         if self.letters:
             due_s = min(due_s, self.letters[0].due_s)
         return None if due_s == math.inf else due_s
 
     def message_due_s(self) -> float:
-        """Return when `choose_messages` has something; infinity for never."""
+        """Return when `choose_messages` will have a result; infinity for never."""
         if self.has_new:
             return -math.inf
         return self.waiting[0].due_s if self.waiting else math.inf
 
     def put_back(self, trials: Sequence[Trial]) -> None:
-        """Have messages that were chosen, in this order, and not sent, be chosen again."""
+        """Requeue messages that were chosen in this order but not sent."""
         self.leave(trial.position for trial in trials if trial.position in self.passed)
         left = [trial for trial in trials if trial.position not in self.passed]
         new = [trial.position for trial in left if not trial.attempts]
@@ -445,7 +447,7 @@ class Backlog:
                 heappush(self.waiting, trial)
 
     def wait(self, trial: Trial) -> None:
-        """Have a message wait for its next attempt; what was skipped, or is gone, is forgotten."""
+        """Queue a retry, unless the message was skipped or the letter no longer exists."""
         if trial.position > 0 and trial.position not in self.passed:
             heappush(self.waiting, trial)
         elif trial.position > 0:
@@ -456,9 +458,9 @@ class Backlog:
             self.leave((trial.position,))
 
     def hasten(self, places: Container[Position], now_s: float) -> None:
-        """Have the letters at these places attempted now: what they waited for is here.
+        """Move the letters at `places` to the front, now that their payloads are available.
 
-        Before all others, so that it is still here by then.
+        They go first so that the payloads are still available when they are attempted.
         """
         first_s = min([now_s, *(trial.due_s for trial in self.letters)]) - _BEFORE_S
         self.letters = [
@@ -470,15 +472,15 @@ class Backlog:
         heapify(self.letters)
 
     def recall(self, now_s: float, *, in_turns: bool) -> None:
-        """Have those that wait go before all others, in their order: what they waited for has happened.
+        """Put retries before all other messages, in log order, after the consumer recovers.
 
-        Or `in_turns` with new ones, if that was in vain the last time. But for those that the consumer asked to come
-        later, for more than `RECALL_MAX`, and for what it refused while it took others: ten of those in a row would
-        hold it again, after each new message that it takes.
+        With `in_turns`, used if the last recovery made no progress, they alternate with new
+        messages instead. Exempt are retries under a Retry-After, those beyond `RECALL_MAX`, and
+        poison messages: ten of those in a row would reopen the breaker after every delivery.
         """
         self._in_turns = in_turns
         while in_turns and self.leapt and self.leapt[-1] > self.refused_to:
-            self.fresh.appendleft(self.leapt.pop())  # what is refused ends somewhere among them
+            self.fresh.appendleft(self.leapt.pop())  # the rejected run ends among these
         due_s = now_s if in_turns else RECALLED_S
         self.waiting[:RECALL_MAX] = [
             trial
@@ -490,13 +492,13 @@ class Backlog:
 
     @property
     def is_recalled(self) -> bool:
-        """Whether what waited for a consumer that is back goes before all others."""
+        """Whether messages delayed by an outage currently go before all others."""
         if self.leapt and not self._in_turns:
             return True
         return bool(self.waiting) and self.waiting[0].due_s <= RECALLED_S
 
     def take_away(self, most: int) -> list[Trial]:
-        """Take away the oldest that wait, at most `most`, of the window's lowest tenth."""
+        """Remove up to `most` of the oldest retries within `PARK_SPAN` of the watermark."""
         limit = self.watermark + PARK_SPAN
         low = nsmallest(
             most, (t for t in self.waiting if t.position <= limit), key=lambda t: t.position
@@ -507,14 +509,14 @@ class Backlog:
         return low
 
     def trials(self) -> Iterator[Trial]:
-        """Yield all that is kept of messages and letters that wait here and were attempted, or are letters."""
+        """Yield the retry states of all queued letters and previously attempted messages."""
         in_line = () if self.letter_lines is None else self.letter_lines.trials()
         yield from chain(self.waiting, self.letters, in_line, self._known.values())
 
     # --- For the next leader ----------------------------------------------------------------------
 
     def tried(self, in_flight: Iterable[Trial]) -> tuple[Trial, ...]:
-        """Return the messages that were attempted, `in_flight` among them, the oldest first."""
+        """Return the retry states of attempted messages, including `in_flight`, oldest first."""
         in_line = () if self.letter_lines is None else self.letter_lines.trials()
         seen = chain(
             in_flight, self.waiting[:REMEMBERED_LOOK], self.letters, in_line, self._known.values()

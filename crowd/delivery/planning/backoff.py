@@ -1,11 +1,10 @@
-"""How long a message waits before its next attempt, and when it has been tried for long enough.
+"""Retry backoff, and limits on a message's attempts and age.
 
-Decides exponential backoff with jitter: of each wait a share is drawn evenly by chance, all of
-it by default, so that messages that failed together do not come back together (M. Brooker,
-"Exponential Backoff and Jitter", AWS Architecture Blog, 2015); or a schedule of waits. Decides
-after which attempt, or at which age, a message is dead. Pure: the random number is an argument.
+Delays grow exponentially or follow a fixed schedule. A fraction of each delay (by default all of
+it) is uniformly random, so that messages that failed together are not retried together (M. Brooker,
+"Exponential Backoff and Jitter", AWS Architecture Blog, 2015).
 
-A message ages only while its consumer is not held; `AnsweringClock` says how long that was.
+A message ages only while the circuit breaker is closed; `AnsweringClock` measures that time.
 """
 
 from __future__ import annotations
@@ -19,18 +18,18 @@ if TYPE_CHECKING:
     from crowd.model.definition import Retry
 
 FOR_US: Final = 86_400_000_000
-"""`retry.for` where nobody said it: the log cannot tell."""
+"""The default of `retry.for`. The log does not record whether it was set explicitly."""
 
 Spent: TypeAlias = Literal["attempts", "age"]
 
 
 class Backoff(msgspec.Struct, frozen=True, gc=False):
-    """``first_s`` is the first ceiling, multiplied by ``factor`` each time, up to ``most_s``.
+    """A retry policy: the delay ceiling grows from `first_s` by `factor` up to `most_s`.
 
-    ``first_s`` is 0 or at least a microsecond, the unit that definitions count in. ``jitter``
-    is the share of a wait that is drawn by chance. A ``schedule_s`` names the ceilings instead.
-    ``attempts_max`` is 0 for any number. ``asked_most_s`` caps a consumer's Retry-After.
-    ``is_bounded``: somebody said how often, or for how long, a message is tried.
+    `first_s` is 0 or at least a microsecond, the unit of definitions. `jitter` is the random
+    fraction of a delay. `schedule_s`, if set, lists the ceilings instead. `attempts_max` is 0 for
+    unlimited. `asked_most_s` caps Retry-After. `is_bounded` means that the operator configured an
+    attempt or age limit.
     """
 
     first_s: float
@@ -45,11 +44,11 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
 
     @classmethod
     def from_definition(cls, retry: Retry) -> Backoff:
-        """Return the backoff that a consumer's definition asks for."""
+        """Return the policy for a consumer's retry settings."""
         schedule_s = tuple(wait_us / 1e6 for wait_us in retry.schedule_us)
         bounds = [retry.attempts] if retry.attempts else []
         if schedule_s:
-            bounds.append(len(schedule_s) + 1)  # a wait stands between two attempts
+            bounds.append(len(schedule_s) + 1)  # n delays separate n + 1 attempts
         return cls(
             retry.first_us / 1e6,
             retry.factor,
@@ -64,37 +63,38 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def longest_s(self) -> float:
-        """The longest wait that there is; a second at least."""
+        """The maximum delay, but at least one second."""
         return max(1.0, self.schedule_s[-1] if self.schedule_s else self.most_s)
 
     def ceiling_s(self, failures: int) -> float:
-        """Return the longest wait after so many failures (from 1), in seconds."""
+        """Return the maximum delay after `failures` failures (at least 1)."""
         if self.schedule_s:
             return self.schedule_s[min(failures, len(self.schedule_s)) - 1]
         if self.first_s <= 0:
             return 0.0
         if self.first_s >= self.most_s:
             return self.most_s
-        # Compared as logarithms: the power itself would overflow after enough failures.
+        # Compare logarithms: the power would overflow after enough failures.
         if (failures - 1) * math.log(self.factor) >= math.log(self.most_s / self.first_s):
             return self.most_s
         return min(self.most_s, self.first_s * self.factor ** (failures - 1))
 
     def delay_s(self, failures: int, chance: float) -> float:
-        """Return the wait in seconds after so many failures (from 1).
+        """Return the jittered delay after `failures` failures (at least 1).
 
         `chance` is a random number in [0, 1).
         """
         return self.ceiling_s(failures) * (1.0 - self.jitter * (1.0 - chance))
 
     def honoured_s(self, asked_s: float) -> float:
-        """Return how much of a consumer's Retry-After is kept to: all of it, up to the cap."""
+        """Return a Retry-After delay, capped at `asked_most_s`."""
         return min(asked_s, self.asked_most_s)
 
     def spent(self, attempts: int, age_s: float) -> Spent | None:
-        """Return why a message is dead that failed once more, or None if it is not.
+        """Return the retry limit that a failed message has reached, or None.
 
-        `attempts` of its own, this one among them; `age_s` of answering time since its first.
+        `attempts` are the counted attempts, including this one. `age_s` is the time on the
+        `AnsweringClock` since the first.
         """
         if self.attempts_max and attempts >= self.attempts_max:
             return "attempts"
@@ -102,22 +102,22 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
 
 
 class AnsweringClock:
-    """For how long a consumer was attempted: no time in which it was paused, held or asked to wait.
+    """Clock that stops while a consumer is paused or delayed, or its breaker is open.
 
-    Invariant: it never goes back, and never runs faster than the time it is told.
+    Invariant: it is monotonic and never runs faster than the time passed in.
     """
 
     def __init__(self, aged_s: float = 0.0) -> None:
-        """Make a clock that stands, at `aged_s` seconds."""
+        """Create a stopped clock that reads `aged_s`."""
         self._aged_s = aged_s
         self._runs_from_s = math.inf
 
     def aged_s(self, now_s: float) -> float:
-        """Return the seconds that it has counted."""
+        """Return the accumulated running time."""
         runs_from_s = self._runs_from_s
         return self._aged_s + (now_s - runs_from_s if now_s > runs_from_s else 0.0)
 
     def run_from(self, from_s: float, now_s: float) -> None:
-        """Stand from `now_s` on, and run again from `from_s`, which may be ``math.inf``."""
+        """Stop at `now_s` and resume at `from_s`, which may be ``math.inf``."""
         self._aged_s = self.aged_s(now_s)
         self._runs_from_s = max(from_s, now_s)

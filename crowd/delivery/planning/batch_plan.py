@@ -1,25 +1,22 @@
-"""What to attempt next at a consumer that takes batches, and with what together.
+"""Delivery scheduler for a consumer that accepts batches.
 
-Decides as ``plan`` does, but that messages are *gathered* between their turn and their flight:
-chosen like any, and held until so many are there, or so many bytes, or the first of them has
-waited for the linger. Pure. Leaves whether a batch is full to ``gathering``, and reading
-messages and sending them to ``crowd/delivery/batch_lane``.
+Extends `Plan` with a *gathered* state between selection and sending. Messages stay there until the
+batch reaches its count or byte limit, or its linger time expires. ``crowd.delivery.batch_lane``
+reads and sends them.
 
     fresh, waiting -> gathered -> in flight     many become one request
-    gathered -> fresh, waiting                  the consumer is held, or the definition changed
+    gathered -> fresh, waiting                  the breaker opened, or the definition changed
 
-One batch gathers at a time, whether or not a request may start; `concurrency` and its limit
-count requests, and the rate counts messages. Letters and probes are requests of one message.
+One batch accumulates at a time, even while no request may start. Concurrency counts requests, and
+the rate limit counts messages. Letters and probes are sent alone.
 
-A request that fails as a whole may have failed for one of its messages. None dies of that: they
-come back, and go then in requests of half as many at most, and so on, until the one that is to
-blame is alone. So a culprit among n costs about log n failing requests. Where all are refused the
-consumer is held after a few. What says "not now", or did not arrive, is nobody's fault, and they come
-back as many as they were.
-What a leader learnt of that its successor learns anew.
+A request may fail because of one message, so a failed batch is bisected instead of dead-lettered:
+its messages are retried in batches of at most half the size until the culprit is alone. This costs
+about log n failed requests. If all are rejected, the breaker soon opens. A batch that got "try
+later" or never arrived is not split. Bisection state does not survive a change of leader.
 
-Invariant: at most one message of a key is in a batch, as only the first of each key's line is
-ever chosen.
+Invariant: a batch has at most one message per key, because only the head of a key queue is
+selected.
 """
 
 from __future__ import annotations
@@ -54,7 +51,7 @@ if TYPE_CHECKING:
 
 
 class BatchPlan(Plan):
-    """The state of delivery in batches. ``in_flight`` and what bounds it are requests."""
+    """Scheduler for batched delivery. `in_flight` and its limits count requests."""
 
     def __init__(
         self,
@@ -64,49 +61,49 @@ class BatchPlan(Plan):
         now_s: float = 0.0,
         remembered: Remembered | None = None,
     ) -> None:
-        """Begin as `Plan` does; `rules` are for batches."""
+        """Initialize as `Plan` does; `rules.batch` must be set."""
         super().__init__(rules, watermark, rate, now_s, remembered)
         self._gathered: dict[Position, Trial] = {}
-        self._over: tuple[Trial, int] | None = None  # did not fit, and begins the next batch
+        self._over: tuple[Trial, int] | None = None  # did not fit; starts the next batch
         self.is_full = False
-        """The batch that gathers takes no more, and waits only until a request may start."""
+        """Whether the current batch is full and only waits until a request may start."""
         self._begin_batch()
 
     def _begin_batch(self) -> None:
         assert self.rules.batch is not None
         self._gathering = Gathering(self.rules.batch)
-        self._company = self.rules.batch.count  # the least of those that its members may be in
+        self._company = self.rules.batch.count  # the smallest size limit of any member
         self.is_full = False
 
     @property
     def gathered(self) -> int:
-        """How many messages wait for their batch to go."""
+        """The number of messages waiting for their batch to be sent."""
         return len(self._gathered) + (self._over is not None)
 
     @property
     def has_room(self) -> bool:
-        """Whether more messages are of use: for the batch that gathers, or for a request."""
+        """Whether the current batch can take a message or another request may start."""
         return not self.is_full or super().has_room
 
     def follow(self, rules: Rules) -> None:
-        """Go by other rules from here on, which are for batches too."""
+        """Apply new settings, which must also use batches."""
         self._give_back()
         super().follow(rules)
         self._begin_batch()
 
     def pass_over(self, passed: Passed) -> None:
-        """Let go of what an operator had the consumer give up, of what has gathered too."""
+        """Drop messages that an operator skipped, including those in the current batch."""
         self._give_back()
         super().pass_over(passed)
 
-    # --- Gathering --------------------------------------------------------------------------------
+    # --- Batching ---------------------------------------------------------------------------------
 
     def choose(self, now_s: float) -> Iterator[Trial]:
-        """Yield the next messages for the batch that gathers, until it is full or none is due.
+        """Yield messages for the current batch until it is full or none is due.
 
-        Each is nowhere else then, and the caller says, before it asks for another one, what is to
-        become of it: `gather`; or `set_out`, and then `postpone`, `drop`, or `answered` if it cannot
-        be sent.
+        The caller owns each message and must dispose of it before requesting the next: with
+        `gather`, or, if it cannot be sent, with `set_out` and then `postpone`, `drop` or
+        `answered`.
         """
         if self.hold.held or now_s < self._begins_s or self._stands or self.is_full:
             return
@@ -117,7 +114,7 @@ class BatchPlan(Plan):
                 return
 
     def gather(self, trial: Trial, size: int, now_s: float) -> None:
-        """Put a message that was chosen with those gathered; `size` is its body's."""
+        """Add a chosen message with a body of `size` bytes to this batch or the next."""
         alone_enough = self._gathered and 0 < trial.company <= len(self._gathered)
         if alone_enough or not self._gathering.add(size, now_s):
             self._over = trial, size
@@ -126,18 +123,17 @@ class BatchPlan(Plan):
             self._keep(trial)
 
     def _keep(self, trial: Trial) -> None:
-        """Keep a message for which there was room."""
         self._gathered[trial.position] = trial
         if trial.company:
             self._company = min(self._company, trial.company)
         self.is_full = len(self._gathered) >= self._company or self._gathering.is_full
 
     def set_out(self, trial: Trial, now_s: float) -> None:
-        """Count a message that was chosen as in flight, alone."""
+        """Mark a chosen message as in flight on its own."""
         self._in_flight[trial.position] = Flight(trial, now_s, False, (), self.hold.delivered)
 
     def _give_back(self) -> None:
-        """Have those gathered be chosen anew."""
+        """Return the current batch's messages to the queue."""
         if self._gathered:
             trials = list(self._gathered.values())
             if self._over is not None:
@@ -155,9 +151,9 @@ class BatchPlan(Plan):
     def next_batch(
         self, now_s: float, settled_of: Callable[[Collection[Position]], Sequence[Position]]
     ) -> list[Attempt] | None:
-        """Return a batch to start now, one request in flight from here on, or None.
+        """Return a batch to send now and mark it as one request in flight, or return None.
 
-        What is settled meanwhile, as `settled_of` says, is left out; nothing may be left then.
+        Messages that `settled_of` reports as settled are omitted, so the batch may be empty.
         """
         if not (self.is_full or self._gathering.ready(now_s) or self._holds_up):
             return None
@@ -168,7 +164,7 @@ class BatchPlan(Plan):
         self._begin_batch()
         if over is not None:
             trial, size = over
-            self._gathering.add(size, now_s)  # as there is room for any that is the first
+            self._gathering.add(size, now_s)  # the first message always fits
             self._keep(trial)
         settled = settled_of(gathered)
         for position in settled:
@@ -178,7 +174,7 @@ class BatchPlan(Plan):
         if gathered:
             if self.rate is not None:
                 self.rate.take(now_s, len(gathered))
-            # A message ages from its first attempt on, and not while it is gathered.
+            # Age counts from the first attempt, not from joining a batch.
             aged_s = self._aged.aged_s(now_s)
             first, *mates = (
                 trial if trial.attempts else replace(trial, first_s=now_s, aged_s=aged_s)
@@ -191,14 +187,14 @@ class BatchPlan(Plan):
 
     @property
     def _holds_up(self) -> bool:
-        """Whether to wait for more would only hold up others of a key that has gathered, as nothing is under way."""
+        """Whether nothing is in flight and lingering would delay messages with a batched key."""
         lines = self.backlog.lines
         if lines is None or not lines.waiting or self._in_flight:
             return False
         return any(map(lines.has_behind, self._gathered))
 
     def next_letter(self, now_s: float) -> Attempt | None:
-        """Return a letter to attempt now, alone, or None. While the consumer is not held."""
+        """Return a letter to send alone now, or None. Call only with the breaker closed."""
         if not self.backlog.letters or not self._may_start(now_s):
             return None
         aged_s = self._aged.aged_s(now_s)
@@ -208,7 +204,7 @@ class BatchPlan(Plan):
         return None
 
     def next_due_s(self) -> float | None:
-        """Return when there is something to choose or to start, or None for only an event."""
+        """Return when to select or send next, or None to wait for an event."""
         if self._stands:
             return None
         if self.hold.held:
@@ -224,19 +220,19 @@ class BatchPlan(Plan):
         return None if due_s == math.inf else max(due_s, self._begins_s)
 
     def _batch_due_s(self) -> float:
-        """Return when the batch that gathers is to go."""
+        """Return when the current batch is due."""
         if self.is_full or self._holds_up:
             return -math.inf
         due_s = self._gathering.due_s
         return math.inf if due_s is None else due_s
 
-    # --- Answers --------------------------------------------------------------------------------------
+    # --- Responses --------------------------------------------------------------------------------
 
     def answered(
         self, position: Position, answer: Answer, now_s: float, chance: float,
         *, told: bool = False, given: bool = False, repeatable: bool = True,
     ) -> Outcome:  # fmt: skip
-        """End an attempt with one message, as `Plan.answered` does."""
+        """Complete a single-message attempt, as `Plan.answered` does."""
         outcome = super().answered(
             position, answer, now_s, chance, told=told, given=given, repeatable=repeatable
         )
@@ -247,10 +243,10 @@ class BatchPlan(Plan):
     def answered_batch(
         self, first: Position, answers: Sequence[Answer], now_s: float, chance: float
     ) -> list[Outcome]:
-        """End the request whose first message is at `first`; return what came to each message.
+        """Complete the request that starts at `first`; return each message's outcome.
 
-        `answers` are theirs, in their order. One `chance` is for all: those that wait alike
-        come back together.
+        `answers` has one result per message, in order. All share the random number `chance`, so
+        messages with equal backoff are retried together.
         """
         if len(answers) == 1:
             repeatable = self.rules.idempotent
@@ -285,9 +281,9 @@ class BatchPlan(Plan):
         return outcomes
 
     def _outcomes(self, answers: Sequence[Answer], *, shared: bool) -> list[Outcome]:
-        """Return what the answers mean for each message.
+        """Classify each message's result.
 
-        Where one answer takes some and refuses others, those are refused for what they say.
+        If the response accepts some messages, a final status for another dead-letters that message.
         """
         rules = self.rules.answers
         if shared:
@@ -303,9 +299,9 @@ class BatchPlan(Plan):
     def _hear_all(
         self, answers: Sequence[Answer], outcomes: Sequence[Outcome], flight: Flight, now_s: float
     ) -> None:
-        """Take what one request's answers say of the consumer as a whole: one word.
+        """Report a batch to the breaker and the concurrency limiter as a single result.
 
-        It took a message, or it did not; then an answer that holds it goes before others.
+        Any delivery makes it a success. Otherwise a result that opens the breaker takes precedence.
         """
         heard = list(zip(answers, outcomes, strict=True))
         if Outcome.DELIVERED in outcomes:

@@ -1,4 +1,4 @@
-"""Decides which waiting clients may bypass an open circuit breaker.
+"""Circuit breaker bypass for waiting clients.
 
 One client can open the breaker: twelve wrong passwords get 429, or one bad order gets 500 again and
 again. Other clients must still reach the API. An API that fails for everybody must still be

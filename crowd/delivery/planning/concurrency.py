@@ -1,16 +1,15 @@
-"""How many attempts at one consumer are under way at once.
+"""Adaptive concurrency limit for one consumer.
 
-Decides a number between 1 and the consumer's own bound, by additive increase and multiplicative
-decrease (V. Jacobson, "Congestion Avoidance and Control", SIGCOMM 1988): one more after a window
-of successes that used what there was with few failures, half as many when the consumer asks for it, a fifth less
-when its answers take much longer than they did at their quickest. Decides the slow start after an
-outage: one, two, four and so on. Pure: time is an argument.
+Uses additive increase and multiplicative decrease (V. Jacobson, "Congestion Avoidance and Control",
+SIGCOMM 1988). The limit grows by one after a window of successes that reached it with few failures.
+It halves when the consumer signals overload, and drops by a fifth when latency is far above its
+minimum. After an outage, slow start doubles it from 1.
 
-Failures alone say little: a consumer may fail as often whatever it is given. The limiters that are
-known best (Netflix's concurrency-limits, Envoy's adaptive concurrency) go by time and by explicit
-refusals for that. Here a share of attempts that were too much starts a *trial*: half as many, and
-if then the share is not clearly smaller, the load was not the reason. It goes back to what it was,
-and that share is the *usual* one from then on, until it has faded: only a larger one begins a trial.
+Failures alone are a weak signal, because a consumer's failure rate may not depend on load.
+Netflix's concurrency-limits and Envoy's adaptive concurrency therefore use latency and explicit
+rejections. Here a high overload rate starts an *experiment* at half the limit. If the rate does not
+clearly fall, the limit is restored and the rate becomes a decaying *baseline*, which must be
+exceeded to start another experiment.
 
 Invariant: 1 <= limit <= bound.
 """
@@ -20,65 +19,67 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 WINDOW_MIN: Final = 8
-"""Successes in a window, at least: the mean of fewer answers says little of their time."""
+"""Minimum successes per window: the mean latency of fewer is too noisy."""
 
 SLOWER: Final = 3.0
-"""Answers count as slow at so many times the quickest window's mean, and `SLACK_S` more."""
+"""A window is slow above this multiple of the lowest mean latency, plus `SLACK_S`."""
 
 SLACK_S: Final = 0.05
-"""What a busy reactor, or one lost packet, may add to an answer's time without meaning anything."""
+"""Latency noise to tolerate, such as a busy reactor or one lost packet."""
 
 ALONE: Final = 1 / 4
-"""The share by which the quickest mean follows a slower one while attempts go one by one: then
-nothing of ours makes the consumer slow. It is believed only then, as queueing would be otherwise."""
+"""Smoothing factor by which the minimum latency rises towards a slower mean. It applies only at a
+limit of 1, where our own queueing cannot be the cause.
+"""
 
 SEEN_MIN: Final = 50
-"""Attempts that a share is taken of, at least: by chance one of 0.3 is below 0.15, or above 0.5,
-less than once in a hundred times. As many as the breaker's."""
+"""Minimum sample for an overload rate, the same as the breaker's. A true rate of 0.3 then measures
+below 0.15 or above 0.5 less than 1% of the time.
+"""
 
 MORE: Final = 0.2
-"""A share that is so much above the usual one begins a trial."""
+"""Excess over the baseline overload rate that starts an experiment."""
 
 USUAL_MAX: Final = 0.5
-"""No larger share is taken for usual: so one of 0.7 and more has trials again and again. At 0.9 the
-breaker opens."""
+"""Maximum baseline, so a rate above 0.7 keeps starting experiments. At 0.9 the breaker opens."""
 
 FADES: Final = 0.98
-"""What is left of the usual share with each later one, so that it is tried anew from time to time: what
-a trial said may have been chance, or true then. Of 0.3 that is after some fifty, of 0.5 after some 25."""
+"""Baseline decay per sample. An experiment's result may be noise or go stale, so it is repeated:
+after about 50 samples for a baseline of 0.3, and about 25 for 0.5.
+"""
 
 
 class _Trial(NamedTuple):
-    """What was before it: the limit, and the share of attempts that were too much."""
+    """The limit and the overload rate before an experiment."""
 
     limit: int
     share: float
 
     def helped(self, share: float) -> bool:
-        """Return whether half as many had a clearly smaller share.
+        """Return whether halving the limit clearly reduced the overload rate.
 
-        A consumer that takes so many at once and no more would have 0 then, or 2 x - 1 where more
-        than half were too much; one that fails by chance the same. Clearly is half way.
+        With a fixed capacity, a rate x falls to max(0, 2x - 1); with random failures it stays x.
+        The threshold is halfway between the two.
         """
         return share < self.share - min(self.share, 1 - self.share) / 2
 
 
 class Concurrency:
-    """The number of attempts that may be under way, ``limit``, as it is now."""
+    """Adaptive limiter. `limit` is the current maximum of attempts in flight."""
 
     def __init__(self, bound: int, *, adaptive: bool) -> None:
-        """Begin at `bound`: it is what the consumer was said to bear. It is at least 1."""
+        """Start at `bound`, the configured concurrency (at least 1)."""
         self.limit = self._bound = bound
         self._slow_start = False
         self._quickest_s: float | None = None
         self._usual = 0.0
         self._trial: _Trial | None = None
-        self._since_s = float("-inf")  # what began earlier belongs to another limit
+        self._since_s = float("-inf")  # earlier attempts ran under another limit
         self.follow(bound, adaptive=adaptive)
         self._begin_window()
 
     def follow(self, bound: int, *, adaptive: bool) -> None:
-        """Go by another bound from here on. Without `adaptive` only a slow start is below it."""
+        """Set a new maximum. Without `adaptive`, the limit is lower only during slow start."""
         assert bound >= 1
         below = (adaptive or self._slow_start) and self.limit < self._bound
         self.limit = min(self.limit, bound) if below else bound
@@ -89,7 +90,7 @@ class Concurrency:
         self._seen = self._over = 0
 
     def restart(self, now_s: float) -> None:
-        """Begin again at 1: the consumer has just come back. Doubles up to half of what it was."""
+        """Enter slow start after an outage: double from 1, if adaptive to half the old limit."""
         was = self.limit if self._trial is None else self._trial.limit
         self._double_to = max(1, was // 2) if self._adaptive else self._bound
         self._set(1, now_s)
@@ -97,14 +98,14 @@ class Concurrency:
         self._begin_window()
 
     def _set(self, limit: int, now_s: float) -> None:
-        """Have another limit, on purpose, and count anew for it."""
+        """Set the limit and reset the statistics."""
         self.limit = max(1, min(limit, self._bound))
         self._trial = None
         self._since_s = now_s
         self._seen = self._over = 0
         self._begin_window()
 
-    # --- Successes: their time, and more attempts ---------------------------------------------------
+    # --- Successes: latency and increase ----------------------------------------------------------
 
     def _begin_window(self) -> None:
         self._count = 0
@@ -114,7 +115,7 @@ class Concurrency:
         self._window = self.limit if self._slow_start else max(WINDOW_MIN, self.limit)
 
     def succeeded(self, now_s: float, started_s: float, in_flight: int) -> None:
-        """Count a success of an attempt that began at `started_s`, with so many others under way."""
+        """Record a success. `in_flight` counts the other attempts still running."""
         self._count += 1
         self._sum_s += now_s - started_s
         if in_flight + 1 >= self.limit:
@@ -140,7 +141,7 @@ class Concurrency:
 
     @property
     def _fails(self) -> bool:
-        """Whether more than usual of this window was too much."""
+        """Whether this window's overload rate exceeds the baseline by more than `MORE`."""
         return self._failed > (self._usual + MORE) * (self._failed + self._count)
 
     def _raise(self) -> None:
@@ -152,13 +153,13 @@ class Concurrency:
         if not self._adaptive and self.limit >= self._bound:
             self._slow_start = False
 
-    # --- What was too much: fewer attempts ----------------------------------------------------------
+    # --- Overload: decrease -----------------------------------------------------------------------
 
     def overloaded(self, now_s: float, started_s: float, *, asked: bool) -> None:
-        """Count an attempt that began at `started_s` and was too much.
+        """Record an attempt that failed from overload.
 
-        If the consumer `asked` for less, halve it at once; those that began before it was
-        lowered last had their part in that already.
+        If the consumer explicitly `asked` for less load, halve the limit at once, unless the
+        attempt started before the last decrease.
         """
         self._failed += 1
         if not asked:
@@ -168,7 +169,7 @@ class Concurrency:
             self._set(self.limit // 2, now_s)
 
     def _see(self, now_s: float, started_s: float, *, over: bool) -> None:
-        """Count an attempt towards the share of those that were too much."""
+        """Add an attempt to the overload rate sample."""
         if not self._adaptive or started_s < self._since_s:
             return
         self._seen += 1

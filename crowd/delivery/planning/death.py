@@ -1,7 +1,6 @@
-"""Which failures bring a message nearer to its end, and when it is dead.
+"""Dead-letter policy: which failures count against a message, and when to give up.
 
-Decides that of one failure, with what ``hold`` says of it. Pure. Leaves bounds that somebody set to
-``backoff``, and what becomes of the dead to ``endings``. The table stands in docs/deliver.md.
+`Backoff` applies the configured limits. The rules are tabulated in docs/deliver.md.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Failure(NamedTuple):
-    """A message's failure: whether it is its own, and whether it counts towards `retry.attempts`."""
+    """Whether a failure is message-specific, and whether it counts towards `retry.attempts`."""
 
     is_own: bool
     counts: bool
@@ -37,12 +36,13 @@ def judged(
     rules: Rules, flight: Flight, trial: Trial, answer: Answer, outcome: Outcome,
     *, delivered: int, was_held: bool,
 ) -> Failure:  # fmt: skip
-    """Return what a failure is to its message.
+    """Classify a failure for its message.
 
-    It is its own if another one was `delivered` since its failure before, or since its first attempt
-    began; of a letter each is. Its own count, but for those that are about who asks or where. Where
-    somebody set a bound, what the consumer itself answered while it was not held counts too: but for the
-    first failure that a new leader hears, which begins without judgement.
+    It is message-specific if `delivered` has grown since the message's previous failure or the
+    start of its first attempt; for a letter it always is. Such failures count, except
+    authentication and routing errors. With a configured retry limit, the consumer's own error
+    responses also count while the breaker is closed, except for the first failure of an inherited
+    retry, for which a new leader has no history.
     """
     if outcome is Outcome.HOLD or is_for_any(answer) or is_ours(answer):
         return Failure(is_own=False, counts=False)
@@ -60,9 +60,9 @@ def end_of(
     rules: Rules, trial: Trial, answer: Answer, outcome: Outcome, failure: Failure,
     *, counted: int, age_s: float,
 ) -> DeathReason | None:  # fmt: skip
-    """Return why a message is dead that failed once more, or None if it is not.
+    """Return the reason to dead-letter a failed message, or None to retry it.
 
-    `counted` failures count, this one among them; `age_s` is since its first attempt began.
+    `counted` includes this failure. `age_s` is measured from the start of the first attempt.
     """
     if outcome is Outcome.DEAD:
         return "answer" if isinstance(answer, Answered) else "undeliverable"

@@ -1,14 +1,13 @@
-"""Messages that ended at one consumer, until the ledger shows it.
+"""One consumer's final delivery results that the ledger has not applied yet.
 
-Decides which of them go into the log together, and which proposals had their effect. Pure. Leaves
-what ends a message to ``plan``, when something is proposed to ``crowd/delivery/reports``, and what becomes of a
-key to ``plan`` and ``order``.
+Groups results into proposals and tracks which have taken effect. ``crowd.delivery.reports`` decides
+when to propose.
 
-    delivered, dead -> proposed -> (gone: the ledger shows it settled)
-    dead <- proposed               the ledger had no room for the letter
+    delivered, dead -> proposed -> (removed: settled in the ledger)
+    dead <- proposed               the ledger had no capacity for the letter
 
-Letters are here too: *concluded* where they were delivered, and among the dead where they died
-again. Proposals take effect in their order.
+Delivered letters are in `concluded`, and letters that failed for good again are in `dead`.
+Proposals take effect in order.
 """
 
 from __future__ import annotations
@@ -28,40 +27,42 @@ SETTLE_MAX: Final = 4_096
 """Positions in one `Settle`; a quarter of what a command may hold."""
 
 DEAD_MAX: Final = 1_024
-"""Dead messages in no proposal yet. More attempts wait: each keeps up to 4 KiB of last words."""
+"""Unproposed dead messages at which attempts stop. Each holds up to 4 KiB of error text."""
 
 LETTER_ENDS_S: Final = 5.0
-"""A letter that still waits so long after its end was proposed is attempted again: it was ordered
-elsewhere and back meanwhile, or found no room. A commit takes milliseconds."""
+"""A letter still pending this long after its result was proposed is attempted again: it was
+reassigned and then assigned back, or there was no capacity. A commit takes milliseconds.
+"""
 
 
 class Endings:
-    """What came of attempts and is not in the ledger yet, as far as is known."""
+    """Final results that are not yet known to be in the ledger."""
 
     def __init__(self) -> None:
         self.delivered: list[Position] = []
-        """Delivered messages in no proposal yet."""
+        """Delivered messages that are not proposed yet."""
         self.dead: list[Dead] = []
-        """The dead that are in no proposal yet: letters, then messages in the order in which they
-        died."""
+        """Unproposed dead-letter results: existing letters first, then messages in order of
+        failure.
+        """
         self.concluded: list[int] = []
-        """Letters that were delivered and are in no proposal yet."""
+        """Delivered letters that are not proposed yet."""
         self._proposed: deque[tuple[Position, ...]] = deque()
-        self._buried: dict[Position, Dead] = {}  # those of the proposed that are dead
-        self._letters: dict[int, float] = {}  # letters whose end was proposed, and when
+        self._buried: dict[Position, Dead] = {}  # proposed as dead letters
+        self._letters: dict[int, float] = {}  # letter number -> time of proposal
 
     @property
     def proposed(self) -> int:
-        """Proposals whose effect the ledger does not show yet."""
+        """The number of proposals that the ledger has not applied yet."""
         return len(self._proposed)
 
     @property
     def is_full(self) -> bool:
-        """Whether no more may die."""
+        """Whether unproposed dead messages have reached `DEAD_MAX`."""
         return len(self.dead) >= DEAD_MAX
 
     def die(self, dead: Dead) -> None:
-        """Take what died. A letter is kept already: it waits for no message that finds no room."""
+        """Queue a dead-letter result. Existing letters go first: they need no new capacity."""
         if dead.position < 0:
             self.dead.insert(0, dead)
         else:
@@ -70,39 +71,39 @@ class Endings:
     # --- Proposed ---------------------------------------------------------------------------------
 
     def to_settle(self) -> tuple[tuple[Position, Position], ...]:
-        """Return the delivered positions of the next proposal as inclusive ranges, rising.
+        """Return the delivered positions for the next proposal, as ascending inclusive ranges.
 
-        They stay delivered until `settle_proposed` says that the proposal was appended.
+        They stay in `delivered` until `settle_proposed` is called.
         """
         return ranges_of(sorted(self.delivered[:SETTLE_MAX]))
 
     def settle_proposed(self) -> None:
-        """Take note that what `to_settle` returned last was appended to the log."""
+        """Record that the last result of `to_settle` was appended to the log."""
         self._proposed.append(tuple(self.delivered[:SETTLE_MAX]))
         del self.delivered[:SETTLE_MAX]
 
     def bury_proposed(self, count: int, now_s: float) -> None:
-        """Take note that the first `count` of `dead` are in a proposal that was appended.
+        """Record that the first `count` items of `dead` were appended to the log.
 
-        They are messages of the backlog, or letters, which die under a new number.
+        They are backlog messages, or letters, which get a new number.
         """
         buried = {dead.position: dead for dead in self.dead[:count] if dead.position > 0}
         if buried:
-            self._proposed.append(tuple(sorted(buried)))  # the order in which they are buried
+            self._proposed.append(tuple(sorted(buried)))  # the order the ledger uses
             self._buried.update(buried)
         letters = (letter_number(dead.position) for dead in self.dead[:count])
         self._letters |= {number: now_s for number in letters if number}
         del self.dead[:count]
 
     def conclude_proposed(self, count: int, now_s: float) -> None:
-        """Take note that the first `count` of `concluded` are in a proposal that was appended."""
+        """Record that the first `count` items of `concluded` were appended to the log."""
         self._letters |= dict.fromkeys(self.concluded[:count], now_s)
         del self.concluded[:count]
 
-    # --- Shown by the ledger ----------------------------------------------------------------------
+    # --- Applied by the ledger --------------------------------------------------------------------
 
     def applied(self, is_settled: Callable[[Position], bool]) -> list[Position]:
-        """Forget the proposals whose effect the ledger shows; return those that are letters now."""
+        """Drop the applied proposals; return the positions that have become letters."""
         buried: list[Position] = []
         while self._proposed and is_settled(self._proposed[0][-1]):
             positions = self._proposed.popleft()
@@ -111,18 +112,18 @@ class Endings:
         for position in buried:
             del self._buried[position]
         if len(self._proposed) > 1 and is_settled(self._proposed[1][-1]):
-            # A later one took effect and this did not: there was no room. It is tried again.
+            # A later proposal took effect, so this one lacked capacity. Propose it again.
             buried += self.bury_again(is_settled)
         return buried
 
     def buries(self, position: Position) -> bool:
-        """Return whether a dead message is in a proposal whose effect the ledger does not show."""
+        """Return whether a message is in a dead-letter proposal that is not applied yet."""
         return position in self._buried
 
     def bury_again(self, is_settled: Callable[[Position], bool]) -> list[Position]:
-        """Have those of the oldest proposal be proposed again that are dead and not buried.
+        """Requeue the unsettled messages of the oldest proposal, if it is for dead letters.
 
-        Return those that are letters now.
+        Return the positions that did become letters.
         """
         if not self._proposed or self._proposed[0][-1] not in self._buried:
             return []
@@ -132,7 +133,7 @@ class Endings:
         return [position for position in positions if is_settled(position)]
 
     def pass_over(self, passed: Passed) -> list[Position]:
-        """Forget what ended and was given up by an operator; return the dead ones' positions."""
+        """Drop the results of skipped messages; return the positions of the dead ones."""
         self.delivered = [position for position in self.delivered if position not in passed]
         gone = [dead.position for dead in self.dead if dead.position in passed]
         if gone:
@@ -142,9 +143,9 @@ class Endings:
     # --- Letters ----------------------------------------------------------------------------------
 
     def forget_dead_letters(self, waits: Callable[[int], bool]) -> None:
-        """Forget of `dead` the first letters as far as none `waits` for this consumer any more.
+        """Drop leading letters from `dead` that are no longer pending according to `waits`.
 
-        An operator purged them, or ordered them elsewhere.
+        An operator has purged or reassigned them.
         """
         while self.dead and self.dead[0].position < 0:
             if waits(letter_number(self.dead[0].position)):
@@ -152,11 +153,11 @@ class Endings:
             del self.dead[0]
 
     def letters_due_s(self) -> float | None:
-        """Return when `letters_without_end` has some, or None for never."""
+        """Return when `letters_without_end` will have a result, or None for never."""
         return min(self._letters.values()) + LETTER_ENDS_S if self._letters else None
 
     def letters_without_end(self, there: Collection[int], now_s: float) -> list[int]:
-        """Return letters that still wait, as `there` says, long after their end was proposed."""
+        """Return the letters still in `there` `LETTER_ENDS_S` after their result was proposed."""
         if not self._letters:
             return []
         known = set(there)
@@ -168,7 +169,7 @@ class Endings:
 
 
 def ranges_of(positions: list[Position]) -> tuple[tuple[Position, Position], ...]:
-    """Return rising, distinct `positions` as inclusive ranges."""
+    """Return ascending, distinct `positions` as inclusive ranges."""
     ranges: list[tuple[Position, Position]] = []
     for position in positions:
         if ranges and position == ranges[-1][1] + 1:

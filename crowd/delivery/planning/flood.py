@@ -1,7 +1,6 @@
-"""Whether many messages of a consumer become dead letters: a few are usual, and many are to be told.
+"""Detection of dead-letter bursts for one consumer.
 
-Decides when that begins and when it is over. Pure: time is an argument. Leaves what is said of it to
-``crowd/delivery/trouble``.
+A few dead letters are normal; ``crowd.delivery.trouble`` reports a burst as a health condition.
 """
 
 from __future__ import annotations
@@ -10,14 +9,14 @@ from collections import deque
 from typing import Final
 
 BEGINS_AT: Final = 10
-"""So many dead messages within `SPAN_S` are a flood."""
+"""Dead letters within `SPAN_S` that start a burst."""
 
 SPAN_S: Final = 60.0
-"""And it is over when none died for so long."""
+"""The detection window, and the quiet time that ends a burst."""
 
 
 class Flood:
-    """One consumer's dead messages of late. ``count`` is 0 while there is no flood."""
+    """One consumer's current burst of dead letters. `count` is 0 if there is none."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -26,7 +25,7 @@ class Flood:
         self._died_s: deque[float] = deque(maxlen=BEGINS_AT)
 
     def died(self, count: int, now_s: float, why: str) -> None:
-        """Take note of dead messages, and of what the last one was answered."""
+        """Record `count` dead letters, and the error text of the last one."""
         self._died_s.extend([now_s] * min(count, BEGINS_AT))
         self.why = why
         if self.count:
@@ -35,11 +34,11 @@ class Flood:
             self.count, self.since_s = max(count, BEGINS_AT), self._died_s[0]
 
     def due_s(self) -> float | None:
-        """Return when it may be over, None while there is none."""
+        """Return the earliest time at which the burst can end, or None if there is none."""
         return self._died_s[-1] + SPAN_S if self.count else None
 
     def look(self, now_s: float) -> None:
-        """Have it be over if its time has come."""
+        """End the burst if there was no dead letter for `SPAN_S`."""
         if self.count and now_s >= self._died_s[-1] + SPAN_S:
             self.count = 0
             self._died_s.clear()

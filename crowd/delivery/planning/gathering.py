@@ -1,8 +1,4 @@
-"""Which messages go together in one request, and when.
-
-Decides when a batch is full and when it has waited long enough. Pure: the clock is an
-argument. Leaves to the plan which messages may be attempted, and in which order.
-"""
+"""Count, size and linger limits for one batch."""
 
 from __future__ import annotations
 
@@ -13,9 +9,9 @@ if TYPE_CHECKING:
 
 
 class Gathering:
-    """How many messages wait for others, how large they are, and since when.
+    """The message count, size and start time of an accumulating batch.
 
-    Invariant: at most `count` of them, and at most `bytes_max` bytes unless it is one alone.
+    Invariant: at most `count` messages, and at most `bytes_max` bytes unless there is only one.
     """
 
     def __init__(self, batch: BatchBounds) -> None:
@@ -30,7 +26,7 @@ class Gathering:
         return self._count
 
     def add(self, size: int, now_s: float) -> bool:
-        """Add a message with a body of `size` bytes if there is room; return whether there was."""
+        """Add a message with a body of `size` bytes if it fits; return whether it did."""
         if not self._count:
             self._first_s = now_s
         elif self.is_full or self._bytes + size > self._bytes_max:
@@ -41,14 +37,14 @@ class Gathering:
 
     @property
     def is_full(self) -> bool:
-        """Whether the batch is to go at once: it has its count, or its bytes."""
+        """Whether the batch has reached its count or byte limit."""
         return self._count >= self._count_max or self._bytes >= self._bytes_max
 
     @property
     def due_s(self) -> float | None:
-        """When the batch goes even if it is not full; None while it is empty."""
+        """The time at which the linger expires; None while the batch is empty."""
         return self._first_s + self._linger_s if self._count else None
 
     def ready(self, now_s: float) -> bool:
-        """Return whether the batch is to go: it is full, or its first one has waited enough."""
+        """Return whether the batch is full or its linger has expired."""
         return self.is_full or (self._count > 0 and now_s >= self._first_s + self._linger_s)

@@ -1,24 +1,21 @@
-"""Whether a failure is about its message or about the consumer, told by what happens to others.
+"""Circuit breaker for one consumer.
 
-Decides when a consumer as a whole is *held*, which messages then try whether it is back and when, and
-which failures are a message's *own*. Pure: time is an argument. Leaves what an answer means to
-``outcome``, and when a message of its own waits or dies to ``backoff`` and ``plan``.
+Distinguishes consumer outages from message-specific failures, and schedules probes. A failure is
+message-specific if another message was delivered since that message's previous failure. The breaker
+opens (`held`) once enough distinct messages fail with no delivery in between:
 
-A failure is a message's own if another one was delivered since its failure before. The consumer is held
-once enough different messages failed in a row, and none was delivered meanwhile:
+     1. Orders 1 to 9 get 404, and each backs off separately.
+     2. Order 10 gets 200, so those nine failures were message-specific, and count from now on.
+     3. A certificate expires: 11 to 20 get 400. The breaker opens, and nothing is dead-lettered.
+     4. After a second, the oldest message is sent as a probe. It fails, but may itself be at fault,
+        so a newer message follows at once, 1, 2, 4, 8 positions further on in each round.
+     5. A probe gets 200: the breaker closes, and the backlog is delivered oldest first.
 
-     1. orders 1 to 9 are answered 404, and each waits a time of its own
-     2. order 10 is answered 200: those nine were about themselves, and are counted from now on
-     3. a certificate runs out: 11 to 20 are answered 400. The consumer is held, and nothing dies
-     4. after a second the oldest message probes the consumer. It fails, and may be at fault itself, so a
-        second probe follows at once: a newer message, 1, 2, 4, 8 positions further on in each round
-     5. a probe gets 200: the breaker closes, and the backlog is delivered oldest first
-
-The second probe follows a failure within milliseconds, so it is hardly ever the one that finds a consumer
-recovered: after an outage the oldest message arrives first.
+The second probe follows a failure within milliseconds, so it is hardly ever the one that finds a
+consumer recovered: after an outage the oldest message arrives first.
 
 Invariant: while the breaker is open at most one probe is in flight. Only waiting clients bypass it
-(``breaker_bypass``).
+(``crowd.delivery.planning.breaker_bypass``).
 """
 
 from __future__ import annotations
@@ -32,35 +29,35 @@ if TYPE_CHECKING:
     from crowd.model.message import Position
 
 IN_LINE: Final = 2
-"""Failures in a row that hold a consumer with one order for all: nothing else can be tried there, so
-more of them would say no more. One alone may be a moment's."""
+"""Consecutive failures that open the breaker of a totally ordered consumer. No other message can be
+tried, so more would add no information; a single failure may be transient.
+"""
 
 SEEN_MAX: Final = 50
-"""Attempts that a share of failures is taken of, where a definition names one."""
+"""Sample size for the failure ratio, if `breaker.ratio` is configured."""
 
 LEAP_MAX: Final = 256
-"""How far one probe is behind the one before, at most."""
+"""Maximum number of messages by which a second probe advances."""
 
 PAUSE_SHARE: Final = 1 / 4
 """The probe interval as a share of the outage so far: recovery is noticed a quarter late at most."""
 
 PATIENCE_S: Final = 60.0
-"""For so long timeouts and Retry-After count as an outage, and 500 as the fault of particular messages."""
+"""For this long, timeouts and Retry-After indicate an outage, and 500 a bad message."""
 
 USUAL_MAX: Final = 256
-"""Failures in a row that are usual, at most, at a consumer that refuses much and takes the rest. A consumer that is
-held again within ..."""
+"""Maximum adaptive threshold, for a consumer that rejects many messages but accepts the rest."""
 
 USUAL_S: Final = 300.0
-"""... this time by what it answers itself is one: then twice as many hold it the next time. It is half as many again
-after so much time."""
+"""If the consumer's own responses reopen the breaker within this time, the threshold doubles. This
+is also the half-life of the raised threshold.
+"""
 
 SACRIFICED_AT: Final = 10
-"""Refusals in a row after which the first of a line is given up, and ..."""
+"""Consecutive rejections before a message that blocks a key queue is dead-lettered."""
 
 SACRIFICED_S: Final = 300.0
-"""... how long it must have been refused by then. A consumer that restarts, or whose database does, is
-back earlier."""
+"""Minimum duration of those rejections: longer than a consumer or database restart."""
 
 _DEFAULT_FAILURES: Final = 10
 _DEFAULT_RATIO: Final = 0.9
@@ -84,14 +81,14 @@ class Blame(enum.Enum):
 
 
 class Hold:
-    """What was heard of one consumer, and whether that holds it.
+    """Circuit breaker state for one consumer.
 
-    ``why`` says what held it, "" while it is not; ``since_s`` since when. The next probe is due at
-    ``until_s``, or at ``new_s`` if a message waits that was not tried yet.
+    While it is open (`held`), `why` is the reason and `since_s` the time it opened. The next probe
+    is due at `until_s`, or at `new_s` if an unattempted message is queued.
     """
 
     def __init__(self, definition: Breaker, *, all_in_line: bool = False) -> None:
-        """Begin without judgement. `all_in_line`: one order is for all of its messages."""
+        """Start closed. `all_in_line` means that the consumer is totally ordered."""
         self.held = False
         self.probing = False
         self.why = ""
@@ -99,32 +96,32 @@ class Hold:
         self.delivered = 0
         """Messages delivered so far."""
         self.was_held = False
-        """Whether the leader before held it, and nothing was delivered since: then one failure is enough."""
+        """Open under the previous leader, with no delivery since: one failure reopens it."""
         self.leap = 1
-        """Which of the messages that were not tried yet tries next whether the consumer is back."""
+        """Index, from 1, of the unattempted message to use as the next second probe."""
         self.skips_ahead = False
         """Whether the next probe is the second of its round, with another message than the oldest."""
         self.was_in_vain = False
-        """Whether it was back a while ago, and took nothing more: neither what had waited for it nor what came."""
-        self._back_s = -math.inf  # when the last hold ended, and
-        self._back_delivered = 0  # how many were delivered by then
-        self._usual = 0.0  # failures in a row, and
-        self._usual_s = 0.0  # when that was so
+        """Whether the breaker reopened soon after closing, with no further delivery."""
+        self._back_s = -math.inf  # when the breaker last closed
+        self._back_delivered = 0  # `delivered` at that time
+        self._usual = 0.0  # the adaptive failure threshold
+        self._usual_s = 0.0  # when it was last raised
         self._all_in_line = all_in_line
         self._failed: set[Position] = set()
         self._run = 0
-        self._all_ask = True  # whether each failure since the last delivery asked for a pause
-        self._seen: list[bool] = []  # whether each of the last attempts failed
+        self._all_ask = True  # every failure since the last delivery had a Retry-After
+        self._seen: list[bool] = []  # recent attempts; True for a failure
         self._refusals = 0
         self._refused_since_s = math.inf
         self._has_sacrificed = False
         self.follow(definition)
 
     def follow(self, definition: Breaker) -> None:
-        """Go by another definition from here on; a pause that has begun stays as it is.
+        """Apply new settings without rescheduling the next probe.
 
-        Figures that somebody set count all failures, as they always did; those that nobody
-        set, which the log cannot tell from the defaults, count different messages.
+        A configured threshold counts all failures. The default counts distinct messages; the log
+        cannot distinguish it from an explicit setting of the same value.
         """
         self._counts_all = definition.failures != _DEFAULT_FAILURES
         self._enough = definition.failures
@@ -141,15 +138,15 @@ class Hold:
 
     @property
     def state(self) -> str:
-        """Say ``closed`` while it is not held, else ``open``, or ``probing`` with an attempt under way."""
+        """The state: ``closed``, ``open``, or ``probing`` while a probe is in flight."""
         if not self.held:
             return "closed"
         return "probing" if self.probing else "open"
 
-    # --- What is heard ----------------------------------------------------------------------------
+    # --- Results ----------------------------------------------------------------------------------
 
     def lived(self, now_s: float) -> bool:
-        """Take note of a delivery; return whether it ended a hold."""
+        """Record a delivery; return whether it closed the breaker."""
         was_held = self.held
         self.delivered += 1
         self.held, self.why = False, ""
@@ -171,12 +168,13 @@ class Hold:
         self, position: Position, now_s: float, why: str, asked_s: float | None = None,
         *, for_any: bool = False, at_once: bool = False, is_stray: bool = False, is_there: bool = False,
     ) -> bool:  # fmt: skip
-        """Take note of a failure; return whether it began a hold.
+        """Record a failure; return whether it opened the breaker.
 
-        It asked for a pause of `asked_s`, or for none. `for_any`: any message would have met it, or no other
-        one could be tried, so that the same one counts each time. `at_once`: one such failure is enough.
-        `is_stray`: this message failed before while others were delivered, so that it says nothing new.
-        `is_there`: the consumer itself answered.
+        - `asked_s`: the Retry-After delay, if any.
+        - `for_any`: any message would have failed, or no other could be tried, so repeats count.
+        - `at_once`: this failure alone opens the breaker.
+        - `is_stray`: the message failed earlier while others succeeded, so it adds no evidence.
+        - `is_there`: the response came from the consumer itself.
         """
         if self.held:
             return False
@@ -200,7 +198,7 @@ class Hold:
         return True
 
     def _enough_at(self, now_s: float) -> float:
-        """Return how many failures in a row hold the consumer."""
+        """Return the current threshold of consecutive failures."""
         if self._counts_all or self._all_in_line or not self._usual:
             return self._enough
         return max(self._enough, self._usual * 0.5 ** ((now_s - self._usual_s) / USUAL_S))
@@ -210,7 +208,7 @@ class Hold:
 
     @property
     def _fails_often(self) -> bool:
-        """Whether the share of failures is what a definition names."""
+        """Whether the failure ratio has reached the configured one."""
         seen = len(self._seen)
         return seen >= min(self._enough, SEEN_MAX) and sum(self._seen) >= self._ratio * seen
 
@@ -256,13 +254,14 @@ class Hold:
         self.until_s = now_s + max(pause_s, least_s)
         self.new_s = now_s + max(self._first_s, least_s) if is_quick else self.until_s
 
-    # --- A message that holds up a line -----------------------------------------------------------
+    # --- Head-of-line blocking --------------------------------------------------------------------
 
     def sacrifices(self, now_s: float, *, refused: bool) -> bool:
-        """Return whether a message that failed is given up, so that what waits behind it can tell.
+        """Return whether to dead-letter a failed message so that its successor can probe.
 
-        To be asked if others wait in line and none can be tried instead. `refused`: the consumer itself
-        answered so. One at most until something is delivered: more would be an outage's price.
+        Call only if others are queued behind it and no other message can be tried. `refused` means
+        that the consumer itself rejected it. True at most once between deliveries, so that an
+        outage costs at most one dead letter.
         """
         if not refused:
             self._refusals = 0

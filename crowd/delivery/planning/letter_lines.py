@@ -1,10 +1,10 @@
-"""Letters of a consumer with an order, until each is the first of its key.
+"""Per-key ordering of the dead letters redelivered to an ordered consumer.
 
-Decides in which order letters are delivered again: that of their messages, whatever their numbers, as one
-that died again has a new number; and of each key one at a time. Pure. Leaves to ``crowd/delivery/lane`` that a
-letter is read to learn its key, and to ``backlog`` when the first of a key has its turn.
+Letters go one at a time per key, in the order of their original positions. Letter numbers cannot be
+used, because a letter that fails again gets a new one. ``crowd.delivery.lane`` reads ("opens") each
+letter to find its key.
 
-    unopened -> behind others of its key -> first of its key: the backlog's -> (left)
+    unopened -> queued behind its key -> head of its key (moved to the backlog) -> removed
 """
 
 from __future__ import annotations
@@ -22,34 +22,35 @@ if TYPE_CHECKING:
     from crowd.model.message import Position
 
 BEHIND_MAX: Final = 1_000
-"""Letters behind others of their keys. With more none is opened: each is read once for its key, and once
-more when it is attempted."""
+"""Letters queued behind their keys at which opening stops. Each letter is read twice: for its key,
+and for the attempt.
+"""
 
 
 class LetterLines:
-    """The letters that wait for their turn among letters."""
+    """Letters that are unopened or queued behind another letter with the same key."""
 
     def __init__(self) -> None:
-        self._unopened: list[tuple[Position, Trial]] = []  # a heap, by the messages' positions
+        self._unopened: list[tuple[Position, Trial]] = []  # a heap, by original position
         self._lines = Lines()
         self._behind: dict[Position, Trial] = {}
         self.is_whole = True
-        """Whether all letters that there are were added: before that none is known to be the next."""
+        """Whether all letters have been added. Until then the next one is unknown."""
 
     def add(self, position: Position, trial: Trial) -> None:
-        """Take a letter whose message stood at `position`; one that is in line already stays there."""
+        """Add a letter with its original `position`, unless it is already in a key queue."""
         if trial.position not in self._behind:
             heappush(self._unopened, (position, trial))
 
     @property
     def next(self) -> Position | None:
-        """The place of the letter whose key is wanted next; None while none is."""
+        """The pseudo-position of the next letter whose key is needed, or None."""
         if not self._unopened or not self.is_whole or len(self._behind) >= BEHIND_MAX:
             return None
         return self._unopened[0][1].position
 
     def open(self, key: bytes | None) -> Trial | None:
-        """Put the next letter into the line of its key; return it if it is the first there."""
+        """Put the next letter in the queue for `key`; return it if it is the head."""
         _, trial = heappop(self._unopened)
         if self._lines.enter(trial.position, key):
             return trial
@@ -57,22 +58,22 @@ class LetterLines:
         return None
 
     def key_of(self, place: Position) -> bytes | None:
-        """Return the key of a letter that is the first of it."""
+        """Return the key of a letter at the head of its queue."""
         return self._lines.key_of(place)
 
     def leave(self, place: Position) -> Trial | None:
-        """Let go of the first of a key; return the one behind it, which is the first then."""
+        """Remove the head of a key queue; return the new head, if any."""
         head = self._lines.leave(place)
         return None if head is None else self._behind.pop(head)
 
     def keep(self, numbers: Collection[int]) -> None:
-        """Forget unopened letters that are none of these. Others are found gone when they are the first."""
+        """Drop unopened letters not in `numbers`. Opened ones are dropped on reaching the head."""
         self._unopened = [
             each for each in self._unopened if letter_number(each[1].position) in numbers
         ]
         heapify(self._unopened)
 
     def trials(self) -> Iterator[Trial]:
-        """Yield all that wait here."""
+        """Yield the retry states of all letters stored here."""
         yield from (trial for _, trial in self._unopened)
         yield from self._behind.values()

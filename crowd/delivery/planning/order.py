@@ -1,13 +1,10 @@
-"""In which order a consumer's messages are attempted.
+"""Ordering keys and per-key message queues.
 
-Decides a message's key, and which of the messages taken is the first of its key. Pure. Leaves to
-``plan`` what becomes of an attempt, and to ``crowd/delivery/lane`` that a message is read to learn its key.
+Of two messages with the same key, the later is not attempted until the earlier is delivered or
+dead-lettered. Messages with different keys, or without a key, are unordered.
 
-In order means: of two messages with one key, the later is first attempted once the earlier one
-is delivered or dead. Messages of different keys, and those without any, know no order.
-
-JSON Pointer is RFC 6901. A header that comes several times counts as one list, as RFC 9110,
-section 5.2, has it.
+JSON Pointer is defined in RFC 6901. Repeated headers are joined into one list (RFC 9110, section
+5.2).
 """
 
 from __future__ import annotations
@@ -25,11 +22,12 @@ if TYPE_CHECKING:
     from crowd.model.message import Message, Passed, Position
 
 KEY_BYTES: Final = 16
-"""A key is kept as a digest of so many bytes, so that long values cost no more memory than short
-ones. Two values of one digest would be kept in one order, which harms neither."""
+"""Size of a key's digest, so that memory use does not depend on the value's length. A collision is
+harmless: the two values share a queue.
+"""
 
 ALL: Final = b"all"
-"""The one key of a consumer that takes everything in order."""
+"""The single key of a totally ordered consumer."""
 
 _AUTHORITY = re.compile(rb"[^/?]*://[^/?]*")
 _INDEX = re.compile(r"(?:0|[1-9][0-9]*)\Z")
@@ -37,9 +35,9 @@ _MISSING: Final = object()
 
 
 class Order(msgspec.Struct, frozen=True):
-    """By what messages are in order: ``none``, ``all``, ``path``, ``header`` or ``json``.
+    """The source of ordering keys: ``none``, ``all``, ``path``, ``header`` or ``json``.
 
-    ``named`` is the header's name in small letters, or the pointer.
+    `named` is the lowercase header name or the JSON Pointer.
     """
 
     by: str = "none"
@@ -47,7 +45,7 @@ class Order(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_text(cls, text: str) -> Order:
-        """Return what a definition's text means; ValueError if it is none."""
+        """Parse a consumer's `order` setting; raise ValueError if it is invalid."""
         by, _, named = text.partition(":")
         if by in {"none", "all", "path"} and not named:
             return cls(by)
@@ -59,7 +57,7 @@ class Order(msgspec.Struct, frozen=True):
 
     @property
     def any(self) -> bool:
-        """Whether there is an order at all."""
+        """Whether the consumer is ordered."""
         return self.by != "none"
 
     @property
@@ -68,10 +66,10 @@ class Order(msgspec.Struct, frozen=True):
         return self.by not in {"none", "all"}
 
     def key(self, message: Message) -> bytes | None:
-        """Return a message's key, or None if it has none and is on its own.
+        """Return a message's key, or None if the message is unordered.
 
-        That is a message without the header, or whose body is no JSON or has nothing at the
-        pointer. Costs a few microseconds, and for ``json`` the decoding of the body.
+        There is no key if the header is missing, the body is not JSON, or the pointer matches
+        nothing. Takes a few microseconds, plus decoding the body for ``json``.
         """
         if self.by == "all":
             return ALL
@@ -79,7 +77,7 @@ class Order(msgspec.Struct, frozen=True):
         return None if value is None else blake2b(value, digest_size=KEY_BYTES).digest()
 
     def value(self, message: Message) -> bytes | None:
-        """Return what a message's key is made of; None for one without a key, and where no message is read."""
+        """Return a key's value before hashing; None if absent, and for ``none`` and ``all``."""
         if self.by == "path":
             return _AUTHORITY.sub(b"", message.target, count=1).partition(b"?")[0]
         if self.by == "header":
@@ -90,13 +88,13 @@ class Order(msgspec.Struct, frozen=True):
 
 
 def _at_pointer(body: bytes, pointer: str) -> bytes | None:
-    """Return the JSON value at `pointer` in its one shortest form, or None if there is none."""
+    """Return the canonical encoding of the JSON value at `pointer`, or None."""
     try:
         value: Any = msgspec.json.decode(body)
         for token in pointer.split("/")[1:]:
             value = _member(value, token.replace("~1", "/").replace("~0", "~"))
         return None if value is _MISSING else msgspec.json.encode(value, order="deterministic")
-    except (msgspec.MsgspecError, ValueError, RecursionError):  # no JSON, or too deep to read
+    except (msgspec.MsgspecError, ValueError, RecursionError):  # invalid or too deeply nested
         return None
 
 
@@ -109,26 +107,26 @@ def _member(value: Any, token: str) -> Any:
 
 
 class Lines:
-    """The messages taken of each key, in their order: the first of each may be attempted.
+    """One FIFO queue of positions per key. Only the head of a queue may be attempted.
 
-    Invariant: a position is at the head of its key's line, or it waits in that line.
+    Invariant: a position is either the head of its key's queue or waits in that queue.
     """
 
     def __init__(self) -> None:
-        # Those behind the head; None while there were none, as most keys have one message.
+        # Positions behind the head. None until needed, because most keys have one message.
         self._lines: dict[bytes, deque[Position] | None] = {}
-        self._key_of: dict[Position, bytes] = {}  # of heads
+        self._key_of: dict[Position, bytes] = {}  # heads only
         self.waiting = 0
-        """Positions that wait for another one of their key."""
+        """The number of positions queued behind a head."""
 
     def __len__(self) -> int:
-        """Return how many positions are in lines, heads included."""
+        """Return the number of queued positions, including heads."""
         return len(self._key_of) + self.waiting
 
     def enter(self, position: Position, key: bytes | None) -> bool:
-        """Put a position at the end of its key's line; return whether it is the head.
+        """Append a position to its key's queue; return whether it is the head.
 
-        One without a key is in no line, and always its own head.
+        A position without a key is not stored and always counts as a head.
         """
         if key is None:
             return True
@@ -144,13 +142,13 @@ class Lines:
         return False
 
     def key_of(self, position: Position) -> bytes | None:
-        """Return the key of a head; None for what is none."""
+        """Return the key of a head, or None for any other position."""
         return self._key_of.get(position)
 
     def head_before(self, position: Position, key: bytes | None) -> Position | None:
-        """Return the head of its key's line if a position waits there, and None if not.
+        """Return the head that `position` is queued behind, or None.
 
-        Looks through all heads, in some ten milliseconds for the most that there may be.
+        Scans all heads: about 10 ms at the maximum size.
         """
         line = None if key is None else self._lines.get(key)
         if not line or position not in line:
@@ -158,18 +156,18 @@ class Lines:
         return next(head for head, of in self._key_of.items() if of == key)
 
     def has_behind(self, position: Position) -> bool:
-        """Return whether others wait in line behind a position."""
+        """Return whether other positions are queued behind this head."""
         key = self._key_of.get(position)
         return key is not None and bool(self._lines[key])
 
     def is_head(self, position: Position) -> bool:
-        """Return whether a position is at the head of a line."""
+        """Return whether a position is the head of a queue."""
         return position in self._key_of
 
     def pass_over(self, passed: Passed, holding: Container[Position]) -> None:
-        """Take away those that wait and are `passed`, but for those `holding` their key.
+        """Remove queued positions that are in `passed`, except those `holding` their key.
 
-        Heads stay until they leave.
+        Heads stay until `leave` is called.
         """
         for key, line in self._lines.items():
             if line:
@@ -178,7 +176,7 @@ class Lines:
                 self._lines[key] = left
 
     def leave(self, position: Position) -> Position | None:
-        """Take a head away; return the position that is the head now, if there is another."""
+        """Remove a head; return the new head of its queue, if any."""
         key = self._key_of.pop(position, None)
         if key is None:
             return None

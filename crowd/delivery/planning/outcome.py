@@ -1,11 +1,8 @@
-"""What an attempt came to, and what that means.
+"""Classification of delivery attempt results.
 
-Decides which answers deliver a message, how long one is tried that is refused, and which failures
-any message would have met. Pure. Leaves whether a failure is about its message or about the consumer
-to ``hold``, when to try again to ``backoff`` and ``plan``, and how an answer is got to ``crowd/delivery/courier``.
-
-Status codes are read as RFC 9110, section 15, means them; Retry-After as its section 10.2.3.
-The table stands in docs/deliver.md.
+Defines which responses deliver a message, how long a rejected message is retried, and which
+failures are independent of the message. Status codes follow RFC 9110, section 15, and Retry-After
+follows section 10.2.3. The rules are tabulated in docs/deliver.md.
 """
 
 from __future__ import annotations
@@ -28,16 +25,16 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
 
 RETRY_AFTER_DIGITS_MAX: Final = 9
-"""A Retry-After of ten digits asks for more than thirty years; it is not taken seriously."""
+"""A Retry-After of ten digits is more than thirty years, and is ignored."""
 
 
 class Outcome(Enum):
-    """What an attempt means for its message.
+    """The effect of an attempt on its message.
 
-    UNKNOWN is not failed: the consumer may have done its work. It is tried again, as RETRY
-    is, because a message is delivered at least once (I4); it is counted apart, as it may be
-    had twice. HOLD is tried again too, and holds the consumer at once. DEAD is not tried again:
-    somebody said so of this status, or no request can be made of the message.
+    UNKNOWN means that the consumer may have processed it. It is retried like RETRY, because
+    delivery is at least once (I4), but counted separately as a possible duplicate. HOLD is retried
+    and opens the breaker at once. DEAD is not retried: the operator configured that for the status,
+    or the message cannot be turned into a request.
     """
 
     DELIVERED = "delivered"
@@ -48,14 +45,15 @@ class Outcome(Enum):
 
 
 class Answered(msgspec.Struct, frozen=True, gc=False):
-    """A whole answer. ``retry_after_s`` is what it asked for, in seconds, if anything.
+    """A complete response from a consumer.
 
-    ``piece`` is the beginning of its body, 1 024 bytes at most, and none after a 2xx. ``whole`` is
-    all of it, headers and body, where a producer waits for it and it is not too large.
-    ``leads_to`` is where a redirect leads, for people. ``is_done`` says of a 302 or 303 that the
-    consumer did its work and shows a page of its own (Post/Redirect/Get). ``takes_none`` says that it
-    refuses a bulk request as a whole: then no message was taken, whatever the status means of one.
-    ``dropped`` says why a waiting client cannot get the response.
+    - `retry_after_s`: the Retry-After delay, if any.
+    - `piece`: up to 1,024 bytes of the body; empty for a 2xx.
+    - `whole`: the headers and body, if a producer is waiting and they are not too large.
+    - `leads_to`: a redirect's target, for display.
+    - `is_done`: a 302 or 303 that indicates success (Post/Redirect/Get).
+    - `takes_none`: a bulk request was rejected entirely, whatever the status means for one message.
+    - `dropped`: why a waiting client cannot get the response.
     """
 
     status: int
@@ -69,7 +67,7 @@ class Answered(msgspec.Struct, frozen=True, gc=False):
 
 
 class Failed(msgspec.Struct, frozen=True, gc=False):
-    """No answer, and why, for a person too."""
+    """An attempt that got no response, with a human-readable reason."""
 
     kind: FailureKind
     words: str
@@ -78,7 +76,7 @@ class Failed(msgspec.Struct, frozen=True, gc=False):
 Answer: TypeAlias = Answered | Failed
 
 CONFIRMED: Final = Answered(200)
-"""What a queue or a table says of a message that it has, in place of an answer."""
+"""The response that stands for an acknowledgement by a queue or a database table."""
 
 _MAY_HAVE_ARRIVED: Final = frozenset(
     {FailureKind.TIMEOUT, FailureKind.BROKEN, FailureKind.MALFORMED, FailureKind.STOPPED}
@@ -92,32 +90,34 @@ _HOLDS: Final = frozenset({FailureKind.UNSIGNED, FailureKind.MISPLACED})
 _NOT_NOW: Final = frozenset({408, 425, 429})  # Request Timeout, Too Early, Too Many Requests
 _AFTER_A_WRITE: Final = frozenset({302, 303})
 _TOO_MUCH: Final = frozenset({429, 503})
-_NOT_THERE: Final = _NOT_NOW | {502, 503, 504}  # and what a proxy says of who is gone
+_NOT_THERE: Final = _NOT_NOW | {502, 503, 504}  # plus gateway errors
 
 REFUSED: Final = frozenset({400, 409, 410, 413, 415, 422})
-"""Statuses that are mostly about what the message says. One of several replicas may be wrong."""
+"""Statuses that usually concern the message's content, though one replica may be at fault."""
 
 MISPLACED: Final = frozenset({401, 403, 404, 405, 407, 421})
-"""Statuses that are about who asks, or where: true of one message, or of all while something is deployed.
-So are redirects."""
+"""Authentication and routing errors. Like redirects, they may affect one message, or all messages
+during a deployment.
+"""
 
 REFUSED_S: Final = 60.0
 MISPLACED_S: Final = 3_600.0
-"""How long a message is tried at least that is refused so."""
+"""Minimum retry time for a message rejected with such a status."""
 
 REFUSALS: Final = 8
-"""And how often it is refused at least, while others are delivered. If one of two replicas refuses all, so
-many in a row are chance for one message in 256."""
+"""Minimum rejections, while other messages are delivered, before dead-lettering. If one of two
+replicas rejects everything, one message in 256 reaches this by chance.
+"""
 
 
 class Meanings(Answers, frozen=True):
-    """What somebody said that statuses mean at a consumer: `Answers`, and which have the message done."""
+    """A consumer's status overrides: `Answers`, plus the statuses that count as delivered."""
 
     done: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, definition: ConsumerDefinition) -> Meanings:
-        """Return what a definition says."""
+        """Return the overrides in a consumer's definition."""
         said = definition.answers
         return cls(said.retry, said.hold, said.dead, options.DONE.of(definition))
 
@@ -126,9 +126,9 @@ _BY_TABLE: Final = Meanings()
 
 
 def outcome_of(answer: Answer, answers: Meanings = _BY_TABLE) -> Outcome:
-    """Return what an answer means for the message.
+    """Return the outcome of an attempt for its message.
 
-    `answers` are the consumer's own rules, which go before the table; none is about a 2xx, which delivers it.
+    The overrides in `answers` take precedence over the defaults, but a 2xx always delivers.
     """
     if isinstance(answer, Answered):
         if 200 <= answer.status <= 299:
@@ -140,12 +140,12 @@ def outcome_of(answer: Answer, answers: Meanings = _BY_TABLE) -> Outcome:
     if answer.kind in _ENDS:
         return Outcome.DEAD
     if answer.kind in _HOLDS:
-        return Outcome.HOLD  # what is wrong is so with every message alike
+        return Outcome.HOLD  # affects every message alike
     return Outcome.UNKNOWN if answer.kind in _MAY_HAVE_ARRIVED else Outcome.RETRY
 
 
 def _named(status: int, answers: Meanings) -> Outcome | None:
-    """Return what a consumer's own rules say of a status: the exact one before its class."""
+    """Return the override for a status, if any. An exact match takes precedence over a class."""
     if answers is _BY_TABLE:
         return None
     exact = str(status)
@@ -162,10 +162,10 @@ def _named(status: int, answers: Meanings) -> Outcome | None:
 
 
 def refused_for_s(answer: Answer, answers: Meanings, *, letter: bool) -> float | None:
-    """Return for how long a message must have been refused to be dead; None: `retry.for` decides.
+    """Return the age at which this rejection dead-letters; None leaves it to `retry.for`.
 
-    A `letter` was dead already, and whoever had it delivered again wants to know soon whether it was in
-    vain: once it is refused for what it says, and after a minute for who asks or where.
+    A `letter` has failed before, and the operator wants a quick result: it fails at once on a
+    content error, and after a minute on an authentication or routing error.
     """
     if not isinstance(answer, Answered) or _named(answer.status, answers) is Outcome.RETRY:
         return None
@@ -177,9 +177,9 @@ def refused_for_s(answer: Answer, answers: Meanings, *, letter: bool) -> float |
 
 
 def is_final(answer: Answer, answers: Meanings) -> bool:
-    """Return whether a producer that waits is given this answer though it delivers nothing.
+    """Return whether an unsuccessful response is passed on to a waiting producer.
 
-    All but those that say "not now" or that something broke, or for which somebody said what follows.
+    True for 3xx and 4xx, except "try later" statuses and those with an override.
     """
     return (
         isinstance(answer, Answered)
@@ -216,26 +216,26 @@ def may_have_been_processed(answer: Answer, answers: Meanings) -> bool:
 
 
 def is_for_any(answer: Answer) -> bool:
-    """Return whether any message would have met this failure: nothing reached the consumer."""
+    """Return whether any message would have failed this way: nothing reached the consumer."""
     return isinstance(answer, Failed) and answer.kind in _FOR_ANY
 
 
 def is_ours(answer: Answer) -> bool:
-    """Return whether a failure says nothing of the consumer."""
+    """Return whether a failure is local, and so no evidence of the consumer's health."""
     return isinstance(answer, Failed) and answer.kind in _OURS
 
 
 def is_overload(answer: Answer) -> bool:
-    """Return whether the consumer says, or shows, that it has too much to do."""
+    """Return whether a result indicates that the consumer is overloaded."""
     if isinstance(answer, Answered):
         return answer.status in _TOO_MUCH
     return answer.kind in {FailureKind.TIMEOUT, FailureKind.BUSY}
 
 
 def asks_for_less(answer: Answer) -> bool:
-    """Return whether it says so for its own part: 429, or a 503 with the time to come back.
+    """Return whether a response explicitly requests less load: 429, or 503 with Retry-After.
 
-    A 503 without, or no answer in time, may have other reasons.
+    A plain 503 or a timeout may have other causes.
     """
     return isinstance(answer, Answered) and (
         answer.status == 429 or (answer.status == 503 and answer.retry_after_s is not None)
@@ -243,22 +243,21 @@ def asks_for_less(answer: Answer) -> bool:
 
 
 def is_there(answer: Answer) -> bool:
-    """Return whether the consumer itself answered, and neither a proxy for it nor "not now"."""
+    """Return whether the consumer itself responded, with no gateway error or "try later"."""
     if isinstance(answer, Answered):
         return answer.status not in _NOT_THERE
     return answer.kind is FailureKind.REFUSED
 
 
 def is_of_message(answer: Answer, answers: Meanings) -> bool:
-    """Return whether an answer is mostly about what the request says: others would have another one."""
+    """Return whether a response is probably specific to the request's content."""
     return is_final(answer, answers) and not is_misplaced(answer)
 
 
 def is_of_content(answer: Answer) -> bool:
-    """Return whether a request of many messages may have failed for one of them.
+    """Return whether a batch may have failed because of one of its messages.
 
-    Not after an answer that says "not now", or who asks or where is wrong, and not if nothing arrived:
-    those are for all alike.
+    False for "try later", authentication and routing errors, and requests that never arrived.
     """
     if isinstance(answer, Answered):
         return answer.status not in _NOT_NOW | _TOO_MUCH and not is_misplaced(answer)
@@ -266,14 +265,14 @@ def is_of_content(answer: Answer) -> bool:
 
 
 def is_misplaced(answer: Answer) -> bool:
-    """Return whether an answer is about who asks, or where: so it may be while something is deployed."""
+    """Return whether a response is a redirect, or an authentication or routing error."""
     return isinstance(answer, Answered) and (
         answer.status in MISPLACED or 300 <= answer.status <= 399
     )
 
 
 def in_words(answer: Answer) -> str:
-    """Return what came of an attempt for people: one short line."""
+    """Return a one-line, human-readable description of an attempt's result."""
     if answer is CONFIRMED:
         return "confirmed"
     if isinstance(answer, Answered):
@@ -284,9 +283,10 @@ def in_words(answer: Answer) -> str:
 
 
 def last_words(answer: Answer) -> str:
-    """Return what a dead letter says of its last answer, beside the status: printable text.
+    """Return the error text to store with a dead letter.
 
-    A piece of its body, or why there was none; at most `WORDS_MAX` characters.
+    This is the start of the response body or the failure reason, in at most `WORDS_MAX` printable
+    characters.
     """
     if isinstance(answer, Answered):
         return printable(answer.piece.decode("utf-8", "replace"))
@@ -294,20 +294,19 @@ def last_words(answer: Answer) -> str:
 
 
 def printable(text: str) -> str:
-    """Return `text` on one line, without what a terminal or a page could take for more than text.
+    """Return `text` as one line without control characters, safe for display.
 
-    Each run of white space and of characters that do not print becomes one space; at most
-    `WORDS_MAX` characters are left.
+    Each run of whitespace and unprintable characters becomes one space. The result is truncated to
+    `WORDS_MAX` characters.
     """
     shown = "".join(character if character.isprintable() else " " for character in text)
     return " ".join(shown.split())[:WORDS_MAX]
 
 
 def retry_after_s(value: bytes | None, date: bytes | None) -> float | None:
-    """Return the seconds that a Retry-After asks for; None if it is absent or makes no sense.
+    """Return a Retry-After header's delay in seconds; None if it is absent or invalid.
 
-    An HTTP date is measured against the same answer's own Date, so that no clock of ours,
-    and no difference between two clocks, comes into it.
+    An HTTP date is measured against the response's own Date header, so clock skew has no effect.
     """
     if value is None:
         return None
@@ -325,9 +324,9 @@ def retry_after_s(value: bytes | None, date: bytes | None) -> float | None:
 
 
 def is_shared(answers: Sequence[Answer]) -> bool:
-    """Return whether a batch's messages, more than one, have the request's answer in common.
+    """Return whether the messages of a batch of two or more share one response.
 
-    Such an answer may be about one of them only: none is to be given up before it was
+    Such a response may concern only one of them, so none may be dead-lettered before it has been
     attempted alone.
     """
     return len(answers) > 1 and all(answer is answers[0] for answer in answers)

@@ -1,32 +1,28 @@
-"""What to attempt next at one consumer, and what to settle.
+"""Delivery scheduler for one consumer.
 
-Decides, of one consumer: whether anything is attempted now, when a message that failed comes
-back, when it is dead, and which outcomes go into the log together. Pure: time and chance are
-arguments. Leaves attempts to ``crowd/delivery/lane``, what is pending to the ledger, and each single question
-to the module that is named after it: whose turn it is to ``backlog``, what ended to ``endings``,
-whether a failure is about its message or the consumer to ``hold``, when a message dies to ``death``,
-and others to ``outcome``, ``backoff``, ``concurrency``, ``order`` and ``pace``.
+Combines the pending queue, circuit breaker, retry policy and limits of this package to choose the
+next attempt and process its result. It does no I/O, and time and randomness are arguments.
+``crowd.delivery.lane`` performs the attempts.
 
-Theory of operation. A position that the ledger names as pending is *taken* once, in rising
-order; the cursor is the last one taken. From then on it is in exactly one place:
+Each pending position is loaded from the ledger once, in ascending order; the cursor is the last one
+loaded. From then on it is in exactly one state:
 
-    in line -> fresh -> in flight -> delivered -> proposed -> (gone: the ledger shows it settled)
+    in line -> fresh -> in flight -> delivered -> proposed -> (removed: settled in the ledger)
        |                |  ^    |                    ^
        +----------------+->waiting, dead ------------+
 
-*In line* are messages that wait for an earlier one of their key. That one leaves its line when
-it is delivered, and when the ledger shows it buried: a leader that dies before that has its
-successor attempt it again, and nothing behind it was attempted meanwhile.
+A message *in line* waits for an earlier one with the same key. The earlier one leaves its queue
+when it is delivered, or when the ledger shows it as a dead letter. If the leader fails before that,
+its successor retries the message, and nothing has overtaken it.
 
-Letters, which the ledger keeps outside the backlog, are attempted too: a number below zero stands
-then where a position would. What would die and finds no room among the letters waits on, *aside*.
+Letters are scheduled too, under negative pseudo-positions. A message that should be dead-lettered
+when there is no letter capacity keeps waiting, and is listed in `aside`.
 
-Invariant: a position leaves only when the ledger shows it settled. What a lost leadership
-makes of this plan is nothing: it is thrown away, and the next leader begins at its ledger, and
-at what this one had it remember.
+Invariant: a position is removed only when the ledger shows it settled. The scheduler is discarded
+on loss of leadership; the next leader starts from its ledger and the replicated retry state.
 
-Invariant: with a *rate* every attempt, probes and retries among them, is taken from it when
-it starts. What waits for the rate is not in flight: it stays fresh or waiting.
+Invariant: every attempt, including probes and retries, is charged to the rate limit when it starts.
+A message delayed by the rate limit stays fresh or waiting, not in flight.
 """
 
 from __future__ import annotations
@@ -87,7 +83,7 @@ UNBLOCK_MAX: Final = 512
 
 
 class Plan:
-    """The state of one consumer's delivery, on the leader, for as long as it leads."""
+    """One consumer's delivery state, which exists only on the current leader."""
 
     def __init__(
         self,
@@ -97,7 +93,7 @@ class Plan:
         now_s: float = 0.0,
         remembered: Remembered | None = None,
     ) -> None:
-        """Begin at `now_s` behind `watermark`, and where another leader's plan was."""
+        """Start after `watermark`, with the state `remembered` from the previous leader."""
         self.rules = rules
         self.rate = rate
         trials = _inherited(remembered, now_s) if remembered is not None else []
@@ -107,7 +103,7 @@ class Plan:
         self.hold.was_held = remembered is not None and remembered.held
         self.pace = Concurrency(rules.concurrency, adaptive=rules.adaptive)
         self.aside: set[Position] = set()
-        """Messages that would have died, and wait until there is room for their letters."""
+        """Messages that would be dead-lettered if there were letter capacity."""
         self.paused = False
         self.urgent: deque[Position] = deque()
         """Messages of waiting clients that go ahead of the breaker and the backlog."""
@@ -116,11 +112,11 @@ class Plan:
         self.blocked: dict[Position, Trial] = {}
         """The first messages of those keys, in the order in which they were last examined."""
         self.revision = 0
-        """Grows with all that the next leader should know of."""
+        """Incremented on every change to the state saved for the next leader."""
         self._in_flight: dict[Position, Flight] = {}
-        self._beside: list[Trial] = []  # had their turn while one of their key was under way
-        self._too_much: set[Position] = set()  # two messages that were, since the last delivery
-        self._unburied: list[Dead] = []  # must not be repeated, and found no room as letters
+        self._beside: list[Trial] = []  # deferred while their key is in flight
+        self._too_much: set[Position] = set()  # up to two overloads since the last delivery
+        self._unburied: list[Dead] = []  # not repeatable, and awaiting letter capacity
         self._probed = Position(0)  # the last probe's message
         self._probe_asked_s: float | None = None  # and its Retry-After
         self._is_unreachable = False  # the last attempt got no connection
@@ -129,36 +125,36 @@ class Plan:
         self._aged = AnsweringClock(remembered.aged_s if remembered else 0.0)
         self._count_time(now_s)
 
-    # --- What is where ----------------------------------------------------------------------------
+    # --- State ------------------------------------------------------------------------------------
 
     @property
     def concurrency(self) -> int:
-        """The most attempts that may ever be under way at once."""
+        """The configured maximum of attempts in flight."""
         return self.rules.concurrency
 
     @property
     def cursor(self) -> Position:
-        """The last position taken."""
+        """The last position loaded from the ledger."""
         return self.backlog.cursor
 
     @property
     def in_flight(self) -> int:
-        """Attempts that were started and have not ended."""
+        """The number of attempts in flight."""
         return len(self._in_flight)
 
     @property
     def waiting(self) -> int:
-        """Messages that failed and come back later."""
+        """The number of messages awaiting a retry."""
         return len(self.backlog.waiting)
 
     @property
     def in_line(self) -> int:
-        """Messages that wait for another one of their key."""
+        """The number of messages queued behind another with the same key."""
         lines = self.backlog.lines
         return 0 if lines is None else lines.waiting
 
     def line_of(self, position: Position) -> bytes | None:
-        """Return the key of the messages that go by their order behind this one; None without an order."""
+        """Return the key of the queue that this message heads, or None."""
         lines = self.backlog.lines
         return None if lines is None else lines.key_of(position)
 
@@ -168,11 +164,11 @@ class Plan:
         return len(self._in_flight) < self.pace.limit or bool(self.urgent)
 
     def aged_s(self, now_s: float) -> float:
-        """Return how long the consumer as a whole answered, in seconds."""
+        """Return the consumer's accumulated active time, by which messages age."""
         return self._aged.aged_s(now_s)
 
     def held(self, now_s: float) -> tuple[str, float | None]:
-        """Return why nothing is attempted now, "" for no reason, and until when, if that is known."""
+        """Return why delivery is suspended ("" if it is not) and until when, if known."""
         if self.hold.held:
             until_s = self.backlog.probe_due_s(self.hold.new_s, self.hold.until_s)
             return self.hold.why, max(until_s or self.hold.until_s, self._begins_s)
@@ -186,11 +182,11 @@ class Plan:
 
     @property
     def is_stuck(self) -> bool:
-        """Whether so much waits that nothing new is taken."""
+        """Whether no new message is queued and a limit prevents loading more."""
         return not self.backlog.has_new and bool(self.backlog.full_of)
 
     def is_under_way(self, place: Position) -> bool:
-        """Return whether an attempt with this message or letter was started and has not ended."""
+        """Return whether this message or letter is in flight."""
         return any(
             trial.position == place
             for flight in self._in_flight.values()
@@ -198,42 +194,42 @@ class Plan:
         )
 
     def trial_of(self, place: Position) -> Trial | None:
-        """Return what is kept of a message between its attempts, or of a letter; None if that is nothing.
+        """Return the retry state of a queued message or letter, or None.
 
-        Looks through all that waits, in some ten milliseconds for the most that there may be.
+        Scans all queues: about 10 ms at the maximum size.
         """
         waits = chain(self.backlog.trials(), self._kept_apart())
         return next((trial for trial in waits if trial.position == place), None)
 
-    # --- Told by an operator ----------------------------------------------------------------------
+    # --- Operator actions -------------------------------------------------------------------------
 
     def follow(self, rules: Rules) -> None:
-        """Go by other rules from here on, whose order is the same; what is under way stays."""
+        """Apply new settings with the same order. Attempts in flight are not affected."""
         assert rules.order == self.rules.order
         self.rules = rules
         self.hold.follow(rules.breaker)
         self.pace.follow(rules.concurrency, adaptive=rules.adaptive)
 
     def set_paused(self, now_s: float, *, paused: bool) -> None:
-        """Attempt nothing while `paused`, and let nothing age."""
+        """Pause or resume delivery. Messages do not age while it is paused."""
         if paused != self.paused:
             self.paused = paused
             self._count_time(now_s)
 
     def begin_at(self, until_s: float, why: str, now_s: float) -> None:
-        """Attempt nothing before `until_s`."""
+        """Suspend delivery until `until_s`."""
         self._begins_s, self._begins_why = until_s, why
         self._count_time(now_s)
 
     def _count_time(self, now_s: float) -> None:
-        """Let messages age from now on if, and as soon as, the consumer as a whole is attempted."""
+        """Run the age clock only while delivery is active."""
         stands = self.paused or self.hold.held
         self._aged.run_from(math.inf if stands else self._begins_s, now_s)
 
     # --- From the ledger --------------------------------------------------------------------------
 
     def wants(self) -> int:
-        """Return how many pending positions to ask for behind the cursor; 0 for none now."""
+        """Return how many pending positions to load after the cursor; 0 for none."""
         leap = self.hold.leap if self.hold.held else 0
         return self.backlog.wants(leap, max(self.urgent) if self.urgent else 0)
 
@@ -241,7 +237,7 @@ class Plan:
         self, positions: Iterable[Position], keys: Sequence[bytes | None] = (),
         others: Sequence[Position] = (), now_s: float = 0.0,
     ) -> None:  # fmt: skip
-        """Take pending positions as `Backlog.take` does; `others` of them are done without an attempt."""
+        """Load positions as `Backlog.take` does; `others` are settled without an attempt."""
         before = self.cursor
         self.backlog.take(positions, keys, others)
         if self._is_unreachable and self.cursor > before and not self.hold.held:
@@ -251,16 +247,16 @@ class Plan:
         self.endings.delivered += [position for position in others if position <= self.cursor]
 
     def applied(self, watermark: Position, is_settled: Callable[[Position], bool]) -> None:
-        """Forget what the ledger shows to have ended."""
+        """Update the watermark and drop the results that the ledger has applied."""
         self.backlog.watermark = watermark
         self._are_letters(self.endings.applied(is_settled))
 
     def bury_again(self, is_settled: Callable[[Position], bool]) -> None:
-        """Have the oldest burials be proposed again that had no effect."""
+        """Requeue the oldest dead-letter proposal if it had no effect."""
         self._are_letters(self.endings.bury_again(is_settled))
 
     def _are_letters(self, positions: Sequence[Position]) -> None:
-        """Let go of positions that the ledger shows buried, or have them hold their keys."""
+        """Release positions that have become letters, or make them block their keys."""
         self.aside.difference_update(positions)
         backlog = self.backlog
         if self.rules.holds_dead and backlog.lines is not None:
@@ -269,7 +265,7 @@ class Plan:
             backlog.leave(positions)
 
     def pass_over(self, passed: Passed) -> None:
-        """Let go of what an operator had the consumer give up; attempts under way end first."""
+        """Drop messages that an operator skipped. Attempts in flight finish first."""
         self.revision += 1
         self.backlog.pass_over(passed)
         self.aside = {position for position in self.aside if position not in passed}
@@ -277,7 +273,7 @@ class Plan:
         self.backlog.leave(self.endings.pass_over(passed))
 
     def hold_key(self, position: Position, key: bytes | None) -> None:
-        """Have a dead letter from before hold its key, before anything is taken."""
+        """Make an existing dead letter block its key. Call before loading any position."""
         assert self.backlog.lines is not None
         if key is not None:
             self.backlog.lines.enter(position, key)
@@ -285,29 +281,29 @@ class Plan:
 
     @property
     def holds(self) -> bool:
-        """Whether a dead message holds its key."""
+        """Whether any dead letter blocks its key."""
         return bool(self.backlog.holding)
 
     @property
     def holding(self) -> Sequence[Position]:
-        """Dead messages that hold their keys, rising."""
+        """The positions of dead letters that block their keys, ascending."""
         return sorted(self.backlog.holding)
 
     def release_key(self, position: Position) -> None:
-        """Let go on what is behind a dead message: its letter is gone."""
+        """Unblock the key of a dead letter that no longer exists."""
         self.backlog.holding.discard(position)
         self.backlog.leave((position,))
 
     @property
     def knows_letters(self) -> bool:
-        """Whether any letter was taken that is not known to be gone."""
+        """Whether any letter is loaded."""
         return bool(self.backlog.letters_known)
 
     def take_letters(
         self, numbers: Collection[int], now_s: float,
         position_of: Callable[[int], Position] = Position,
     ) -> bool:  # fmt: skip
-        """Take letters as `Backlog.take_letters` does; those too whose end had no effect."""
+        """Call `Backlog.take_letters`, also reloading letters whose result had no effect."""
         left = self.endings.letters_without_end(numbers, now_s)
         self.backlog.letters_known.difference_update(left)
         self.backlog.leave(map(letter_place, left))
@@ -315,19 +311,19 @@ class Plan:
 
     @property
     def letter_to_open(self) -> int:
-        """The number of the letter whose key is wanted, for `open_letter`; 0 while none is."""
+        """The number of the letter whose key `open_letter` needs next, or 0."""
         lines = self.backlog.letter_lines
         return 0 if lines is None or lines.next is None else letter_number(lines.next)
 
     def open_letter(self, key: bytes | None) -> None:
-        """Take the key of that letter, which is attempted once it is the first of its key."""
+        """Set the key of `letter_to_open`, which is attempted once it is first for that key."""
         self.backlog.open_letter(key)
 
     def park(self, now_s: float, most: int) -> None:
-        """Have the oldest messages that wait become letters, if they hold up all others.
+        """Park the oldest retries as letters if they hold back the watermark.
 
-        So one straggler pins neither the log nor the window. They are tried on as letters. Not
-        in an outage, in which nothing is held up by them; and not where there is an order.
+        This keeps a straggler from pinning the log or the window. Parked letters are still retried.
+        Nothing is parked during an outage or for an ordered consumer.
         """
         may = not (self.hold.held or self.endings.dead or self.aside)
         if may and self.backlog.is_crowded:
@@ -341,7 +337,7 @@ class Plan:
     # --- Attempts -----------------------------------------------------------------------------------
 
     def next_attempt(self, now_s: float) -> Attempt | None:
-        """Return an attempt to start now, which counts as in flight from here on, or None."""
+        """Return an attempt to start now and mark it as in flight, or return None."""
         if self.urgent and (trial := self._choose_urgent(now_s)) is not None:
             return self._start(trial, now_s, urgent=True)
         if not self._may_start(now_s):
@@ -389,9 +385,10 @@ class Plan:
         return self._begins_s if self.rate is None else max(self._begins_s, self.rate.due_s())
 
     def _stands_beside(self, trial: Trial) -> bool:
-        """Put a letter aside while a message of its key is under way, or the other way round.
+        """Defer a message or letter whose key is in flight or replaying; return whether so.
 
-        It is chosen anew once any attempt ends. Then it is a letter's turn, if one stood here.
+        One deferred for a key in flight is requeued when any attempt ends. A deferred letter gets
+        the next turn.
         """
         backlog = self.backlog
         if self.is_blocked is not None and self._waits_for_replay(trial):
@@ -414,7 +411,7 @@ class Plan:
         return key is not None and self.is_blocked is not None and bool(self.is_blocked(key))
 
     def unblock(self) -> None:
-        """Examine some of the messages that wait for a replay, and queue those that need not any more."""
+        """Examine some messages that wait for a replay, and requeue those now unblocked."""
         for position in list(islice(self.blocked, UNBLOCK_MAX)):
             trial = self.blocked.pop(position)
             if position not in self.backlog.passed and self._waits_for_replay(trial):
@@ -423,7 +420,7 @@ class Plan:
                 self.backlog.wait(trial)
 
     def _end(self, position: Position) -> Flight:
-        """Count an attempt as under way no more."""
+        """Remove an attempt from those in flight, and requeue the deferred messages."""
         flight = self._in_flight.pop(position)
         beside, self._beside = self._beside, []
         for trial in beside:
@@ -431,9 +428,9 @@ class Plan:
         return flight
 
     def _start(self, trial: Trial, now_s: float, *, urgent: bool = False) -> Attempt:
-        """Count an attempt as in flight, alone."""
+        """Mark a single message as in flight."""
         if not trial.attempts and trial.first_s != now_s:
-            # Nothing was sent the last time, and a message ages from its first attempt on.
+            # Nothing was sent last time, and age counts from the first attempt.
             trial = replace(trial, first_s=now_s, aged_s=self._aged.aged_s(now_s))
         if self.rate is not None:
             self.rate.take(now_s)
@@ -451,22 +448,22 @@ class Plan:
 
     @property
     def _limit(self) -> int:
-        """How many attempts may be under way; while the consumer is held one more, and no other."""
+        """Maximum attempts in flight. Breaker open: 0 during a probe, else `concurrency`."""
         if not self.hold.held:
             return self.pace.limit
         return 0 if self.hold.probing else self.rules.concurrency
 
     @property
     def _stands(self) -> bool:
-        """Whether nothing is attempted, and no time changes that."""
+        """Whether delivery is stopped until an event, as opposed to a time."""
         return self.paused or self.endings.is_full or len(self._unburied) >= DEAD_MAX
 
     def postpone(self, position: Position, due_s: float) -> None:
-        """Put back what `next_attempt` returned last, as nothing was sent, until `due_s`."""
+        """Requeue an attempt that was not sent, to be due at `due_s`."""
         self._put_back(self._end(position), due_s)
 
     def hasten(self, places: Container[Position], now_s: float) -> None:
-        """Have the letters at these places attempted first: the bytes that they lacked are here."""
+        """Prioritize the letters at `places`, whose missing payloads have arrived."""
         self.backlog.hasten(places, now_s)
 
     def _put_back(self, flight: Flight, due_s: float) -> None:
@@ -475,9 +472,9 @@ class Plan:
         self.backlog.wait(replace(flight.trial, due_s=due_s, not_before_s=due_s))
 
     def drop(self, position: Position) -> None:
-        """Forget what `next_attempt` returned last: the ledger settled it meanwhile.
+        """Cancel an unsent attempt whose message the ledger has settled in the meantime.
 
-        Or it is a letter that is gone, or waits for another consumer; it may be ordered back.
+        Also used for a letter that was removed or reassigned; it may be assigned back later.
         """
         if self._end(position).probe:
             self.hold.probing = False
@@ -485,14 +482,14 @@ class Plan:
         self.backlog.letters_known.discard(letter_number(position))
 
     def _leave(self, position: Position) -> None:
-        """Let go of what ended."""
+        """Remove a finished message from `aside` and from its key queue."""
         self.aside.discard(position)
         self.backlog.leave((position,))
 
     def next_due_s(self) -> float | None:
-        """Return when `next_attempt` has something, or None if only an event brings it.
+        """Return when `next_attempt` will have a result, or None to wait for an event.
 
-        A time that is past means that it has something now.
+        A time in the past means now.
         """
         due_s = self._regular_due_s()
         if self.urgent and (urgent_s := self._urgent_due_s()) < math.inf:
@@ -509,21 +506,22 @@ class Plan:
         due_s = max(due_s, self._begins_s)
         return due_s if self.rate is None else max(due_s, self.rate.due_s())
 
-    # --- Answers --------------------------------------------------------------------------------------
+    # --- Responses --------------------------------------------------------------------------------
 
     def answered(
         self, position: Position, answer: Answer, now_s: float, chance: float,
         *, told: bool = False, given: bool = False, repeatable: bool = True,
     ) -> Outcome:  # fmt: skip
-        """End an attempt; `chance` is a random number in [0, 1). Return what it came to.
+        """Complete an attempt and return its outcome. `chance` is random in [0, 1).
 
-        `told`: a producer that waits is given this answer, which ends the message if it is final.
-        `given`: it is his own, so a final one is as good as a delivery, and says nothing of others.
-        A request that is not `repeatable` becomes a dead letter if it may have been processed.
+        `told`: a waiting producer receives this response, so a final one ends the message. `given`:
+        the response is that producer's own, so a final one counts as a delivery, without affecting
+        the breaker. A request that is not `repeatable` becomes a dead letter if it may have been
+        processed.
         """
         flight = self._end(position)
         if not isinstance(answer, Answered) and answer.kind is FailureKind.FENCED:
-            # Nothing was sent: not an attempt, and no word about the consumer.
+            # Nothing was sent: this is neither an attempt nor evidence about the consumer.
             self._put_back(flight, now_s)
             return Outcome.RETRY
         outcome, was_held = outcome_of(answer, self.rules.answers), self.hold.held
@@ -549,7 +547,7 @@ class Plan:
         return outcome
 
     def _lived(self, flight: Flight, now_s: float) -> None:
-        """Take note that the consumer took a message."""
+        """Report a success to the breaker, and start recovery if it closes."""
         if flight.probe:
             self.hold.probing = False
         self._too_much.clear()
@@ -561,10 +559,10 @@ class Plan:
             self._count_time(now_s)
 
     def _hear(self, answer: Answer, outcome: Outcome, flight: Flight, now_s: float) -> None:
-        """Take what a failure says of the consumer as a whole, if it may say anything.
+        """Report a failure to the breaker and the concurrency limiter.
 
-        Of a letter it says nothing: it was refused before. A status that somebody named as the end of
-        its message is as good as a delivery.
+        Local failures are ignored, as are those of letters other than probes: a letter has been
+        rejected before. A status configured to dead-letter counts as a success.
         """
         position = flight.trial.position
         if is_ours(answer):
@@ -612,16 +610,16 @@ class Plan:
 
     @property
     def _is_alone(self) -> bool:
-        """Whether messages wait in line, and none could be tried in place of the one that failed."""
+        """Whether messages are queued behind keys and no other message can be tried."""
         return self.in_line > 0 and not (self.backlog.has_new or self.blocked)
 
     def _asked_s(self, answer: Answer) -> float | None:
-        """Return for how long an answer asks to be left alone, as far as that is honoured."""
+        """Return the response's capped Retry-After delay, or None."""
         asked_s = answer.retry_after_s if isinstance(answer, Answered) else None
         return None if asked_s is None else self.rules.backoff.honoured_s(asked_s)
 
     def _slow_down(self, answer: Answer, flight: Flight, now_s: float) -> None:
-        """Take note that a message was too much; that one message was, again and again, says nothing."""
+        """Report an overload to the limiter, unless one message causes it repeatedly."""
         if len(self._too_much) < 2:
             self._too_much.add(flight.trial.position)
         asked = asks_for_less(answer) and len(self._too_much) > 1
@@ -629,7 +627,7 @@ class Plan:
             self.pace.overloaded(now_s, flight.started_s, asked=asked)
 
     def _done(self, position: Position, trial: Trial) -> None:
-        """Take note of a delivery."""
+        """Record a delivery."""
         if trial.attempts:
             self.revision += 1
         if position < 0:
@@ -638,7 +636,7 @@ class Plan:
                 self.endings.concluded.append(number)
             self.backlog.leave((position,))
             return
-        if position not in self.backlog.passed:  # else the ledger shows it settled: it was skipped
+        if position not in self.backlog.passed:  # a skipped message is already settled
             self.endings.delivered.append(position)
         self._leave(position)
 
@@ -646,10 +644,10 @@ class Plan:
         self, flight: Flight, trial: Trial, answer: Answer, outcome: Outcome, now_s: float,
         chance: float, *, was_held: bool, company: int = 0, repeatable: bool = True,
     ) -> None:  # fmt: skip
-        """Have a message wait once more, or die.
+        """Schedule a retry for a failed message, or dead-letter it.
 
-        `company` is above 0 if the answer was to several in one request: none of them dies of it,
-        and if it may be for one of them, so many at most go together when they come back.
+        `company` is positive if a batch shared the response. The message is then not dead-lettered,
+        and if one member may be at fault, `company` limits the size of its next batch.
         """
         self.revision += 1
         failure = judged(
@@ -710,16 +708,16 @@ class Plan:
         )
 
     def _gives_up(self, answer: Answer, outcome: Outcome, now_s: float) -> bool:
-        """Return whether a message is given up that others wait for, as none can show what it is."""
+        """Return whether to dead-letter a rejected message that blocks all other attempts."""
         if outcome is Outcome.DEAD or not self._is_alone:
             return False
         refused = outcome is Outcome.RETRY and is_there(answer)
         return self.hold.sacrifices(now_s, refused=refused)
 
     def set_aside(self, dead: Dead, now_s: float) -> None:
-        """Have a message wait on that would be a letter if there was room for one.
+        """Keep a message waiting because there is no capacity for its dead letter.
 
-        The more of them there are, the longer, so that about one a second is tried again.
+        The delay grows with the number of such messages, so that about one per second is retried.
         """
         if dead.position > 0:
             self.aside.add(dead.position)
@@ -737,11 +735,11 @@ class Plan:
 
     @property
     def has_unburied(self) -> bool:
-        """Whether a message that must not be repeated waits for room among the dead letters."""
+        """Whether a message that must not be repeated is waiting for letter capacity."""
         return bool(self._unburied)
 
     def bury_unburied(self) -> None:
-        """Try again to make dead letters of those messages."""
+        """Try again to dead-letter the messages that must not be repeated."""
         unburied, self._unburied = self._unburied, []
         for dead in unburied:
             self.endings.die(dead)
@@ -749,14 +747,14 @@ class Plan:
     # --- For the next leader ----------------------------------------------------------------------
 
     def remember(self, now_s: float) -> Remembered:
-        """Return what the next leader should know."""
+        """Return the state to replicate for the next leader."""
         under_way = [
             replace(trial, due_s=now_s)
             for flight in self._in_flight.values()
             for trial in (flight.trial, *flight.mates)
             if trial.attempts
         ]
-        # Of what is dead and in no letter yet the log knows nothing else: it may find no room.
+        # Include unproposed dead messages: their letters may find no capacity.
         dead = [
             Trial(
                 max(now_s, each.not_before_s),
@@ -776,7 +774,7 @@ class Plan:
         return Remembered(self._aged.aged_s(now_s), tried, held)
 
     def _kept_apart(self) -> Iterable[Trial]:
-        """Return what is neither in the backlog nor in flight."""
+        """Return the messages that are neither in the backlog nor in flight."""
         return chain(self._beside, islice(self.blocked.values(), REMEMBERED_MAX))
 
 

@@ -1,9 +1,9 @@
-"""Where a consumer's redirect leads, and whether it says that the request was done.
+"""Classification of a consumer's redirects as success or failure.
 
-An application that took a form answers 302 or 303 and names a page to look at (Post/Redirect/Get).
-The same statuses send whoever asks to a login page, to another host or to https, and a proxy sends them to a page that
-says sorry: then nothing was done. Pure. docs/internals/http.md has the rules; RFC 9110, sections 10.2.2 and 15.4, and RFC
-3986 say what a Location may be.
+An application that accepts a form responds with 302 or 303 (Post/Redirect/Get). The same statuses
+also redirect to a login page, another host, HTTPS or a proxy's error page, in which case the
+request was not processed. The rules are in docs/internals/http.md. For Location, see RFC 9110,
+sections 10.2.2 and 15.4, and RFC 3986.
 """
 
 from __future__ import annotations
@@ -24,18 +24,20 @@ LOGIN_WORDS: Final = (
     "login*", "*login", "log-in", "*logon", "log-on", "*signin", "sign-in", "session/new", "sessions/new", "sso*", "*auth",
     "authenticat*", "authoriz*", "authoris*",
 )  # fmt: skip
-"""What makes a path or a query a login page's, as whole words in any case, with digits behind them or not.
-A ``*`` stands for more letters, a ``-`` for ``_`` too. /users/sign_in and /oauth2/start are login pages,
-/authors, /blog-index and /orders/assorted are not."""
+"""Words in a path or query that identify a login page. They match whole words in any case, with
+optional trailing digits. ``*`` matches more letters, and ``-`` also matches ``_``. /users/sign_in
+and /oauth2/start match; /authors, /blog-index and /orders/assorted do not.
+"""
 
 ERROR_WORDS: Final = (
     "*error*", "maintenance", "maintain*", "sorry", "unavailable", "offline", "outage", "down", "wartung*",
 )  # fmt: skip
-"""What makes it a page that says that something is wrong, in the same way. So does a status in the place of a name, as in
-/500.html; /orders/500 is an order."""
+"""Words that identify an error page, matched in the same way. A page named after a status, such as
+/500.html, is also an error page; /orders/500 is not.
+"""
 
 LEADS_TO_MAX: Final = 200
-"""Characters that are shown of where a redirect leads."""
+"""Maximum displayed length of a redirect target."""
 
 _DONE: Final = frozenset({302, 303})
 _PORTS: Final = {"http": 80, "https": 443}
@@ -53,10 +55,10 @@ _ERROR: Final = _any_of(ERROR_WORDS)
 
 
 class Redirect(NamedTuple):
-    """What a redirect says.
+    """A classified redirect.
 
-    ``leads_to`` is for people: scheme, host, port and path, in visible ASCII; empty if there is nothing
-    to show. ``why_not`` is why the request does not count as done, and empty if it does.
+    `leads_to` is the target's scheme, host, port and path in visible ASCII, or empty. `why_not` is
+    why the request does not count as delivered, or empty if it does.
     """
 
     leads_to: str
@@ -64,7 +66,7 @@ class Redirect(NamedTuple):
 
 
 class _AskedAddress(NamedTuple):
-    """An address that was asked: the consumer's own, or the one that the producer knows."""
+    """A requested URL, as sent to the consumer or as seen by the producer."""
 
     scheme: str
     host: str
@@ -75,9 +77,10 @@ def read_redirect(
     status: int, locations: Sequence[bytes], destination: HTTPAddress, target: bytes,
     message: Message | None = None,
 ) -> Redirect:  # fmt: skip
-    """Return what an answer with these Location headers says.
+    """Classify a response by its status and Location headers.
 
-    `target` is what was asked for at the consumer; `message` is the producer's request, if it was one.
+    `target` is the request target sent to the consumer. `message` is the producer's request, if
+    any.
     """
     places = {_text(location).strip() for location in locations} - {""}
     if len(places) != 1:
@@ -104,9 +107,10 @@ def is_login_page(leads_to: str) -> bool:
 
 
 def _why_not_done(place: SplitResult, asked: Sequence[_AskedAddress]) -> str:
-    """Return why a request that led to `place` is not done, or nothing if it is.
+    """Return why a redirect to `place` is not a success, or "" if it is.
 
-    Ports do not count: what a producer, a proxy and the application take for the port of one site differ.
+    Ports are ignored, because the producer, a proxy and the application may each see a different
+    one.
     """
     same = [one for one in asked if one.host == _bare(place.hostname or "")]
     if place.scheme not in _PORTS or not same:
@@ -116,10 +120,10 @@ def _why_not_done(place: SplitResult, asked: Sequence[_AskedAddress]) -> str:
         return "that is a login page"
     if _ERROR.search(page) or _STATUS_PAGE.fullmatch(place.path.lower()):
         return "that page tells of an error"
-    # So a server corrects an address, before any application has seen the request.
+    # A server normalizes the URL this way before the application sees the request.
     if any(place.path == one.target.partition("?")[0] + "/" for one in same):
         return "that is the same address with a slash behind it"
-    # So a proxy says that it wants TLS, before any application has seen the request.
+    # A proxy enforces TLS this way before the application sees the request.
     if place.scheme == "https" and any(
         one.scheme == "http" and _adds_nothing(place, one.target) for one in same
     ):
@@ -128,7 +132,7 @@ def _why_not_done(place: SplitResult, asked: Sequence[_AskedAddress]) -> str:
 
 
 def _is_form(message: Message) -> bool:
-    """Return whether a browser's form was posted: a program that posts JSON, say, is sent to no page."""
+    """Return whether the message is an HTML form post; API clients are not sent to pages."""
     types = [value for name, value in message.headers if name.lower() == b"content-type"]
     return any(value.strip().lower().startswith(_FORMS) for value in types)
 
@@ -139,7 +143,7 @@ def _adds_nothing(place: SplitResult, target: str) -> bool:
 
 
 def _asked_by_producer(message: Message) -> Iterator[_AskedAddress]:
-    """Yield what the producer asked for: by its Host, and by what a proxy before crowd says of it."""
+    """Yield the URLs that the producer requested, from Host and X-Forwarded-* headers."""
     scheme, hosts = message.scheme, []
     for name, value in message.headers:
         lowered = name.lower()
@@ -159,7 +163,7 @@ def _asked_by_producer(message: Message) -> Iterator[_AskedAddress]:
 
 
 def _shown(place: SplitResult) -> str:
-    """Return an address for people, without user, query and fragment; ValueError if it is none."""
+    """Format a URL without user, query and fragment; raise ValueError if it is invalid."""
     host, port = place.hostname or "", place.port
     if place.scheme not in _PORTS or not host:
         return f"{place.scheme}:"

@@ -1,8 +1,4 @@
-"""What of a consumer's definition decides which message is attempted when.
-
-Decides nothing: it puts a definition's texts and microseconds into the terms of ``plan`` and
-the modules that this asks.
-"""
+"""Scheduler settings, parsed from a consumer's definition."""
 
 from __future__ import annotations
 
@@ -23,11 +19,10 @@ if TYPE_CHECKING:
 
 
 class Rules(msgspec.Struct, frozen=True):
-    """A definition, as a plan goes by it. ``holds_dead``: a dead letter keeps its key.
+    """Scheduler settings. `holds_dead` means that a dead letter blocks its key.
 
-    ``batch`` says how many messages go in one request, None that each goes in one of its own. Where
-    all is in order it has them go one by one, in the form of a batch: of two in one request, the
-    later would be attempted before the earlier is done.
+    `batch` is None for one request per message. A totally ordered consumer gets batches of one:
+    otherwise a message would be attempted before its predecessor is done.
     """
 
     backoff: Backoff
@@ -42,7 +37,7 @@ class Rules(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_definition(cls, definition: ConsumerDefinition) -> Rules:
-        """Return a definition's rules; ValueError for an order that is none."""
+        """Return a definition's settings; raise ValueError if its order is invalid."""
         order, batch = Order.from_text(definition.order), definition.batch
         if batch is not None and order.by == "all":
             batch = replace(batch, count=1)

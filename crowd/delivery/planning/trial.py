@@ -1,7 +1,7 @@
-"""What a plan keeps of a message, and says of it.
+"""Value types for the scheduler's per-message state.
 
-Values alone. Times are those of the clock that the plan is told, in seconds, unless it says
-otherwise; a position below zero stands for a letter.
+Times are in seconds on the scheduler's clock unless stated otherwise. A negative position
+identifies a letter.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ import msgspec
 
 from crowd.model.message import Position
 
-_LETTERS: Final = -(2**62)  # no letter's number is as large
+_LETTERS: Final = -(2**62)  # larger in magnitude than any letter number
 
 FROM_BEFORE: Final = -1
-"""Stands for how many messages were delivered by a failure that another leader heard."""
+"""Sentinel for `Trial.delivered`: the last failure happened under an earlier leader."""
 
 DeathReason: TypeAlias = Literal["answer", "attempts", "age", "undeliverable", "window"]
 
 
 def letter_place(number: int) -> Position:
-    """Return what stands for a letter where a position would: below zero, rising with its number."""
+    """Return a letter's pseudo-position, which is negative and increases with its number."""
     return Position(_LETTERS + number)
 
 
 def letter_number(place: Position) -> int:
-    """Return the number of the letter that `place` stands for; 0 if it is a position."""
+    """Return the letter number for a pseudo-position, or 0 for a real position."""
     return place - _LETTERS if place < 0 else 0
 
 
 class Attempt(msgspec.Struct, frozen=True, gc=False):
-    """One attempt to start: the message's position, and its attempts' number from 1."""
+    """An attempt to start: the message's position and the attempt number, from 1."""
 
     position: Position
     number: int
@@ -44,14 +44,14 @@ class Attempt(msgspec.Struct, frozen=True, gc=False):
 
 
 class Trial(msgspec.Struct, order=True, frozen=True, gc=False):
-    """A message between its attempts: they are in the order of their due times.
+    """A message's retry state. Instances sort by due time.
 
-    ``attempts`` were made, ``spared`` of which do not count towards a bound. The first was at
-    ``first_s``, when the consumer had answered for ``aged_s``. ``company`` is how many messages at
-    most, itself among them, go in its next request, of a consumer that takes batches; 0 says nothing.
-    ``own`` is how many of its failures were its own, as far as this leader heard.
-    ``delivered`` is how many messages were by its last failure that says something of the consumer. Before
-    ``not_before_s`` it is not attempted in any case: the consumer asked for that, or something lacks.
+    - `attempts`: attempts made, of which `spared` do not count towards a limit.
+    - `first_s`, `aged_s`: the time of the first attempt, and the age clock's reading then.
+    - `company`: maximum size of the message's next batch; 0 for no limit.
+    - `own`: message-specific failures seen by this leader.
+    - `delivered`: the consumer's delivery count at the last non-local failure.
+    - `not_before_s`: hard lower limit on the next attempt, from Retry-After or a missing resource.
     """
 
     due_s: float
@@ -67,10 +67,10 @@ class Trial(msgspec.Struct, order=True, frozen=True, gc=False):
 
 
 class Flight(msgspec.Struct, frozen=True, gc=False):
-    """An attempt under way: what it was before, when it began, and whether it is a probe.
+    """An attempt in flight, with the message's prior retry state.
 
-    ``mates`` are the other messages of its request. ``delivered`` is how many messages were before it.
-    It is ``urgent`` if it went ahead of the breaker or the backlog for a waiting client.
+    `mates` are the other messages in the batch. `delivered` is the consumer's delivery count at the
+    start. It is `urgent` if it went ahead of the breaker or the backlog for a waiting client.
     """
 
     trial: Trial
@@ -82,12 +82,11 @@ class Flight(msgspec.Struct, frozen=True, gc=False):
 
 
 class Dead(msgspec.Struct, frozen=True, gc=False):
-    """A message that leaves the backlog undelivered, and what its letter will say of it.
+    """A message to be dead-lettered, with the metadata for its letter.
 
-    It is not attempted again, but for one that only made room in the window: ``reason`` is
-    ``window`` then, and its last answer is not known here. ``spared`` and ``aged_s`` are its trial's.
-    ``not_before_s``: until then its consumer asked to be left alone, should it find no room as a letter.
-    One that is not ``repeatable`` is not attempted again even then.
+    It is not retried unless it was parked: then `reason` is ``window`` and the last response is
+    unknown. `spared` and `aged_s` come from its retry state. If there is no letter capacity, it is
+    retried from `not_before_s` (Retry-After) on, provided that it is `repeatable`.
     """
 
     position: Position
@@ -104,9 +103,9 @@ class Dead(msgspec.Struct, frozen=True, gc=False):
 
 
 class Remembered(msgspec.Struct, frozen=True):
-    """What one leader's plan tells the next one's. Its times are those of who is told."""
+    """Scheduler state passed to the next leader. Times are on the local scheduler's clock."""
 
     aged_s: float
     trials: tuple[Trial, ...]
     held: bool = False
-    """Whether the consumer was held."""
+    """Whether the circuit breaker was open."""

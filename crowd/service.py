@@ -1,11 +1,10 @@
-"""Builds a node: the only place that names the reactor and puts the rooms together.
+"""Composition root: builds a node from its parts, and supplies them with the reactor.
 
-Decides the order in which a node begins and ends. It begins from the disk outwards: journal
-and engine, then delivery, then the ingress. It ends from the ingress inwards: no new requests,
-those in flight answered, outcomes proposed, leadership handed over, links and journal closed.
-
-``twistd`` may fork and change directory after `makeService`, so nothing is opened and no
-thread is started before `startService`.
+Startup order is journal and engine, then delivery, then ingress. Shutdown is the reverse: stop
+accepting requests, finish those in flight, propose outcomes, transfer leadership, and close the
+peer connections and the journal.
+``twistd`` may fork and change directory after `makeService`, so nothing is opened and no thread is
+started before `startService`.
 """
 
 from __future__ import annotations
@@ -100,8 +99,9 @@ if TYPE_CHECKING:
     from crowd.raft.wire import Hello
 
 LISTEN_QUEUE: Final = 4096
-"""Connections that the system has made and the reactor has not accepted. One more waits a second, as its first packet is
-dropped; Linux allows no more than this by default (net.core.somaxconn)."""
+"""The listen backlog, set to Linux's default maximum (net.core.somaxconn). When it is full, a
+client's SYN is dropped and the client waits a second.
+"""
 
 NOT_READ: Final = (
     "the file was changed and is wrong, so the node goes on with what it has, and would not start: "
@@ -109,7 +109,8 @@ NOT_READ: Final = (
 )
 
 FILE_WITHIN_S: Final = 2.0
-"""The engine offers a node's file to the log every half second."""
+"""How long a new leader delays delivery for its configuration, which is proposed every half second.
+"""
 
 
 class Options(UsageOptions):
@@ -140,20 +141,21 @@ class Options(UsageOptions):
         self.store += (path,)
 
     def postOptions(self) -> None:  # noqa: N802  Twisted's name
-        """Ask for one of the two."""
+        """Require exactly one of --config and --upstream, and take over the default PID file."""
         if (self["config"] is None) == (self["upstream"] is None):
             raise UsageError("give --config FILE or --upstream URL, one of the two")
         if self.store and self["upstream"] is None:
             raise UsageError("--store needs --upstream; in a file, write a [[route]] for each path")
         twistd = self.parent
-        # By identity: whoever names a file with --pidfile means it, also by the default's name.
+        # Compare by identity, so that an explicit --pidfile is respected even if it equals the
+        # default.
         if twistd is not None and twistd["pidfile"] is twistd.defaults["pidfile"]:
             self.pid_file = PidFile(Path(twistd["pidfile"]).absolute())
-            twistd["pidfile"] = ""  # twistd would take a number that is in use for a node
+            twistd["pidfile"] = ""  # twistd would mistake a reused PID for a running node
 
 
 def _dashboard(endpoint: str) -> str:
-    """Return where people find the admin port."""
+    """Return the dashboard's URL, or the endpoint itself if it has none."""
     try:
         return admin_url(endpoint)
     except ValueError:  # a UNIX socket
@@ -161,13 +163,14 @@ def _dashboard(endpoint: str) -> str:
 
 
 def makeService(options: Options) -> Service:  # noqa: N802  Twisted's name
-    """Return the node that the options name; end the process if its configuration is bad."""
+    """Build the node from the options; exit the process if the configuration is invalid."""
     from twisted.internet import reactor  # noqa: PLC0415  installed by now, and not before
 
     try:
         path = None
         if options["config"] is not None:
-            signal.signal(signal.SIGHUP, signal.SIG_IGN)  # which would end it until it listens
+            # fatal until the reload handler is installed
+            signal.signal(signal.SIGHUP, signal.SIG_IGN)
             path = Path(options["config"]).absolute()
             configuration = load_file(options["config"])
         else:
@@ -186,7 +189,7 @@ def makeService(options: Options) -> Service:  # noqa: N802  Twisted's name
 
 
 def last_words(error: FatalError, directory: str) -> str:
-    """Return why a node ends, and what helps where that is the same whatever it was."""
+    """Return the message for a fatal error, with advice for corruption and permission errors."""
     if isinstance(error, DamagedError):
         return f"{error}; see `crowd repair {directory}`"
     if isinstance(error.__cause__, PermissionError):
@@ -195,7 +198,7 @@ def last_words(error: FatalError, directory: str) -> str:
 
 
 def _check_secrets(configuration: Configuration, seconds: Callable[[], float]) -> None:
-    """Read the secrets of doors; raises ConfigurationError for each that cannot be used."""
+    """Read the routes' signature secrets; raise ConfigurationError listing the unusable ones."""
     problems = []
     for path, ring in keyrings(configuration, seconds).items():
         try:
@@ -221,18 +224,18 @@ class Node(Service):
         tls: ProducerTLS | None = None,
         pid_file: PidFile | None = None,
     ) -> None:
-        """Put the parts together; nothing begins before startService.
+        """Assemble the node; nothing runs before `startService`.
 
-        Raises ConfigurationError for a route that cannot be one, or too much for workers to be told.
-        `path` is that of the configuration's file, which SIGHUP has read again.
+        `path` is the configuration file, which is reloaded on SIGHUP. Raises ConfigurationError if
+        a route is invalid, or the configuration is too large to send to workers.
         """
         self._reactor = reactor
         self._configuration = configuration
         self._peer_files = peer_files
         self._pid_file = pid_file
         self._chance = random.Random()  # noqa: S311  chance, not secrets: jitter, timeouts, ids
-        # callLater follows the wall clock unless told otherwise: one step back, and every
-        # heartbeat is late by it.
+        # By default callLater follows the wall clock, so a backward step would delay every
+        # heartbeat.
         reactor.seconds = time.monotonic
         look_up_apart(reactor)
         self._writer = ThreadWriter(reactor, "crowd-journal")
@@ -270,10 +273,10 @@ class Node(Service):
         self.engine.applied_hooks.append(self._follow_definitions)
         self._within_s = configuration.limits.acknowledge_within_s
 
-    # --- Life ---------------------------------------------------------------------------------
+    # --- Lifecycle ---
 
     def privilegedStartService(self) -> None:  # noqa: N802  Twisted's name
-        """Do what may take the rights that ``twistd --uid`` gives up."""
+        """Open the PID file before ``twistd --uid`` drops privileges."""
         if self._pid_file is not None:
             self._pid_file.open()
 
@@ -310,7 +313,7 @@ class Node(Service):
         polling.call_directly(self._reactor)
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
-        """End, from the ingress inwards."""
+        """Shut down gracefully, starting with the ingress."""
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         return Deferred.fromCoroutine(self._stop())
 
@@ -378,7 +381,7 @@ class Node(Service):
         opening.addCallbacks(self._administers, self._cannot_listen, errbackArgs=(admin,))
 
     def _greet(self) -> None:
-        """Say that the node is ready, and where it is found."""
+        """Log that the node is ready, with its addresses."""
         node = self._configuration.node
         self._log.info(
             "ready: takes requests on {http}; the dashboard is {dashboard}",
@@ -386,7 +389,7 @@ class Node(Service):
         )  # fmt: skip
 
     def _agreement(self) -> str:
-        """Return whether the nodes' files agree, and whether this node could read its own again, in words."""
+        """Describe configuration drift between nodes, with a warning if the last reload failed."""
         words = agreement(self._configuration, self.engine.ledger)
         if self._reload is not None and self._reload.problems:
             return f"WARNING: {NOT_READ}; {words}"
@@ -396,10 +399,10 @@ class Node(Service):
         return [route.path for route in self._configuration.routes]
 
     def _loose_ends(self) -> list[LooseEnd]:
-        """Return what people are to know of routes and consumers that do not fit together."""
+        """Return warnings about mismatched routes and consumers."""
         own, ledger = self._configuration, self.engine.ledger
         if ledger.file_hashes.get(own.node.name) != own.file_hash:
-            return []  # the log has not heard yet of the consumers in this node's file
+            return []  # this node's consumer definitions are not in the log yet
         return [*loose_ends(ledger, own.routes), *self._consumer_warnings.find(own)]
 
     def _administers(self, port: Any) -> None:
@@ -437,14 +440,14 @@ class Node(Service):
         )
 
     def _away(self, call: Callable[..., Any], *arguments: object) -> Deferred[Any]:
-        """Call what takes long in a thread. It is Python throughout, so the reactor has its turns meanwhile."""
+        """Run a slow call in the thread pool. It is pure Python, so the reactor still gets the GIL."""
         return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), call, *arguments)
 
     async def _use(self, configuration: Configuration) -> None:
-        """Go on with other routes and consumers, once the log has them. The ingress first.
+        """Apply a reloaded configuration: switch the ingress, then propose the definitions.
 
-        A route that is new is answered 503 until then. Raises ConfigurationError for a route
-        that cannot be one, and has changed nothing then.
+        A new route responds 503 until it is in the log. Raises ConfigurationError, without changing
+        anything, if the configuration cannot be used.
         """
         await self._away(_check_secrets, configuration, self._reactor.seconds)
         use = await self._away(self.ingress.prepare, configuration)
@@ -456,7 +459,7 @@ class Node(Service):
         self._want_definitions(self.engine)
 
     def _files_again(self) -> None:
-        """Read certificates and the token again. What is of no use changes nothing, and is told."""
+        """Reload the certificates and the admin token. Invalid files are logged and ignored."""
         self.ingress.again()
         if self._peer_files is not None:
             self._peer_files.again()
@@ -475,7 +478,7 @@ class Node(Service):
         self._end(FatalError(words))
 
     def _end(self, error: FatalError) -> None:
-        """End the process now, with the reason as its last words (I8)."""
+        """Log a fatal error and exit the process immediately (I8)."""
         words = last_words(error, self._configuration.node.directory)
         self._log.critical("the node ends: {words}", words=words)
         sys.stderr.write(f"crowd: {words}\n")
@@ -483,7 +486,7 @@ class Node(Service):
         sys.stdout.flush()
         os._exit(1)
 
-    # --- Parts --------------------------------------------------------------------------------
+    # --- Components ---
 
     def _make_engine(self) -> Engine:
         configuration, node = self._configuration, self._configuration.node
@@ -522,7 +525,7 @@ class Node(Service):
         return engine
 
     def _want_definitions(self, engine: Engine) -> None:
-        """Have the log hold the file's routes and consumers, and its bounds of keys."""
+        """Propose this node's routes, consumers and idempotency limits until the log has them."""
         configuration, name = self._configuration, self._configuration.node.name
         engine.want(
             "configuration",
@@ -531,10 +534,11 @@ class Node(Service):
         )
 
     def _follow_definitions(self) -> None:
-        """Want this node's file again once the log has it no more.
+        """Propose this node's configuration again if the ledger lacks it; otherwise allow delivery.
 
-        The log forgot it with a member that was removed, and is added again. Or an older form of it came
-        behind a newer one: that form was offered, and the file changed twice before the log had it.
+        The ledger drops it when the member is removed, and the member may be added again. An older
+        version can also be applied after a newer one, if the file changed twice while it was being
+        proposed.
         """
         own = self._configuration
         if self.engine.ledger.file_hashes.get(own.node.name) == own.file_hash:
@@ -543,9 +547,11 @@ class Node(Service):
             self._want_definitions(self.engine)
 
     def _leading(self, leads: bool) -> None:  # noqa: FBT001  the shape of the engine's hook
-        """Deliver once the log has this node's file: a consumer may have moved while no node ran.
+        """Start or stop delivery when leadership changes.
 
-        Soon all the same: the log may have no room for it, or a member be too old for it.
+        A new leader first waits for its configuration to be applied, because a consumer's address
+        may have changed while the cluster was down. It waits at most `FILE_WITHIN_S`, because the
+        log may be full or a member too old for that configuration.
         """
         self._leads = leads
         if leads:
@@ -583,7 +589,7 @@ class Node(Service):
         engine, reactor = self.engine, self._reactor
 
         def courier(definition: Any) -> Any:
-            options.CONSUMER.check(definition)  # a ValueError holds the consumer, and says why
+            options.CONSUMER.check(definition)  # a ValueError suspends delivery, with its reason
             return courier_to(reactor, definition, engine.may_attempt, dispatcher.spent)
 
         dispatcher = Dispatcher(
@@ -611,10 +617,11 @@ class Node(Service):
         return Notices(reactor, wall_us, self.engine, self.dispatcher, courier)
 
     def _make_ingress(self) -> Ingress:
-        """Return the ingress of this process, or that of its workers."""
+        """Return an in-process ingress, or a worker supervisor if workers are configured."""
         configuration, engine = self._configuration, self.engine
         endpoints = [self._endpoint(split_port(text).endpoint) for text in configuration.node.http]
-        # Its name in a read's Crowd-Through: another one after a restart does no harm.
+        # Identifies this node in the Crowd-Through header of proxied reads. It may change on
+        # restart.
         name = b"%016x" % self._chance.getrandbits(64)
         self._waits.first = [consumer.name for consumer in configuration.consumers]
         seen = EngineStandings(engine)
@@ -633,7 +640,7 @@ class Node(Service):
         )
 
     def _endpoint(self, text: str) -> Any:
-        make: Any = endpoints.serverFromString  # Twisted's, without types
+        make: Any = endpoints.serverFromString  # untyped in Twisted
         if is_shared(text) and ":backlog=" not in text:
             text = f"{text}:backlog={LISTEN_QUEUE}"
         return make(self._reactor, text)
@@ -644,7 +651,7 @@ class Node(Service):
 
 
 def _file(configuration: Configuration) -> Define:
-    """Return a node's file as the log has it."""
+    """Return the `Define` command for a node's configuration."""
     routes, consumers = definitions(configuration)
     return Define(
         configuration.node.name,

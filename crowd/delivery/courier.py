@@ -1,9 +1,8 @@
-"""One attempt over HTTP, through treq.
+"""HTTP sender: performs delivery attempts through treq.
 
-Decides what an attempt's answer was: translates whatever comes back into an `Answer`, and says once
-how a consumer's redirects are read. Leaves what is sent to ``forms``, what a redirect means to
-``planning/redirect``, and how treq is asked to ``crowd/http/client/client``.
-
+Converts every response or failure to an `Answer`, and logs once how a consumer's redirects are
+interpreted. ``crowd.delivery.forms`` builds the requests, ``crowd.delivery.planning.redirect``
+interprets redirects, and ``crowd.http.client.client`` calls treq.
 Measured with tests/bench/delivery.py; docs/internals/delivery.md has the figures.
 """
 
@@ -55,7 +54,7 @@ if TYPE_CHECKING:
 
 
 class HTTPCourier:
-    """Brings messages to one consumer over its connections; a `ports.Courier`."""
+    """Sends messages to one HTTP consumer; implements `crowd.delivery.ports.Courier`."""
 
     _log = Logger()
 
@@ -63,7 +62,7 @@ class HTTPCourier:
         self, pool: Pool, definition: ConsumerDefinition, destination: HTTPAddress,
         keyring: Keyring[Key], credentials: Credentials, wall_s: Callable[[], float],
     ) -> None:  # fmt: skip
-        """Make a courier. `wall_s` is the wall clock, in seconds since 1970; signatures tell it."""
+        """`wall_s` returns seconds since 1970, for the timestamps in signatures."""
         self._pool = pool
         self._definition = definition
         self._meanings = Meanings.of(definition)
@@ -91,7 +90,7 @@ class HTTPCourier:
         return asked.addCallbacks(self._answered, self._failed, callbackArgs=(message,))
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
-        """Make one attempt with many messages; fires with an Answer for each, in their order."""
+        """Make one attempt with a batch; fires with one Answer per message, in order."""
         try:
             keys, own = self._keyring.current(), self._credentials.fields()
         except SecretUnreadableError as error:
@@ -120,15 +119,15 @@ class HTTPCourier:
         return self._client.ask(exchange)
 
     def close(self) -> None:
-        """Let attempts under way end, and start no more."""
+        """Let attempts in flight finish, and start no more."""
         self._pool.close()
 
     def abort(self) -> None:
-        """End attempts under way at once."""
+        """Abort the attempts in flight."""
         self._pool.abort()
 
     def _answered(self, response: Any, message: Message | None) -> Answered:
-        """Return the answer to a producer's `message`, or to a batch."""
+        """Convert a response to a result; `message` is None for a batch."""
         original = response.original  # treq's wrapper exposes only IResponse's attributes
         headers, status = original.headers, original.code
         if original.is_plain:
@@ -148,7 +147,11 @@ class HTTPCourier:
     def _answered_all(
         self, response: Any, message: Message, logs_in: bool,  # noqa: FBT001  as Deferreds pass it
     ) -> Answer:  # fmt: skip
-        """Return the answer with all of it, but for a 401 where crowd `logs_in`: that is for crowd alone."""
+        """Return the result with the complete response, for a waiting client.
+
+        A 401 is withheld if crowd sent its own credentials (`logs_in`), because it concerns only
+        crowd.
+        """
         answer, original = self._answered(response, message), response.original
         if logs_in and answer.status == 401:
             return answer
@@ -160,13 +163,13 @@ class HTTPCourier:
     def _redirected(
         self, answer: Answered, locations: list[bytes], message: Message | None
     ) -> Answered:
-        """Return a redirect with where it leads, and whether it means that the request was done."""
+        """Add a redirect's target to the result, and whether it counts as success."""
         target = self._form.target(message)
         leads_to, why_not = read_redirect(
             answer.status, locations, self._destination, target, message
         )
         if self._destination.prefix or self._destination.path is not None:
-            leads_to = origin_of(leads_to)  # its path may repeat theirs, which may have a token
+            leads_to = origin_of(leads_to)  # the path may repeat a token from the configured path
         answer = msgspec.structs.replace(answer, leads_to=leads_to, is_done=not why_not)
         done = outcome_of(answer, self._meanings) is Outcome.DELIVERED
         if done not in self._redirects_said:
@@ -175,7 +178,7 @@ class HTTPCourier:
         return answer
 
     def _say(self, answer: Answered, *, done: bool, why: str) -> None:
-        """Say how redirects are read: once for those that mean done, and once for the others."""
+        """Log how a redirect was interpreted: called once for success and once for failure."""
         name, status, leads_to = self._definition.name, answer.status, answer.leads_to or "nowhere"
         if done:
             self._log.info(
@@ -201,9 +204,10 @@ def pool_to(
     reactor: Any, destination: HTTPAddress, definition: ConsumerDefinition,
     may_send: Callable[[], bool], spent: Callable[[float], None],
 ) -> Pool:  # fmt: skip
-    """Return the connections of a consumer; ValueError if its host or its networks make no sense.
+    """Return a consumer's connection pool.
 
-    `may_send` and `spent` are as :class:`crowd.http.client.pool.Pool` takes them.
+    Raises ValueError if its host or permitted networks are invalid. See
+    :class:`crowd.http.client.pool.Pool` for `may_send` and `spent`.
     """
     return Pool(
         reactor,
@@ -223,10 +227,10 @@ def make_courier(
     spent: Callable[[float], None],
     wall_s: Callable[[], float] = time.time,
 ) -> HTTPCourier:
-    """Return a courier for a consumer; ValueError if its address is none.
+    """Return an HTTP sender for a consumer; raise ValueError if its address is invalid.
 
-    `may_send` and `spent` are as `pool_to` takes them. The consumer's secrets are read when they are
-    first needed: one that is missing now may come.
+    See `pool_to` for `may_send` and `spent`. Secrets are read on first use, so they need not exist
+    yet.
     """
     destination = parse_destination(
         definition.url, definition.path, keeps_host=options.KEEP_HOST.of(definition)

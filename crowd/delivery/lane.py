@@ -418,7 +418,7 @@ class Lane:
     def _take_with_keys(
         self, pending: Sequence[Position], now_s: float, others: Sequence[Position] = ()
     ) -> None:
-        """Take messages with their keys, as far as they can be read now; `others` of them end at once."""
+        """Queue the readable prefix of `pending` with keys; `others` are settled unsent."""
         keys: list[bytes | None] = []
         read_bytes = 0
         for position in pending:
@@ -839,7 +839,7 @@ class Lane:
             self._make_courier()  # an aborted one would fail every later attempt without sending it
 
     def give_way(self) -> None:
-        """End for another lane of this consumer's, which begins late enough to leave out what is delivered yet."""
+        """Close for a replacement, whose delayed start lets late successes be settled."""
         self._gives_way = True
         self.close()
 

@@ -105,7 +105,10 @@ class LedgerView(Protocol):
         """Every consumer that was ever defined."""
 
     def pending(self, consumer: ConsumerId, after: Position, limit: int) -> list[Position]:
-        """Return the next unsettled positions above `after`, rising; none only if none are."""
+        """Return the next `limit` unsettled positions above `after`, ascending.
+
+        The result may be shorter, but is empty only if there are none.
+        """
 
     def is_settled(self, consumer: ConsumerId, position: Position) -> bool:
         """Return whether a position needs no attempt."""
@@ -149,7 +152,7 @@ class LedgerView(Protocol):
         """Return whether a consumer has a letter of this position, in whatever state."""
 
     def has_room_for_letters(self, count: int, words_bytes: int) -> bool:
-        """Return whether the cluster may keep so many more letters, with words of so many bytes."""
+        """Return whether `count` more letters with `words_bytes` of error text fit."""
 
     def dead_bytes(self, consumer: ConsumerId) -> int:
         """Return the total size of a consumer's letters."""

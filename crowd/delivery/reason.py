@@ -27,7 +27,11 @@ NOTHING: Final = "Nothing"
 
 
 class WaitReason(msgspec.Struct, frozen=True):
-    """Why a message waits: ``kind`` for programs, ``why`` and ``do`` for people; the next try in ``next_s``."""
+    """Why a message waits.
+
+    ``kind`` is for programs; ``why`` and ``do`` (advice) are for people. ``next_s`` is the time
+    until the next attempt.
+    """
 
     kind: str
     why: str

@@ -1,6 +1,7 @@
-"""Processes beside the engine's that take producers' requests: `node.workers` of them.
+"""Worker processes that serve producers' requests; `node.workers` sets their number.
 
-The engine's process starts them (`crew`), hears what they take (`worker`) and hands it to its
-proposer. A worker's process (``python -m crowd.workers``) builds the same ingress as a node without
-workers (`crowd.producers.ingress`), with a message log that asks the engine over a socket (`message_log`).
+The engine process supervises them (`crowd.workers.crew`), receives their messages
+(`crowd.workers.worker`) and passes those to its proposer. A worker (``python -m crowd.workers``)
+runs the same ingress as a node without workers (`crowd.producers.ingress`), with a message log that
+forwards to the engine over a socket (`crowd.workers.message_log`).
 """

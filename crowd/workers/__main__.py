@@ -1,8 +1,8 @@
-"""A worker's process: ``python -m crowd.workers``, which the engine's process starts.
+"""Entry point of a worker process, which the engine process starts.
 
-Decides what a process that takes requests needs besides its station: the descriptors that it
-was given, a log, and which signals it hears. It ends when its link does. SIGTERM has it drain;
-SIGINT and SIGHUP, which a terminal sends to a node's every process, are the node's to hear.
+Sets up the inherited file descriptors, logging and signals. The worker exits when its link to the
+engine closes. SIGTERM drains it. SIGINT and SIGHUP are ignored: a terminal sends them to the whole
+process group, and the engine process handles them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Take requests until the engine's process says otherwise, or is gone."""
+    """Serve requests until the worker is drained or the engine process exits."""
     options = _options(arguments)
     observer: Any = json_lines(sys.stderr)
     globalLogBeginner.beginLoggingTo([observer], redirectStandardIO=False)

@@ -1,12 +1,11 @@
-"""All workers of a node: started, followed, started again when one ends, and drained.
+"""Worker supervisor: starts, monitors, restarts and drains a node's worker processes.
 
-Decides when a worker is started again (at once if it had served, else ever later), when one
-that says nothing is ended, and what is known of all of them together. Implements
-`crowd.producers.ingress.Ingress`. Leaves processes to ``process`` and one worker's messages to ``worker``.
-
-This process listens on the endpoints and never accepts: it hands the listening sockets to
-every worker. So a socket lives as long as the node does, and a connection that nobody has
-accepted yet is accepted by another worker when one crashes.
+A worker that exits is restarted at once, or with exponential backoff if it was short-lived. An
+unresponsive worker is killed. The supervisor implements `crowd.producers.ingress.Ingress` and
+aggregates the workers' metrics.
+The engine process listens on the endpoints but never accepts: it passes the listening sockets to
+every worker. The sockets therefore live as long as the node, and when a worker crashes, the others
+accept the queued connections.
 """
 
 from __future__ import annotations
@@ -37,32 +36,37 @@ if TYPE_CHECKING:
     from crowd.workers.worker import EngineSide
 
 STATE_S: Final = 0.1
-"""How often the engine's state is compared with what the workers have: a route that is new, or
-an end of a refusal, is known so much later than without workers."""
+"""Interval for pushing engine state changes to workers. Workers add up to this delay before a new
+route, or the end of a refusal, takes effect.
+"""
 
 LOOK_S: Final = 1.0
 SILENT_TICKS_MAX: Final = 15
-"""Looks without a word, while a worker says its numbers once a second: it is stuck. Looks are
-counted and not seconds, so that a process that was stopped and woken reads first."""
+"""Health checks without any frame after which a worker is considered stuck; it normally sends
+metrics every second. Counting checks instead of seconds lets a process that was suspended read its
+sockets first.
+"""
 
 STARTING_TICKS_MAX: Final = 60
-"""The same until its first word: it reads a hundred modules, on a machine that may be busy."""
+"""The same limit before the first metrics: a worker imports a hundred modules, possibly under load.
+"""
 
 SERVED_S: Final = 10.0
-"""A worker that lived longer did serve: it is started again at once."""
+"""A worker that ran at least this long counts as healthy, and is restarted without delay."""
 
 DELAY_FIRST_S: Final = 0.1
 DELAY_MOST_S: Final = 5.0
-"""Starting costs half a second of a core; this often it does not matter."""
+"""Maximum restart delay. A start costs half a second of CPU, which is acceptable at this rate."""
 
 LEAVE_S: Final = 2.0
-"""For a drained worker to end, beyond `DRAIN_S`; then it is killed."""
+"""Time beyond `DRAIN_S` for a draining worker to exit before it is killed."""
 
 
 _ACCEPTING: Final = "crowd_http_accepting"
 
 _NOBODY: Final[Any] = Behind(*[None] * 3)  # type: ignore[arg-type]
-"""Routes are looked at in the engine's process, and answered in others."""
+"""Placeholder dependencies: the engine process only validates routes, and the workers serve them.
+"""
 
 
 class Process(Protocol):
@@ -71,24 +75,24 @@ class Process(Protocol):
     pid: int
 
     def kill(self) -> None:
-        """End it at once (SIGKILL); nothing happens if it has ended."""
+        """Send SIGKILL, unless the process has already exited."""
 
 
 class Spawns(Protocol):
-    """How a worker is started; ``process.Spawner`` is the real one."""
+    """Starts a worker process; implemented by `crowd.workers.process.Spawner`."""
 
     def __call__(
         self, worker: Worker, number: int, listening: Sequence[int], ended: Callable[[str], None]
     ) -> Process:
-        """Start a process that has these descriptors, and connect `worker` to it.
+        """Start a process that inherits the `listening` descriptors, and connect `worker` to it.
 
-        `ended` is called once, in a later turn, with how it ended. Raises OSError if there can
-        be no process now.
+        `ended` is called once, in a later reactor turn, with a description of the exit. Raises
+        OSError if the process cannot be started.
         """
 
 
 class _Post:
-    """A place for a worker: the one that is there, and how the last ones fared."""
+    """A worker slot: its current process and its restart backoff state."""
 
     def __init__(self, number: int, worker: Worker) -> None:
         self.number = number
@@ -100,13 +104,13 @@ class _Post:
 
 
 class SharedProducers(Factory):
-    """What Twisted's ports ask for; none of its connections is accepted here."""
+    """Placeholder factory for Twisted's listening ports; this process never accepts connections."""
 
     noisy = False
 
 
 class Crew(Service):
-    """The workers of a node, from `startService` on. In the reactor's thread."""
+    """Supervises a node's workers. Used in the reactor thread only."""
 
     _log = Logger()
 
@@ -122,9 +126,10 @@ class Crew(Service):
         name: bytes,
         tls: ProducerTLS | None = None,
     ) -> None:
-        """Make the crew; raises ConfigurationError for a route that cannot be one.
+        """Create the supervisor; raise ConfigurationError if a route is invalid.
 
-        `name` is the node's in reads that pass through. `tls` has the files that workers use.
+        `name` identifies the node in proxied reads. `tls` has the TLS files that are sent to the
+        workers.
         """
         self._name = name
         self._tls = tls
@@ -142,7 +147,7 @@ class Crew(Service):
         self._posts = [
             _Post(number + 1, Worker(clock, engine)) for number in range(configuration.node.workers)
         ]
-        self._gone: dict[str, float] = {}  # what counts on of those that ended
+        self._gone: dict[str, float] = {}  # accumulated counters of exited workers
         self._ports: list[Any] = []
         self._empty: Deferred[None] | None = None
         self._pushing = LoopingCall(self._push)
@@ -150,15 +155,15 @@ class Crew(Service):
         for loop in (self._pushing, self._looking):
             loop.clock = clock  # type: ignore[assignment]  # of the interface's type
 
-    # --- What the node asks (crowd.producers.ingress.Ingress) -------------------------------------
+    # --- crowd.producers.ingress.Ingress ---
 
     @property
     def connections(self) -> int:
-        """How many producers are connected."""
+        """Number of open producer connections."""
         return int(self.counters().get("crowd_http_connections", 0))
 
     def counters(self) -> dict[str, float]:
-        """Return the sums over all workers, and what there is to say of each."""
+        """Return the metrics summed over all workers, plus per-worker gauges."""
         workers = [post.worker for post in self._posts]
         sums = total([self._gone, *(worker.samples for worker in workers)])
         sums["crowd_workers"] = sum(worker.ready for worker in workers)
@@ -172,7 +177,7 @@ class Crew(Service):
         return sums
 
     def parts(self) -> list[tuple[str, bool, str]]:
-        """Return the line of ``/readyz``: with one worker the node still serves."""
+        """Return the ``/readyz`` check, which passes if at least one worker is ready."""
         # A node with only pass-through routes has none in the log that a worker could be waiting for.
         stores = bool(self._configuration.routes)
         workers = [post.worker for post in self._posts]
@@ -180,7 +185,7 @@ class Crew(Service):
         return [("workers", ready > 0 or self.draining, f"{ready} of {len(self._posts)}")]
 
     def workers(self) -> list[dict[str, Any]]:
-        """Return what ``/api/status`` says of each."""
+        """Return each worker's status for ``/api/status``."""
         return [
             {
                 "worker": post.number,
@@ -196,7 +201,10 @@ class Crew(Service):
         ]
 
     def prepare(self, configuration: Configuration) -> Callable[[], None]:
-        """Return what has all workers go on with other routes; in any thread. Raises ConfigurationError."""
+        """Validate a configuration, and return a function that applies it to all workers.
+
+        May be called in any thread. Raises ConfigurationError.
+        """
         told = self._telling(configuration)
 
         def use() -> None:
@@ -209,7 +217,7 @@ class Crew(Service):
         return use
 
     def again(self) -> None:
-        """Have the files of producers' TLS read again, and all workers go on with them."""
+        """Reload the producer TLS files, and send them to all workers if they changed."""
         tls = self._tls
         if tls is None:
             return
@@ -223,7 +231,7 @@ class Crew(Service):
             post.worker.tell(Renew(files))
 
     def _telling(self, configuration: Configuration) -> Configure:
-        """Return what workers are told. Raises ConfigurationError for what they could not use."""
+        """Build the `Configure` frame; raise ConfigurationError if workers could not use it."""
         self._routes.router(configuration)
         self._routes.upstreams.keep(())
         files = {} if self._tls is None else self._tls.contents
@@ -240,7 +248,7 @@ class Crew(Service):
         gathered.addCallbacks(self.listening.callback, self.listening.errback)
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
-        """Have the workers take no more, answer what is under way, and end."""
+        """Drain the workers and wait for them to exit."""
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         return Deferred.fromCoroutine(self._stop())
 
@@ -251,7 +259,7 @@ class Crew(Service):
                 post.again.cancel()
                 post.again = None
             post.worker.tell(Drain())
-        # The workers have the sockets, too, and close them when they accepted what is queued.
+        # The workers close their copies of the sockets after accepting the queued connections.
         ports, self._ports = self._ports, []
         for port in ports:
             narrow(port)
@@ -270,7 +278,7 @@ class Crew(Service):
     # --- Processes ---------------------------------------------------------------------------------
 
     def _opened(self, port: Any) -> Any:
-        port.stopReading()  # it holds the socket; the workers accept
+        port.stopReading()  # keep the socket open; only workers accept
         self._ports.append(port)
         return port
 
@@ -302,7 +310,7 @@ class Crew(Service):
         worker.push(self._state(self._configuration))
 
     def _ended(self, post: _Post, how: str) -> None:
-        """Start the next one, unless the node stops."""
+        """Handle a worker's exit: schedule a restart, unless the node is stopping."""
         worker, post.process = post.worker, None
         self._gone = total([self._gone, counted(worker.samples)])
         worker.samples = {}
@@ -332,7 +340,7 @@ class Crew(Service):
             empty, self._empty = self._empty, None
             empty.callback(None)
 
-    # --- Looks -------------------------------------------------------------------------------------
+    # --- Periodic tasks ---
 
     def _push(self) -> None:
         state = self._state(self._configuration)
@@ -340,7 +348,7 @@ class Crew(Service):
             post.worker.push(state)
 
     def _look(self) -> None:
-        """End who says nothing any more."""
+        """Kill unresponsive workers."""
         for post in self._posts:
             worker, process = post.worker, post.process
             worker.silent_ticks += 1
@@ -351,7 +359,7 @@ class Crew(Service):
 
 
 def delay(failures: int) -> float:
-    """Return how long to wait, in seconds, after so many workers in a row that did not serve."""
+    """Return the restart delay in seconds after `failures` consecutive short-lived workers."""
     if not failures:
         return 0.0
     return min(DELAY_MOST_S, DELAY_FIRST_S * 2.0 ** min(failures - 1, 10))

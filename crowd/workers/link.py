@@ -1,12 +1,11 @@
-"""One end of the socket between a worker and the engine's process: frames in and out.
+"""Framed IPC connection between a worker and the engine process.
 
-Decides when the other end is gone, and whether it takes more now. Leaves what frames say to
-``wire``, and what follows to the keeper. The socket is one of a pair that the engine's process
-made before it started the worker: it has no name, so nobody else can reach it.
-
-What is written while the other end does not read gathers in the transport. Both sides bound
-it by what they have under way: a worker offers no more while `writable` is false, and the
-engine's process only answers what was offered.
+Reports disconnection and backpressure; ``crowd.workers.wire`` defines the frames. The engine
+process creates the socket pair before it starts the worker. It has no address, so no other process
+can connect.
+The transport buffers writes while the other end is not reading. The work in flight limits that
+buffer: a worker sends no offers while `writable` is false, and the engine process only responds to
+what was offered.
 """
 
 from __future__ import annotations
@@ -34,21 +33,21 @@ if TYPE_CHECKING:
 
 
 class WorkerLinkKeeper(Protocol):
-    """Whom a link tells. Every call is made in the reactor."""
+    """Receives a link's events, in the reactor thread."""
 
     def link_frame(self, data: bytes) -> None:
-        """Take a frame; raise MalformedFrameError if it is none, which ends the link."""
+        """Handle a frame. Raise MalformedFrameError if it is invalid, which closes the link."""
 
     def link_writable(self) -> None:
-        """Note that the other end reads again."""
+        """Handle the end of backpressure."""
 
     def link_lost(self, why: str) -> None:
-        """Note that the link is gone. Comes once; nothing follows."""
+        """Handle the link's closure. Called once, as the last event."""
 
 
 @implementer(IPushProducer)
 class WorkerLink(TwistedProtocol):
-    """One end. `writable` says whether the other one keeps up with what is written."""
+    """One end of the connection. `writable` is false while the other end is not keeping up."""
 
     _log = Logger()
     transport: Any
@@ -62,15 +61,15 @@ class WorkerLink(TwistedProtocol):
         self._reading = True
 
     def write(self, frames: Iterable[FromWorker | ToWorker]) -> None:
-        """Send frames after all that were written before. A link that is gone drops them.
+        """Send frames in order; drop them if the link is closed.
 
-        Raises ValueError if a frame is over its bound.
+        Raises ValueError if a frame exceeds the size limit.
         """
         if self.open:
             self.transport.write(b"".join([encode_frame(encode(frame)) for frame in frames]))
 
     def read(self, wanted: bool) -> None:  # noqa: FBT001 - it sets a state
-        """Read on, or not for now."""
+        """Resume or pause reading."""
         if self.open and wanted is not self._reading:
             self._reading = wanted
             if wanted:
@@ -79,28 +78,28 @@ class WorkerLink(TwistedProtocol):
                 self.transport.pauseProducing()
 
     def close(self, why: str) -> None:
-        """End the link at once; `link_lost` follows in a later turn."""
+        """Abort the connection; `link_lost` follows in a later reactor turn."""
         if self.open:
             self.open = self.writable = False
             self._why = why
             self.transport.abortConnection()
 
     def finish(self) -> None:
-        """End the link after what was written went out; `link_lost` follows."""
+        """Close the connection after flushing pending writes; `link_lost` follows."""
         if self.open:
             self.open = self.writable = False
             self._why = "this end is done"
             self.transport.unregisterProducer()
             self.transport.loseConnection()
 
-    # --- The transport's calls ------------------------------------------------------------------
+    # --- Transport callbacks ---
 
     def connectionMade(self) -> None:  # noqa: N802 - Twisted's
-        """Hear when the other end does not read."""
+        """Register for backpressure notifications."""
         self.transport.registerProducer(self, True)
 
     def dataReceived(self, data: bytes) -> None:  # noqa: N802 - Twisted's
-        """Take what came."""
+        """Pass each complete frame to the listener."""
         if not self.open:
             return
         try:
@@ -109,31 +108,32 @@ class WorkerLink(TwistedProtocol):
                     return
                 self._keeper.link_frame(frame)
         except MalformedFrameError as error:
-            # The other end only sees the connection end, and a worker ends with it.
+            # Log it here: the other end only sees the connection close, which also stops the
+            # worker.
             self._log.error("the link is closed: {why}", why=str(error))
             self.close(str(error))
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:  # noqa: N802 - Twisted's
-        """Tell the keeper."""
+        """Notify the listener."""
         self.open = self.writable = False
         self._keeper.link_lost(self._why or reason_words(reason))
 
     def pauseProducing(self) -> None:  # noqa: N802 - Twisted's
-        """Note that the transport is full (64 KiB)."""
+        """Record that the write buffer is full (64 KiB)."""
         self.writable = False
 
     def resumeProducing(self) -> None:  # noqa: N802 - Twisted's
-        """Note that everything went out."""
+        """Record that the write buffer is empty, and notify the listener."""
         self.writable = self.open
         if self.open:
             self._keeper.link_writable()
 
     def stopProducing(self) -> None:  # noqa: N802 - Twisted's
-        """Nothing: connectionLost follows."""
+        """Do nothing; `connectionLost` follows."""
 
 
 class OneLink(Factory):
-    """Gives the one connection of a socket pair its protocol."""
+    """Factory that supplies an existing link as the protocol of a socket pair's connection."""
 
     noisy = False
 

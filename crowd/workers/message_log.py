@@ -1,17 +1,13 @@
-"""A worker's way to the log: messages are offered to the engine's process, and answered from there.
+"""A worker's client for proposing messages through the engine process.
 
-Decides what goes into one offer (all that gathered in a turn of the reactor, within bounds),
-how much may be under way, and what a producer hears when no answer comes. Implements
-`crowd.producers.api.MessageLog`; leaves the socket to ``link``.
-
-A message that was not offered when its time is over, or when the engine's process is gone, is
-certainly not stored. One that was offered may be: then the engine's answer is waited for, a
-moment longer than the engine takes to give one (`GRACE_S`), and after that its fate is unknown.
-The engine's answer counts from when the message came to the worker.
-
-The messages of one request, a group, are one place of one offer, and have one answer.
-
-In the reactor only. `accept` is on the hot path: one Deferred and one tuple for a message.
+Implements `crowd.producers.api.MessageLog`. The messages of one reactor turn are batched into an
+*offer*, with limits on its size and on the bytes in flight. The messages of one bulk request form a
+*group*, which occupies one slot (``place``) of an offer and gets one result.
+A message that is still unsent at its deadline, or when the engine process exits, is definitely not
+stored. A message that was sent may be stored: the worker waits `GRACE_S` beyond the engine's own
+deadline, then reports an unknown outcome. Deadlines count from the message's arrival at the worker.
+Used in the reactor thread only. `accept` is on the hot path: it allocates one Deferred and one
+tuple per message.
 """
 
 from __future__ import annotations
@@ -51,29 +47,32 @@ if TYPE_CHECKING:
     from crowd.workers.wire import KeyKnown, MessagesRefused, PassingError, State, Together
 
 OFFER_BYTES_MAX: Final = BATCH_BYTES_MAX
-"""As much as one entry of the log takes, unless one message alone is larger."""
+"""Maximum size of an offer, equal to that of a log entry. A single message may exceed it."""
 
 assert OFFER_MESSAGES_MAX == BATCH_MESSAGES_MAX, "what an entry holds, an offer holds"
 
 WINDOW_BYTES: Final = 8 << 20
-"""Above this no more is offered until some is answered: twice what the engine's process has
-under way of its own (four entries of 1 MiB), so it always has the next ones there."""
+"""Maximum unacknowledged bytes. This is twice the engine's own window (four 1 MiB entries), so the
+engine always has the next messages ready.
+"""
 
 SPREAD_S: Final = 0.05
-"""Messages of one offer came within this: they share the oldest one's deadline."""
+"""Maximum spread of arrival times in one offer, whose messages share the oldest one's deadline."""
 
 GRACE_S: Final = 0.5
-"""The engine looks at its deadlines every 50 ms and answers then, through a reactor that a slow
-turn may hold up by some 100 ms."""
+"""Extra wait for the engine's response. The engine checks deadlines every 50 ms, and a slow reactor
+turn can add about 100 ms.
+"""
 
 _Waiter = Deferred[Any]
 _Gathered = tuple["RouteId", "bytes | Sequence[bytes]", bytes, _Waiter, float, int, int]
-"""A message or a group: its route, stored form or forms, digests or keys, answer, deadline in
-seconds, bytes, and a group's messages, or 0."""
+"""A queued message or group: route, stored message(s), digests or keys, Deferred, deadline in
+seconds, size in bytes, and the group's message count (0 for a single message).
+"""
 
 
 class OfferLink(Protocol):
-    """Where offers go: ``link.WorkerLink`` is one."""
+    """The connection that carries offers; implemented by `crowd.workers.link.WorkerLink`."""
 
     writable: bool
     """Whether the other end keeps up."""
@@ -83,7 +82,7 @@ class OfferLink(Protocol):
 
 
 class _Batch:
-    """One offer under way. A waiter that was answered is None; `left` are not."""
+    """An offer in flight. Completed waiters are replaced by None; `left` counts the others."""
 
     __slots__ = ("deadline_s", "left", "size_bytes", "waiters")
 
@@ -95,26 +94,26 @@ class _Batch:
 
 
 class LinkMessageLog:
-    """The engine's process as a worker's handlers ask for it, at the other end of `link`."""
+    """A message log that forwards to the engine process over `link`."""
 
     def __init__(
         self, clock: Clock, link: OfferLink, acknowledge_within_s: float, share: int = 1
     ) -> None:
-        """Offer through `link`. It is one of `share` that keep the bound of groups together."""
+        """`share` is the number of workers among which the byte limit for groups is divided."""
         self._groups_bytes_max = GROUPS_BYTES_MAX // share
         self._groups_bytes = 0
         self._clock = clock
         self._link = link
         self._within_s = acknowledge_within_s
         self.ids = MessageIds()
-        """How messages are called."""
+        """Converts between positions and message ids."""
         self._routes: dict[str, RouteId] = {}
         self._refusal: PassingError | None = None
         self._refusals: dict[RouteId, PassingError] = {}
         self.keys_have_owners = False
-        """Whether the log tells producers' idempotency keys apart."""
+        """Whether the log scopes idempotency keys per producer."""
         self.refused_count = 0
-        """Requests refused here, without asking."""
+        """Number of requests refused locally, without contacting the engine."""
         self._ended: DrainingError | None = None
         self._open: deque[_Gathered] = deque()
         self._sent: dict[int, _Batch] = {}
@@ -123,7 +122,7 @@ class LinkMessageLog:
         self._sending: Timer | None = None
         self._checking: Timer | None = None
 
-    # --- What handlers ask (crowd.producers.api.MessageLog) -----------------------------------
+    # --- crowd.producers.api.MessageLog ---
 
     def route_id(self, path: str) -> RouteId | None:
         """Return a route's id, or None while the ledger does not have it."""
@@ -132,11 +131,11 @@ class LinkMessageLog:
     def accept(
         self, route: RouteId, stored: bytes, digests: bytes = NO_KEY
     ) -> Deferred[Position | Replayed]:
-        """Take a message; the Deferred fires with its position once it is safe (I1).
+        """Propose a message; the Deferred fires with its position once it is durable (I1).
 
-        With a key that is known it fires with `Replayed`, or fails with KeyReusedError. Else it
-        fails with a RefusedError if it is certainly not stored, with OutcomeUnknownError if it
-        may be. One of these comes by `acknowledge_within_s` and `GRACE_S`.
+        For a known idempotency key it fires with `Replayed` or fails with KeyReusedError. It fails
+        with a RefusedError if the message is definitely not stored, and with OutcomeUnknownError if
+        it may be. It completes within `acknowledge_within_s` plus `GRACE_S`.
         """
         refusal = self._refusal_of(route, digests)
         if refusal is not None:
@@ -148,11 +147,11 @@ class LinkMessageLog:
     def accept_group(
         self, route: RouteId, stored: Sequence[bytes], keys: bytes = NO_KEY
     ) -> Deferred[Grouped]:
-        """Take the messages of one request, as `Proposer.accept_group` does."""
+        """Propose the messages of one request, like `Proposer.accept_group`."""
         refusal = self._refusal_of(route, keys)
         size_bytes = group_bytes(stored, keys)
         if refusal is None and self._groups_bytes + size_bytes > self._groups_bytes_max:
-            # One alone always gets in, however many share the bound.
+            # One group is always admitted, however small this worker's share of the limit.
             refusal = RefusedError(TOO_MANY, retry_after_s=1) if self._groups_bytes else None
         if refusal is not None:
             return fail(refusal)
@@ -160,11 +159,10 @@ class LinkMessageLog:
         return self._gather(route, stored, keys, size_bytes, len(stored))
 
     def _refusal_of(self, route: RouteId, keys: bytes) -> Exception | None:
-        """Return why a route takes nothing now, and count who hears it.
+        """Return the error with which to refuse a request locally, if any, and count it.
 
-        Those who hear it together are to come back one after the other, as at the engine. What has
-        a key is offered all the same, unless the node stops: it may be stored already, which only
-        the engine's process knows.
+        Retry delays are staggered, as in the engine. A request with an idempotency key is forwarded
+        anyway, unless the node is stopping: only the engine knows whether it is already stored.
         """
         refusal: PassingError | None = self._ended or self._refusal
         if refusal is None and self._refusals:
@@ -191,13 +189,13 @@ class LinkMessageLog:
 
     @property
     def waiting(self) -> bool:
-        """Whether any producer waits for an answer."""
+        """Whether any producer is waiting for a result."""
         return bool(self._open or self._sent)
 
-    # --- What the engine's process says --------------------------------------------------------
+    # --- Frames from the engine process ---
 
     def state(self, state: State) -> None:
-        """Go by the engine's state from here on. Raises MalformedFrameError."""
+        """Adopt the engine's latest state. Raises MalformedFrameError."""
         refusal = None if state.refusal is None else error_of(state.refusal)
         refusals: dict[RouteId, PassingError] = {
             route: error_of(refusal) for route, refusal in state.refusals
@@ -208,7 +206,7 @@ class LinkMessageLog:
         self._refusal, self._refusals = refusal, refusals
 
     def accepted(self, answer: Accepted) -> None:
-        """Tell producers that their messages are safe."""
+        """Acknowledge a run of durably stored messages."""
         position = answer.position
         for waiter in self._answered(answer.batch, answer.place, answer.count):
             if waiter is not None:
@@ -216,11 +214,11 @@ class LinkMessageLog:
             position = Position(position + 1)
 
     def known(self, answer: KeyKnown) -> None:
-        """Tell a producer that its key's message is safe, and where."""
+        """Complete a duplicate request with the position of its key's original message."""
         self._answer(answer.batch, answer.place, Replayed(answer.position))
 
     def together(self, answer: Together) -> None:
-        """Tell a producer what became of the messages of its request."""
+        """Complete a group's request with its result."""
         self._answer(
             answer.batch, answer.place, Grouped(answer.first, answer.count, answer.replayed)
         )
@@ -231,19 +229,19 @@ class LinkMessageLog:
                 waiter.callback(outcome)
 
     def refused(self, answer: MessagesRefused) -> None:
-        """Tell producers what the engine said. Raises MalformedFrameError."""
+        """Fail a run of requests with the engine's error. Raises MalformedFrameError."""
         error = error_of(answer.refusal)
         for waiter in self._answered(answer.batch, answer.place, answer.count):
             if waiter is not None:
                 waiter.errback(error)
 
     def resume(self) -> None:
-        """Offer what gathered, as far as there is room."""
+        """Send queued messages while the link is writable and the window has capacity."""
         while self._open and self._link.writable and self._sent_bytes < WINDOW_BYTES:
             self._link.write([self._seal()])
 
     def end(self, words: str) -> None:
-        """Answer everyone with what is known, and refuse all from here on: the engine is gone."""
+        """Fail all pending and future requests, because the engine process has exited."""
         self._ended = DrainingError(words)
         for timer in (self._sending, self._checking):
             if timer is not None and timer.active():
@@ -253,21 +251,21 @@ class LinkMessageLog:
         for batch in list(self._sent):
             self._give_up(batch, f"{words}; the message may be stored")
 
-    # --- Within ------------------------------------------------------------------------------------
+    # --- Internals ---
 
     def _turn(self) -> None:
         self._sending = None
         self.resume()
 
     def _next(self) -> _Gathered:
-        """Take the oldest out of what gathered."""
+        """Dequeue the oldest message or group."""
         gathered = self._open.popleft()
         if gathered[6]:
             self._groups_bytes -= gathered[5]
         return gathered
 
     def _seal(self) -> OfferMessages:
-        """Make an offer of the oldest messages, within its bounds."""
+        """Build an offer from the oldest queued messages, and record it as in flight."""
         first_s = self._open[0][4]
         routes: list[RouteId] = []
         messages: list[bytes] = []
@@ -303,10 +301,10 @@ class LinkMessageLog:
         )  # fmt: skip
 
     def _answered(self, number: int, place: int, count: int) -> list[_Waiter | None]:
-        """Return who waits for these messages, None for who was answered already."""
+        """Remove and return the waiters of a range of slots; None for those already completed."""
         batch = self._sent.get(number)
         if batch is None:
-            return []  # all of them were given up
+            return []  # the whole offer was abandoned
         waiters = batch.waiters[place : place + count]
         batch.waiters[place : place + count] = [None] * len(waiters)
         batch.left -= len(waiters) - waiters.count(None)
@@ -318,7 +316,7 @@ class LinkMessageLog:
         return waiters
 
     def _check(self) -> None:
-        """Look at the deadlines."""
+        """Fail the requests whose deadlines have passed."""
         self._checking = None
         now_s = self._clock.seconds()
         while self._open and self._open[0][4] <= now_s:

@@ -1,8 +1,7 @@
-"""A listening socket that processes share, as one of them accepts from it.
+"""Accepts connections from a listening socket that all workers share.
 
-Decides how many connections one turn takes: few, so that they spread over all workers. A
-worker that takes all that are queued, as Twisted's own port does (up to a hundred), would get
-most of those producers who keep their connections, and keep them.
+A worker accepts only a few connections per reactor turn, to spread them evenly. Twisted's own port
+accepts up to a hundred, so one worker would get most of the persistent connections.
 """
 
 from __future__ import annotations
@@ -17,16 +16,16 @@ if TYPE_CHECKING:
     import socket
 
 ACCEPTS_MAX: Final = 2
-"""In one turn. A turn of an idle worker is 100 us, so this many is still 20 000 a second."""
+"""Maximum accepts per turn. An idle worker's turn takes 100 us, which allows 20,000 per second."""
 
 REST_S: Final = 0.1
-"""How long nothing is accepted when the process has no descriptor or memory left."""
+"""How long accepting pauses when file descriptors or memory are exhausted."""
 
 _EXHAUSTED: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 
 class SharedEndpoint:
-    """Where a worker listens: what is used of Twisted's IStreamServerEndpoint."""
+    """The part of Twisted's IStreamServerEndpoint that a worker needs, on an inherited socket."""
 
     def __init__(self, reactor: Any, listening: socket.socket) -> None:
         self._reactor = reactor
@@ -40,11 +39,12 @@ class SharedEndpoint:
 
 
 class SharedPort(FileDescriptor):
-    """Accepts from a socket that others accept from, too."""
+    """A listening port whose socket is shared with other processes."""
 
     def __init__(self, reactor: Any, listening: socket.socket, factory: Any) -> None:
         super().__init__(reactor)
-        # Not `socket`: its backlog, which a port that stops makes smaller, is all workers'.
+        # Not named `socket`: a stopping port shrinks that attribute's backlog, which all workers
+        # share.
         self._socket = listening
         self._factory = factory
         self._closed = False
@@ -56,11 +56,11 @@ class SharedPort(FileDescriptor):
         return self._socket.fileno()
 
     def start(self) -> None:
-        """Accept from now on."""
+        """Start accepting connections."""
         self._read_or_not()
 
     def stopReading(self) -> None:  # noqa: N802 - Twisted's
-        """Accept no more for now: the others do, or the system queues who connects."""
+        """Pause accepting; other workers accept new connections, or the kernel queues them."""
         self._paused = True
         self._read_or_not()
 
@@ -70,14 +70,14 @@ class SharedPort(FileDescriptor):
         self._read_or_not()
 
     def _read_or_not(self) -> None:
-        reader: Any = super()  # Twisted's, without types
+        reader: Any = super()  # untyped in Twisted
         if self._closed or self._paused or self._resting:
             reader.stopReading()
         else:
             reader.startReading()
 
     def doRead(self) -> None:  # noqa: N802 - Twisted's
-        """Accept a few of those that are queued."""
+        """Accept up to `ACCEPTS_MAX` queued connections."""
         for _ in range(ACCEPTS_MAX):
             try:
                 accepted, _address = self._socket.accept()
@@ -88,7 +88,7 @@ class SharedPort(FileDescriptor):
                     self._resting = True
                     self._read_or_not()
                     cast("Any", self.reactor).callLater(REST_S, self._rested)
-                return  # else it was this connection's: it is gone
+                return  # any other error affects only this connection
             with accepted:
                 accepted.setblocking(False)
                 try:

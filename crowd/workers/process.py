@@ -1,9 +1,8 @@
-"""A worker's process: what it is given, what it says, and its end.
+"""Spawns a worker process, relays its log and reports its exit.
 
-Decides the descriptors that a worker begins with: its link at `LINK_FD`, and the listening
-sockets from `LISTENING_FD` on, in the order of `node.http`. Lines that it writes are log lines
-(``crowd/logs``), which appear in the node's own log with the worker's number. Leaves when to
-start one to ``crew``.
+A worker inherits its link as `LINK_FD`, and the listening sockets from `LISTENING_FD` upwards, in
+the order of `node.http`. Its output consists of JSON log lines (``crowd.logs``), which are copied
+to the node's log with the worker's number.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ LINK_FD: Final = 3
 LISTENING_FD: Final = 4
 
 LINE_BYTES_MAX: Final = 64 * 1024
-"""A log line with a traceback in it; a longer one is cut."""
+"""Maximum length of a log line, enough for a traceback. Longer lines are truncated."""
 
 
 class Spawner:
-    """Starts workers of the node that is named so: `crowd.workers.crew.Spawns`."""
+    """Starts the workers of the named node; implements `crowd.workers.crew.Spawns`."""
 
     def __init__(self, reactor: Any, node: str) -> None:
         self._reactor = reactor
@@ -47,7 +46,7 @@ class Spawner:
     def __call__(
         self, worker: Worker, number: int, listening: Sequence[int], ended: Callable[[str], None]
     ) -> WorkerProcess:
-        """Start one, connected to `worker`. Raises OSError if there can be no process now."""
+        """Start a process connected to `worker`; raise OSError if it cannot be started."""
         ours, theirs = socket.socketpair()
         with ours, theirs:
             ours.setblocking(False)
@@ -68,7 +67,7 @@ class Spawner:
         return process
 
     def _words(self, number: int, sockets: int) -> list[str]:
-        # -P: what lies in the directory where the node was started is not imported.
+        # -P prevents imports from the node's working directory.
         return [
             sys.executable, "-P", "-m", "crowd.workers",
             "--node", self._node, "--number", str(number), "--sockets", str(sockets),
@@ -76,7 +75,7 @@ class Spawner:
 
 
 class WorkerProcess(ProcessProtocol):
-    """A worker's process, while it runs."""
+    """A running worker process."""
 
     def __init__(self, number: int, ended: Callable[[str], None]) -> None:
         self.pid = 0
@@ -84,23 +83,23 @@ class WorkerProcess(ProcessProtocol):
         self._ended = ended
 
     def kill(self) -> None:
-        """End it at once (SIGKILL); nothing happens if it has ended."""
-        transport: Any = self.transport  # Twisted's, without good types
+        """Send SIGKILL, unless the process has already exited."""
+        transport: Any = self.transport  # poorly typed in Twisted
         with suppress(ProcessExitedAlready):  # then `processEnded` is on its way
             transport.signalProcess("KILL")
 
     def connectionMade(self) -> None:  # noqa: N802 - Twisted's
-        """Note its number with the system."""
+        """Record the process id."""
         self.pid = self.transport.pid  # type: ignore[union-attr]  # connected by now
 
     def outReceived(self, data: bytes) -> None:  # noqa: N802 - Twisted's
-        """Log what it says."""
+        """Relay the worker's output to the log."""
         self._lines.dataReceived(data)  # type: ignore[no-untyped-call]  # Twisted's
 
     errReceived = outReceived  # noqa: N815 - Twisted's
 
     def processEnded(self, reason: Failure) -> None:  # noqa: N802 - Twisted's
-        """Say how it ended, in words."""
+        """Report the exit status or signal."""
         error = reason.value
         if isinstance(error, ProcessTerminated) and error.signal is not None:
             how = f"signal {error.signal}"
@@ -112,7 +111,7 @@ class WorkerProcess(ProcessProtocol):
 
 
 class _Line(msgspec.Struct):
-    """What is used of a log line."""
+    """The required parts of a worker's JSON log line."""
 
     level: str
     source: str
@@ -121,11 +120,12 @@ class _Line(msgspec.Struct):
 
 
 _NO_VALUES: Final = frozenset({"time", "self", "format", *_Line.__struct_fields__})
-"""What in a line is no value of its message, or could not be handed on as one."""
+"""Keys of a log line that are not message parameters, or cannot be passed on as keyword arguments.
+"""
 
 
 class _Lines(LineReceiver):
-    """Has a worker's lines in this process's log."""
+    """Copies a worker's output lines to this process's log."""
 
     delimiter = b"\n"
     MAX_LENGTH = LINE_BYTES_MAX
@@ -140,7 +140,7 @@ class _Lines(LineReceiver):
             said = msgspec.convert(values, _Line)
             level = LogLevel.levelWithName(said.level)
         except (msgspec.DecodeError, UnicodeDecodeError, InvalidLogLevelError):
-            # Not of its logger: the interpreter itself, which has something to complain about.
+            # Not a JSON log line, so probably an error from the interpreter itself.
             text = line.decode("utf-8", "replace")
             self._log.warn("worker {worker}: {text}", worker=self._number, text=text)
             return

@@ -1,8 +1,7 @@
-"""What a worker asks of the engine's process besides taking messages: where one stands, and waits.
+"""A worker's client for message status queries and for waiting on consumer responses.
 
-Decides how many questions are open, and what is heard when no answer comes. Implements
-`crowd.producers.messages.Standings` and `crowd.producers.waiting.Waits`; leaves the socket to ``link``. In the
-reactor only.
+Implements `crowd.producers.messages.Standings` and `crowd.producers.waiting.Waits` by forwarding to
+the engine process. Used in the reactor thread only.
 """
 
 from __future__ import annotations
@@ -26,19 +25,20 @@ if TYPE_CHECKING:
     from crowd.workers.wire import State
 
 QUESTIONS_MAX: Final = 4_096
-"""Open at once, of both kinds: four times what a node lets wait (`crowd.node.waits.WAITS_MAX`). The engine's
-process answers all others within a turn."""
+"""Maximum outstanding status queries and waits together: four times a node's wait limit
+(`crowd.node.waits.WAITS_MAX`). The engine process responds to all others within one turn.
+"""
 
 
 class QuestionLink(Protocol):
-    """Where questions go: ``link.WorkerLink`` is one."""
+    """The connection that carries queries; implemented by `crowd.workers.link.WorkerLink`."""
 
     def write(self, frames: Sequence[Look | AwaitConsumer | Leave]) -> None:
-        """Send questions."""
+        """Send queries."""
 
 
 class LinkQuestions:
-    """The engine's process as a worker's pages and waits ask it, at the other end of `link`."""
+    """Forwards status queries and waits to the engine process over `link`."""
 
     def __init__(self, link: QuestionLink) -> None:
         self.ids = MessageIds()
@@ -47,16 +47,16 @@ class LinkQuestions:
         self._consumers: dict[RouteId, ConsumerId] = {}
         self._looks: dict[int, tuple[Position, Deferred[Standing | Absence]]] = {}
         self._waits: dict[int, Deferred[Ending | None]] = {}
-        self._numbers: dict[Deferred[Ending | None], int] = {}  # of those
+        self._numbers: dict[Deferred[Ending | None], int] = {}  # inverse of `_waits`
         self._ended: DrainingError | None = None
 
-    # --- What the web asks -----------------------------------------------------------------------
+    # --- Calls from request handlers ---
 
     def find(self, position: Position) -> Deferred[Standing | Absence]:
-        """Fire with where a message stands; fail with a RefusedError if nobody can say now.
+        """Fire with a message's status; fail with a RefusedError if overloaded or disconnected.
 
-        Whatever stands in an id may be asked for. What no message is at needs no question, and no
-        frame holds it.
+        The position comes from a client-supplied id. One that is out of range cannot be encoded in
+        a frame, and is reported as unknown locally.
         """
         if not 1 <= position <= INTEGER_MAX:
             return succeed(Absence.UNKNOWN)
@@ -71,15 +71,15 @@ class LinkQuestions:
         return found
 
     def consumer_of(self, route: RouteId) -> ConsumerId | None:
-        """Return the consumer that is waited for on a route, or None without any."""
+        """Return the consumer that a route's producers can wait for, if any."""
         return self._consumers.get(route)
 
     def wait(
         self, position: Position, consumer: ConsumerId, within_s: float
     ) -> Deferred[Ending | None]:
-        """Fire with how the message ended for `consumer`; None if that is not known in time.
+        """Fire with the message's result for `consumer`, or None if it is not known in time.
 
-        The engine's process has the clock: it answers each question by its time.
+        The engine process enforces the timeout.
         """
         if self._ended is not None or self._is_full:
             return succeed(None)
@@ -93,8 +93,8 @@ class LinkQuestions:
     def leave(
         self, position: Position, consumer: ConsumerId, ended: Deferred[Ending | None]
     ) -> None:
-        """End a wait whose producer is gone: `ended`, of `wait`, does not fire (any more)."""
-        del position, consumer  # its number says it all
+        """Cancel the wait of a disconnected producer; its Deferred `ended` will not fire."""
+        del position, consumer  # the query number identifies the wait
         number = self._numbers.pop(ended, None)
         if number is not None:
             del self._waits[number]
@@ -104,17 +104,17 @@ class LinkQuestions:
     def _is_full(self) -> bool:
         return len(self._looks) + len(self._waits) >= QUESTIONS_MAX
 
-    # --- What the engine's process says -------------------------------------------------------------
+    # --- Frames from the engine process ---
 
     def state(self, state: State) -> None:
-        """Go by the engine's state from here on."""
+        """Adopt the engine's latest state."""
         self.ids = state.ids
         self._consumers = {
             route: ConsumerId(consumer) for _, route, consumer in state.routes if consumer
         }
 
     def found(self, answer: MessageFound) -> None:
-        """Tell who asked where a message stands. Raises MalformedFrameError."""
+        """Complete a status query. Raises MalformedFrameError."""
         asked = self._looks.pop(answer.number, None)
         if asked is None:
             return
@@ -122,12 +122,12 @@ class LinkQuestions:
         if answer.route is None:
             found.callback(_absence(answer.state))
             return
-        state: Any = answer.state  # of this very build's kinds, as are the consumers'
+        state: Any = answer.state  # both processes run the same build, so states are valid
         consumers = tuple(WithConsumer(*each) for each in answer.consumers)  # type: ignore[arg-type]
         found.callback(Standing(position, answer.route, state, consumers))
 
     def ended(self, answer: Ended) -> None:
-        """Tell who waits how the wait ended."""
+        """Complete a wait."""
         ended = self._waits.pop(answer.number, None)
         if ended is not None:
             del self._numbers[ended]
@@ -135,7 +135,7 @@ class LinkQuestions:
             ended.callback(None if known == UNKNOWN else known)
 
     def end(self, words: str) -> None:
-        """End all questions, and take no more: the engine is gone."""
+        """End all pending and future queries, because the engine process has exited."""
         self._ended = DrainingError(words)
         looks, self._looks = self._looks, {}
         waits, self._waits = self._waits, {}

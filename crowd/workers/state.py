@@ -1,4 +1,4 @@
-"""What a worker has to know of the engine: routes by their numbers, and who is refused."""
+"""Builds the engine state that workers need: route ids and current refusals."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def state_of(engine: Engine, waits: EngineWaits, configuration: Configuration) -> State:
-    """Return what holds now, with the ids of this configuration's routes."""
+    """Return the engine's current state for the routes in `configuration`."""
     ledger, proposer = engine.ledger, engine.proposer
     routes = []
     for path in (route.path for route in configuration.routes):

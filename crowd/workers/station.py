@@ -1,10 +1,7 @@
-"""A worker's own end: its ingress, and what the engine's process tells it.
+"""The service inside a worker: runs its ingress and handles frames from the engine process.
 
-Decides when the ingress opens (with the first state, after the configuration), what a new
-configuration changes, and when the worker ends: drained when it was told to, and at once when
-the engine's process is gone, as nobody would take a message any more. Leaves messages to
-``message_log``, what else is asked to ``questions``, requests to ``crowd.producers.ingress``, and the process to
-``__main__``.
+The ingress opens at the first `State` frame after `Configure`. The worker drains on request, and
+exits promptly if the engine process is gone, because it could no longer store messages.
 """
 
 from __future__ import annotations
@@ -46,14 +43,14 @@ if TYPE_CHECKING:
 TALLY_S: Final = 1.0
 
 LEAVE_S: Final = 1.0
-"""For the last answers to go out when the engine's process is gone."""
+"""Time allowed for sending the last responses after the engine process exits."""
 
 
 class Station:
-    """A worker between its producers and its engine: `crowd.workers.link.WorkerLinkKeeper`.
+    """Connects a worker's ingress to the engine; a `crowd.workers.link.WorkerLinkKeeper`.
 
-    `endpoints` are where producers come, in the order of `node.http`. `ended` is called once,
-    when there is nothing left to do. `away` calls what takes long in another thread.
+    `endpoints` are the producer endpoints, in the order of `node.http`. `ended` is called once,
+    when the worker can exit. `away` runs a slow call in another thread.
     """
 
     _log = Logger()
@@ -82,15 +79,15 @@ class Station:
         self._counting.clock = clock  # type: ignore[assignment]  # of the interface's type
 
     def drain(self) -> None:
-        """Take no more, answer what is under way, and end. Nothing happens after the first time."""
+        """Stop accepting requests, finish those in flight, and exit. Idempotent."""
         if not self._leaving:
             self._leaving = True
             Deferred.fromCoroutine(self._drain()).addErrback(self._failed)
 
-    # --- The link's calls ------------------------------------------------------------------------
+    # --- Link callbacks ---
 
     def link_frame(self, data: bytes) -> None:
-        """Do what the engine's process says. Raises MalformedFrameError."""
+        """Handle a frame from the engine process. Raises MalformedFrameError."""
         frame = decode_to_worker(data)
         if isinstance(frame, Configure):
             self._configure(frame)
@@ -118,12 +115,12 @@ class Station:
             self.drain()
 
     def link_writable(self) -> None:
-        """Offer what gathered meanwhile."""
+        """Send the messages that were queued during backpressure."""
         if self._message_log is not None:
             self._message_log.resume()
 
     def link_lost(self, why: str) -> None:
-        """End: producers hear what is known of their messages."""
+        """Fail the pending requests and shut down."""
         if self._message_log is not None:
             self._message_log.end("the node's engine is gone")
         self._questions.end("the node's engine is gone")
@@ -134,7 +131,7 @@ class Station:
             self._log.error("the engine's process is gone: {why}", why=why)
             Deferred.fromCoroutine(self._leave()).addErrback(self._failed)
 
-    # --- Life ------------------------------------------------------------------------------------
+    # --- Lifecycle ---
 
     def _configure(self, frame: Configure) -> None:
         configuration = configuration_of(frame)
@@ -144,11 +141,11 @@ class Station:
                 self._begin(configuration, frame)
             else:
                 self._renewing.run(self._use, self._ingress, configuration).addErrback(self._failed)
-        except ConfigurationError as error:  # the engine's process had looked at it
+        except ConfigurationError as error:  # the engine process has already validated it
             raise MalformedFrameError(str(error)) from None
 
     def _use(self, ingress: OwnIngress, configuration: Configuration) -> Deferred[None]:
-        """Go on with other routes; one change after the other, in the order in which they came."""
+        """Apply a new configuration. The caller's lock keeps changes in arrival order."""
         return self._away(ingress.prepare, configuration).addCallback(lambda use: use())
 
     def _renew(self, frame: Renew) -> None:
@@ -161,7 +158,8 @@ class Station:
             self._clock, self.link, configuration.limits.acknowledge_within_s, frame.workers
         )
         files = configuration.node.tls
-        # The engine's process has read them, perhaps as another user: here they come from it.
+        # The engine process sends the files' contents, because it may have read them as another
+        # user.
         tls = (
             None
             if files is None

@@ -1,12 +1,9 @@
-"""What a worker and the engine's process say to each other: typed frames.
+"""Frame types of the IPC protocol between a worker and the engine process.
 
-Decides the kinds, their fields and bounds. Leaves framing to ``crowd/raft/frames``, the
-connection to ``link``, and what follows from a frame to ``station`` (in the worker) and
-``worker`` (in the engine's process). A frame is one CBOR array ``[kind, field, ...]`` and each
-side takes only the other one's kinds; anything else is refused whole (I6). Both processes run
-the same build, as one starts the other, so there is no version.
-
-Messages pass in their stored form, and keys as digests. Neither side looks into them.
+A frame is one CBOR array ``[kind, field, ...]``, delimited by ``crowd.raft.frames``. Each side
+accepts only the other side's kinds, and rejects any other frame entirely (I6). The protocol has no
+version, because one process starts the other from the same build.
+Messages are sent in their stored form, and keys as digests. Neither side decodes them.
 """
 
 from __future__ import annotations
@@ -46,22 +43,22 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 OFFER_MESSAGES_MAX: Final = 4096
-"""As many as the proposer puts into one entry: decoding them is some 5 ms of its turn."""
+"""The proposer's limit for one entry. Decoding this many takes about 5 ms."""
 
 REASON_LENGTH_MAX: Final = 1024
-"""What a refusal says to a producer; the longest names every consumer of a route."""
+"""Maximum length of a refusal's reason. The longest reason lists every consumer of a route."""
 
 SAMPLES_MAX: Final = 256
-"""Samples in one tally. An ingress counts some fifty."""
+"""Maximum samples in one metrics frame. An ingress has about fifty."""
 
 WITHIN_MS_MAX: Final = 3_600_000
-"""Far above what a route lets a producer wait."""
+"""Maximum wait timeout, far above what a route allows."""
 
 CONFIGURATION_BYTES_MAX: Final = FRAME_BYTES_MAX - (1 << 20)
-"""What one frame holds, with room for the rest of it."""
+"""Maximum size of an encoded configuration, leaving space for the rest of its frame."""
 
 FILES_MAX: Final = 3
-"""A certificate, its key, and an authority."""
+"""A certificate, its private key, and a CA certificate."""
 
 _Place = Annotated[int, Meta(ge=0, lt=OFFER_MESSAGES_MAX)]
 _Count = Annotated[int, Meta(ge=1, le=OFFER_MESSAGES_MAX)]
@@ -70,13 +67,13 @@ _RouteId = Annotated[RouteId, Meta(ge=1, le=INTEGER_MAX)]
 
 
 class OfferMessages(Value, frozen=True, tag=1):
-    """From a worker: messages for the log, each with its route, and groups of them.
+    """From a worker: a batch of messages and groups to propose, with their routes.
 
-    ``batch`` counts its offers from 1. What is in it waited for ``waited_us`` in the worker.
-
-    A place is one message, or one group: ``counts`` has each place's messages, 0 for one that is no
-    group, and is empty if all are none. ``keys`` has a message's digests or a group's keys, as
-    `crowd.model.idempotency` packs them, and is empty if nothing has a key.
+    ``batch`` numbers the worker's offers from 1. ``waited_us`` is the time already spent in the
+    worker. Each slot (``place``) holds one message or one group. ``counts`` has each slot's group
+    size, 0 for a single message, and is empty if there are no groups. ``keys`` has each slot's
+    digests or group keys, as packed by `crowd.model.idempotency`, and is empty if there are no
+    keys.
     """
 
     batch: Counted
@@ -88,9 +85,9 @@ class OfferMessages(Value, frozen=True, tag=1):
 
 
 class Look(Value, frozen=True, tag=3):
-    """From a worker: where does the message at ``position`` stand? Answered by `MessageFound`.
+    """From a worker: query the status of a message. The response is `MessageFound`.
 
-    ``number`` counts a worker's questions, of both kinds, from 1.
+    ``number`` counts a worker's status queries and waits together, from 1.
     """
 
     number: Counted
@@ -98,7 +95,7 @@ class Look(Value, frozen=True, tag=3):
 
 
 class AwaitConsumer(Value, frozen=True, tag=4):
-    """From a worker: what does ``consumer`` say to the message at ``position``? `Ended` answers."""
+    """From a worker: wait for a consumer's result for a message. The response is `Ended`."""
 
     number: Counted
     position: _Position
@@ -107,15 +104,15 @@ class AwaitConsumer(Value, frozen=True, tag=4):
 
 
 class Leave(Value, frozen=True, tag=5):
-    """From a worker: whoever waited with the `AwaitConsumer` of this ``number`` is gone. Nothing answers."""
+    """From a worker: cancel the `AwaitConsumer` with this ``number``. There is no response."""
 
     number: Counted
 
 
 class MetricSamples(Value, frozen=True, tag=2):
-    """From a worker, once a second: its ingress's metrics, by their samples' names.
+    """From a worker, once a second: its ingress metrics, by sample name.
 
-    The first one says that it takes requests now.
+    The first such frame signals that the worker is ready.
     """
 
     samples: Annotated[
@@ -128,10 +125,10 @@ _Files = Annotated[tuple[tuple[str, bytes], ...], Meta(max_length=FILES_MAX)]
 
 
 class Configure(Value, frozen=True, tag=16):
-    """To a worker: the node's configuration, first of all and whenever it is read again.
+    """To a worker: the node's configuration, sent first and after every reload.
 
-    The worker is one of ``workers``, which share the node's bounds, and the node's name in reads
-    that pass through is ``through``. ``files`` are as those of `Renew`. See `configuration_of`.
+    ``workers`` is the number of workers that share the node's limits. ``through`` identifies the
+    node in proxied reads. ``files`` is as in `Renew`. Decode it with `configuration_of`.
     """
 
     workers: Annotated[int, Meta(ge=1, le=WORKERS_MAX)]
@@ -140,13 +137,13 @@ class Configure(Value, frozen=True, tag=16):
     files: _Files = ()
 
     def __repr__(self) -> str:
-        return "Configure(...)"  # not the key
+        return "Configure(...)"  # hide the private key
 
 
 class Renew(Value, frozen=True, tag=25):
-    """To a worker: other files of producers' TLS are in use now, each with its path.
+    """To a worker: new producer TLS files, as pairs of path and contents.
 
-    A private key is among them.
+    They include a private key.
     """
 
     files: _Files
@@ -156,7 +153,7 @@ class Renew(Value, frozen=True, tag=25):
 
 
 class Refusal(Value, frozen=True):
-    """An error that a producer is to hear; ``kind`` is its class's number in `ERRORS`."""
+    """An error to return to a producer; ``kind`` is the index of its class in `ERRORS`."""
 
     kind: Amount
     reason: Annotated[str, Meta(max_length=REASON_LENGTH_MAX)]
@@ -164,11 +161,12 @@ class Refusal(Value, frozen=True):
 
 
 class State(Value, frozen=True, tag=17):
-    """To a worker, when it changes: what of the engine's state an ingress needs.
+    """To a worker, on change: the engine state that an ingress needs.
 
-    ``keys_have_owners`` tells whether the log tells producers' idempotency keys apart. Of those routes that the ledger has: path, id, and the consumer that its producers may wait
-    for, 0 if there is none; and what is refused now, on all routes or on some. The engine decides
-    again about what is offered.
+    ``routes`` has the path, id and awaitable consumer (0 for none) of each route in the ledger.
+    ``refusal`` applies to all routes, and ``refusals`` to individual ones; the engine still
+    rechecks every offer. ``keys_have_owners`` is whether the log scopes idempotency keys per
+    producer.
     """
 
     ids: MessageIds
@@ -179,9 +177,9 @@ class State(Value, frozen=True, tag=17):
 
 
 class Accepted(Value, frozen=True, tag=18):
-    """To a worker: ``count`` messages of a batch, from ``place`` on, are safe (I1).
+    """To a worker: ``count`` messages of a batch, starting at ``place``, are durable (I1).
 
-    None of them is a group. Their positions are ``position`` and those that follow it.
+    None of them is a group. Their positions are consecutive from ``position``.
     """
 
     batch: Counted
@@ -191,7 +189,7 @@ class Accepted(Value, frozen=True, tag=18):
 
 
 class KeyKnown(Value, frozen=True, tag=21):
-    """To a worker: the message at ``place`` was not stored, as its key's first is at ``position``."""
+    """To a worker: the message at ``place`` is a duplicate of the one at ``position``."""
 
     batch: Counted
     place: _Place
@@ -199,7 +197,7 @@ class KeyKnown(Value, frozen=True, tag=21):
 
 
 class Together(Value, frozen=True, tag=22):
-    """To a worker: what became of the group at ``place``, as `crowd.model.idempotency.Grouped` says it."""
+    """To a worker: the result for the group at ``place``; see `crowd.model.idempotency.Grouped`."""
 
     batch: Counted
     place: _Place
@@ -211,7 +209,7 @@ class Together(Value, frozen=True, tag=22):
 
 
 class MessagesRefused(Value, frozen=True, tag=19):
-    """To a worker: ``count`` messages of a batch, from ``place`` on, got an error."""
+    """To a worker: ``count`` messages of a batch, starting at ``place``, failed."""
 
     batch: Counted
     place: _Place
@@ -220,14 +218,14 @@ class MessagesRefused(Value, frozen=True, tag=19):
 
 
 class Drain(Value, frozen=True, tag=20):
-    """To a worker: take no more, answer what is under way, and end."""
+    """To a worker: stop accepting requests, finish those in flight, and exit."""
 
 
 class MessageFound(Value, frozen=True, tag=23):
-    """To a worker: where the message stands that it asked for with ``number``.
+    """To a worker: the response to status query ``number``.
 
-    ``consumers`` are names, states and failed attempts. Without a route the message was not found,
-    and ``state`` says why, as a `crowd.producers.messages.Absence`.
+    ``consumers`` has each consumer's name, state and number of failed attempts. If ``route`` is
+    None, the message was not found and ``state`` is a `crowd.producers.messages.Absence` value.
     """
 
     number: Counted
@@ -237,9 +235,10 @@ class MessageFound(Value, frozen=True, tag=23):
 
 
 class Ended(Value, frozen=True, tag=24):
-    """To a worker: how the wait ended that it asked for with ``number``.
+    """To a worker: the result of wait ``number``.
 
-    It is an answer as `crowd.delivery.awaited.Ending` has it; ``unknown`` is none in time.
+    The fields are those of `crowd.delivery.awaited.Ending`. ``unknown`` means that no result came
+    in time.
     """
 
     number: Counted
@@ -268,22 +267,22 @@ PassingError: TypeAlias = RefusedError | OutcomeUnknownError | KeyReusedError
 ERRORS: Final[tuple[type[RefusedError | OutcomeUnknownError], ...]] = (
     RefusedError, NoQuorumError, BacklogFullError, DrainingError, OutcomeUnknownError,
 )  # fmt: skip
-"""The errors that pass, by their numbers here."""
+"""The error classes that can be sent to a worker; the index is the wire code."""
 
 KEY_REUSED: Final = len(ERRORS)
-"""The number of `KeyReusedError`, which passes too and is not to be tried again."""
+"""The wire code of `KeyReusedError`, which is not retryable."""
 
 _KINDS_FROM: Final = by_kind(FromWorker)
 _KINDS_TO: Final = by_kind(ToWorker)
 
 
 def encode(frame: FromWorker | ToWorker) -> bytes:
-    """Return the frame's CBOR. It must be one that the other side would take."""
+    """Encode a frame as CBOR. The caller must ensure that the frame is valid."""
     return encode_value(frame)
 
 
 def decode_from_worker(data: bytes) -> FromWorker:
-    """Return what a worker said; raise MalformedFrameError if it is anything else."""
+    """Decode a frame from a worker; raise MalformedFrameError if it is invalid."""
     frame: FromWorker = decode_value(data, _KINDS_FROM, "a frame")
     if type(frame) is OfferMessages:
         _check(frame)
@@ -291,7 +290,7 @@ def decode_from_worker(data: bytes) -> FromWorker:
 
 
 def _check(offer: OfferMessages) -> None:
-    """Raise MalformedFrameError if what an offer says of its places does not fit together."""
+    """Raise MalformedFrameError if an offer's routes, counts, keys and messages are inconsistent."""
     places, counts, keys = len(offer.routes), offer.counts, offer.keys
     if len(counts) not in (0, places) or len(keys) not in (0, places):
         raise MalformedFrameError(f"{len(counts)} counts and {len(keys)} keys for {places} places")
@@ -308,15 +307,15 @@ def _check(offer: OfferMessages) -> None:
 
 
 def decode_to_worker(data: bytes) -> ToWorker:
-    """Return what the engine's process said; raise MalformedFrameError if it is anything else."""
+    """Decode a frame from the engine process; raise MalformedFrameError if it is invalid."""
     frame: ToWorker = decode_value(data, _KINDS_TO, "a frame")
     return frame
 
 
 def refusal_of(error: BaseException) -> Refusal:
-    """Return what of an error passes. One that is none of these leaves the outcome unknown.
+    """Convert an error to its wire form. Unexpected errors become an unknown outcome.
 
-    The special classes stand behind the general ones there, so the last that fits decides.
+    `ERRORS` lists subclasses after their bases, so the last match is the most specific.
     """
     if isinstance(error, KeyReusedError):
         return Refusal(KEY_REUSED, str(error)[:REASON_LENGTH_MAX], 0)
@@ -328,7 +327,7 @@ def refusal_of(error: BaseException) -> Refusal:
 
 
 def error_of(refusal: Refusal) -> PassingError:
-    """Return the error that passed; raise MalformedFrameError if there is no such kind."""
+    """Convert a refusal to an error; raise MalformedFrameError if its kind is unknown."""
     if refusal.kind == KEY_REUSED:
         return KeyReusedError(refusal.reason)
     if refusal.kind >= len(ERRORS):
@@ -339,9 +338,9 @@ def error_of(refusal: Refusal) -> PassingError:
 def configure(
     configuration: Configuration, workers: int, through: bytes, files: Mapping[str, bytes]
 ) -> Configure:
-    """Return the frame that brings `configuration` to one of so many workers.
+    """Build the `Configure` frame for a node with `workers` workers.
 
-    Raises ConfigurationError for one that no frame holds.
+    Raises ConfigurationError if the configuration does not fit in a frame.
     """
     frame = Configure(
         workers, through, msgspec.json.encode(configuration), tuple(sorted(files.items()))
@@ -355,10 +354,10 @@ def configure(
 
 
 def configuration_of(frame: Configure) -> Configuration:
-    """Return the configuration in a frame; raise MalformedFrameError if there is none.
+    """Decode a frame's configuration; raise MalformedFrameError if it is invalid.
 
-    JSON, as it has a table in it, which the codec does not take. The engine's process has
-    checked it already; secrets are named in it, and not held.
+    It is JSON because it contains a map, which the CBOR codec does not support. The engine process
+    has already validated it. It contains references to secrets, never their values.
     """
     try:
         return msgspec.json.decode(frame.configuration, type=Configuration)

@@ -1,12 +1,9 @@
-"""One worker as the engine's process knows it: what it offered, and what it is still to hear.
+"""The engine process's handle for one worker: receives its requests and returns the results.
 
-Decides how answers go back (all of one turn in one write, runs of positions in one frame) and
-what of a worker's numbers is believed. Hands messages on as they came: nothing is decoded
-here but the frame around them. Leaves processes to ``crew``, messages to the proposer, and what a
-worker asks to the ledger and to those that keep waits.
-
-Two objects for a message would be a third of what it costs here; there is one, which is its
-waiter (`_Message`), without a Deferred.
+Messages go to the proposer without being decoded. The results of one reactor turn are sent in one
+write, with consecutive positions merged into one frame. The worker's metrics are validated.
+Each message allocates only its waiter (`_Message`), and no Deferred: two objects would be a third
+of the cost per message here.
 """
 
 from __future__ import annotations
@@ -51,18 +48,20 @@ if TYPE_CHECKING:
     from crowd.workers.wire import MetricSamples, State, ToWorker
 
 IN_FLIGHT_BYTES_MAX: Final = WINDOW_BYTES + FRAME_BYTES_MAX
-"""A worker that keeps its window never has more unanswered; above it, its link is not read."""
+"""Reading from a worker pauses above this many bytes in flight. A worker that respects its window
+never reaches it.
+"""
 
 
 class TakesMany(Protocol):
-    """What `Proposer.accept_many` is."""
+    """The signature of `Proposer.accept_many`."""
 
     def __call__(self, wanted: Iterable[Wanted], waited_s: float = 0.0) -> None:
-        """Take messages and groups, each with who waits for it; all are told, now or later."""
+        """Propose messages and groups. Every waiter is notified, immediately or later."""
 
 
 class EngineSide(NamedTuple):
-    """What the engine's process does for a worker."""
+    """The engine services that a worker uses."""
 
     accept_many: TakesMany
     standings: Standings
@@ -70,7 +69,7 @@ class EngineSide(NamedTuple):
 
 
 class _Offering:
-    """An offer under way, and the worker that is to hear of it."""
+    """An offer in flight, and the worker that sent it."""
 
     __slots__ = ("batch", "left", "size_bytes", "worker")
 
@@ -82,7 +81,7 @@ class _Offering:
 
 
 class _Message:
-    """Who waits for one place of an offer, a message or a group: `crowd.raft.proposal.Waiter`."""
+    """The `crowd.raft.proposal.Waiter` for one slot of an offer: a message or a group."""
 
     __slots__ = ("offering", "place")
 
@@ -98,9 +97,9 @@ class _Message:
 
 
 class _Run:
-    """Places of one offer that follow one another and have the same fate.
+    """Consecutive slots of one offer whose results fit in one frame.
 
-    A group, and a message whose key was known, is one on its own.
+    A group or a duplicate message is always a run of its own.
     """
 
     __slots__ = ("count", "error", "offering", "outcome", "place")
@@ -115,7 +114,7 @@ class _Run:
         self.count = 1
 
     def goes_on_with(self, outcome: Outcome | None, error: Exception | None) -> bool:
-        """Whether the next place's fate is one more of this run."""
+        """Return whether the next slot's result extends this run."""
         if outcome is None:
             return self.error is not None and self.error is error
         own = self.outcome
@@ -129,15 +128,15 @@ class _Run:
         if isinstance(outcome, Replayed):
             return KeyKnown(batch, place, outcome.position)
         if isinstance(outcome, Grouped):
-            replayed: Any = outcome.replayed  # its positions are plain numbers there
+            replayed: Any = outcome.replayed  # its positions are typed as plain integers
             return Together(batch, place, outcome.first, outcome.count, replayed)
         return Accepted(batch, place, self.count, outcome)
 
 
 class Worker:
-    """A worker's end in the engine's process: `crowd.workers.link.WorkerLinkKeeper`.
+    """The engine's end of one worker's link; a `crowd.workers.link.WorkerLinkKeeper`.
 
-    `samples` are its ingress's metrics as of its last tally; `ready` once there was one.
+    `samples` has the worker's latest metrics. `ready` becomes true when the first ones arrive.
     """
 
     def __init__(self, clock: Clock, engine: EngineSide) -> None:
@@ -157,26 +156,26 @@ class Worker:
 
     @property
     def takes_messages(self) -> bool:
-        """Whether it takes requests and was told of routes: it refuses all before."""
+        """Whether the worker is ready and has routes. Until then it refuses all messages."""
         return self.ready and self._state is not None and bool(self._state.routes)
 
-    # --- What the crew does ---------------------------------------------------------------------
+    # --- Calls from the supervisor ---
 
     def tell(self, frame: ToWorker) -> None:
-        """Send a frame that the worker has to have."""
+        """Send a frame, regardless of backpressure."""
         if self.link is not None:
             self.link.write([frame])
 
     def push(self, state: State) -> None:
-        """Send a state that the worker does not have yet, if it reads; else the next one will do."""
+        """Send the state if it changed. Under backpressure, leave it to a later push."""
         if self.link is not None and self.link.writable and state != self._state:
             self._state = state
             self.link.write([state])
 
-    # --- The link's calls ------------------------------------------------------------------------
+    # --- Link callbacks ---
 
     def link_frame(self, data: bytes) -> None:
-        """Take what the worker said. Raises MalformedFrameError."""
+        """Handle a frame from the worker. Raises MalformedFrameError."""
         frame = decode_from_worker(data)
         self.silent_ticks = 0
         if isinstance(frame, OfferMessages):
@@ -191,10 +190,10 @@ class Worker:
             self._counted(frame)
 
     def link_writable(self) -> None:
-        """Nothing: the next state is pushed with the next look."""
+        """Do nothing: the next periodic push sends the state."""
 
     def link_lost(self, why: str) -> None:
-        """Answer no more: the worker's producers are gone with it."""
+        """Drop pending results and cancel waits: the worker's connections are gone too."""
         self.ready = False
         self.why_lost = why
         self.link = None
@@ -226,7 +225,7 @@ class Worker:
     def decided(
         self, offering: _Offering, place: int, outcome: Outcome | None, error: Exception | None
     ) -> None:
-        """Note a place's fate; the worker hears it at the end of this turn."""
+        """Record a slot's result, to be sent at the end of this reactor turn."""
         offering.left -= 1
         self.in_flight -= 1
         if not offering.left:
@@ -256,10 +255,10 @@ class Worker:
             if self.in_flight_bytes <= IN_FLIGHT_BYTES_MAX:
                 self.link.read(True)
 
-    # --- Questions -------------------------------------------------------------------------------
+    # --- Queries ---
 
     def _look(self, look: Look) -> None:
-        """Tell where a message stands, which the ledger here can always say."""
+        """Respond to a status query. The local ledger lookup cannot fail."""
 
         def found(found: MessageStanding | Absence) -> None:
             if isinstance(found, Absence):
@@ -271,7 +270,7 @@ class Worker:
         self._engine.standings.find(look.position).addCallback(found)
 
     def _wait(self, wait: AwaitConsumer) -> None:
-        """Tell how a message ended for its consumer. A wait never fails."""
+        """Wait for a consumer's result and send it to the worker. A wait never fails."""
 
         def ended(ending: Ending | None) -> None:
             self._waits.pop(wait.number, None)
@@ -283,12 +282,12 @@ class Worker:
         waited.addCallback(ended)
 
     def _leave(self, number: int) -> None:
-        """End a wait of which nobody is to hear, unless it has ended already."""
+        """Cancel a wait, unless it has already finished."""
         wait = self._waits.pop(number, None)
         if wait is not None:
             self._engine.waits.leave(*wait)
 
-    # --- Numbers ---------------------------------------------------------------------------------
+    # --- Metrics ---
 
     def _counted(self, tally: MetricSamples) -> None:
         samples = dict(tally.samples)
@@ -302,9 +301,10 @@ class Worker:
 
 
 def _places(offer: OfferMessages, waiters: list[_Message]) -> Iterator[Wanted]:
-    """Yield what stands at each place of an offer in which there are groups or keys.
+    """Yield the proposer's input for each slot of an offer that has groups or keys.
 
-    Raises MalformedFrameError for a group that no entry holds, before anything was taken.
+    Raises MalformedFrameError if a group does not fit in one entry. Nothing is proposed in that
+    case.
     """
     at = 0
     for place, waiter in enumerate(waiters):
@@ -322,7 +322,7 @@ def _places(offer: OfferMessages, waiters: list[_Message]) -> Iterator[Wanted]:
 
 
 def total(parts: Iterable[dict[str, float]]) -> dict[str, float]:
-    """Return the sums of equal samples."""
+    """Sum the samples by name."""
     sums: dict[str, float] = {}
     for samples in parts:
         for sample, value in samples.items():
@@ -331,7 +331,7 @@ def total(parts: Iterable[dict[str, float]]) -> dict[str, float]:
 
 
 def counted(samples: dict[str, float]) -> dict[str, float]:
-    """Return those that only grow: they count on when the worker is gone."""
+    """Return the counter samples, which stay in the totals after the worker exits."""
     return {
         sample: value
         for sample, value in samples.items()

@@ -1,1 +1,1 @@
-"""One address: connections to it, their deadlines, and who it has to prove to be."""
+"""HTTP client for consumers and upstreams: connection pool, timeouts and TLS."""

@@ -1,13 +1,12 @@
 # ruff: noqa: N802 - Twisted's names
-"""One HTTP/1.1 connection to a consumer or an upstream, on llhttp (httptools).
+"""One HTTP/1.1 client connection, parsed by llhttp (httptools).
 
-Decides when an answer's head is whole, where its body ends, and whether the connection can carry
-another request. Leaves to its `Exchange` what becomes of the answer, and connecting, deadlines and
-reuse to ``pool``. Only here, in the client, is llhttp named.
-RFC 9112, sections 6.3 (where a message ends) and 9.3 (persistence).
+Finds the end of a response's head and body (RFC 9112, section 6.3) and whether the connection is
+reusable (section 9.3). Its `Exchange` handles the response; ``crowd.http.client.pool`` handles
+connecting, deadlines and reuse. This is the client's only use of llhttp.
 
-Invariant: what is held of an answer is its head, within its bound, and the body's pieces of one read
-of the transport, until the exchange has taken them.
+Invariant: only the size-limited response head and the body chunks of one transport read are
+buffered, until the exchange consumes them.
 """
 
 from __future__ import annotations
@@ -40,16 +39,15 @@ _FRAMING: Final = frozenset({b"content-length", CODED})
 
 @implementer(IHandshakeListener)
 class ClientConnection(Protocol):
-    """A connection; `exchange` is what it carries now, if anything, and `due_s` when that takes too long.
+    """A connection with at most one `exchange` (no pipelining) and a deadline, `due_s`.
 
-    It is `proven` once requests may be written to it, and `gone` once it has ended. Requests are not
-    pipelined. The methods ``on_...`` are llhttp's callbacks. They only take notes: what follows from
-    the notes the exchange does once llhttp has returned.
+    It is `proven` once it is ready for requests, and `gone` once closed. The ``on_...`` methods are
+    llhttp callbacks. They only record state, which the exchange acts on after llhttp returns.
     """
 
-    transport: Any  # an ITCPTransport, which zope says and types do not
+    transport: Any  # an ITCPTransport; zope interfaces are untyped
     login: object = None
-    """Whose login it waits for, between two steps."""
+    """The client whose NTLM or Negotiate handshake this connection is reserved for."""
     switched = False
     """Whether 101 (Switching Protocols) was received: all further input is body."""
     continued = False
@@ -61,7 +59,7 @@ class ClientConnection(Protocol):
         self, pool: Pool, first: Exchange, seconds: Callable[[], float],
         spent: Callable[[float], None], *, secure: bool,
     ) -> None:  # fmt: skip
-        """Make a connection that is opened for `first`. `spent` hears of time worked."""
+        """Create a connection for the exchange `first`. `spent` receives processing times."""
         self.exchange: Exchange | None = first
         self.due_s = self.used_until_s = 0.0
         self.proven = self.gone = False
@@ -69,7 +67,7 @@ class ClientConnection(Protocol):
         self._seconds = seconds
         self._spent = spent
         self._secure = secure
-        self._write: Any = None  # the transport's writeSomeData, while everything went out
+        self._write: Any = None  # writeSomeData, until the first partial write
         self._paused = self._asked = False
         self._keeps_alive = True
         self._parser: Any = httptools.HttpResponseParser(self)
@@ -77,36 +75,36 @@ class ClientConnection(Protocol):
 
     def _forget(self) -> None:
         self.received = self.status = 0
-        self.flaw = ""  # why this is no HTTP
-        self.refused = False  # by llhttp, that is
+        self.flaw = ""  # the protocol error, if any
+        self.refused = False  # llhttp rejected the input
         self.head_whole = self.whole = self.excess = False
-        self.pieces: list[bytes] = []  # of the body, not taken yet
+        self.pieces: list[bytes] = []  # unconsumed body chunks
 
     # --- The transport's side -------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Be ready, if nothing has to be proved first."""
+        """Become ready at once unless a TLS handshake is needed."""
         self.transport.setTcpNoDelay(True)
         if not self._secure:
             self._write = getattr(self.transport, "writeSomeData", None)
             self.handshakeCompleted()
 
     def handshakeCompleted(self) -> None:
-        """Be ready: the certificate at the other end was found good."""
+        """Become ready for requests; with TLS, the certificate has been verified."""
         self.proven = True
         self.pool.ready(self)
 
     def carry(self, exchange: Exchange) -> None:
-        """Be for this exchange, whose request follows; the connection is ready and carries none."""
+        """Assign an exchange to this connection, which must be ready and idle."""
         self._forget()
         self.exchange = exchange
         self._asked = False
         self.due_s = exchange.due_s
 
     def send(self, exchange: Exchange) -> None:
-        """Write the request, at once where the transport can.
+        """Write the request, directly to the socket if possible.
 
-        What does not go out then, and all after it, goes through the transport's buffer.
+        After a partial write, all further data goes through the transport's buffer.
         """
         self._asked = True
         if self._write is None:
@@ -129,10 +127,10 @@ class ClientConnection(Protocol):
         self.transport.write(data)
 
     def dataReceived(self, data: bytes) -> None:
-        """Take a piece of the answer."""
+        """Parse response bytes and notify the exchange."""
         started_s = self._seconds()
         exchange = self.exchange
-        if exchange is None or not self._asked:  # it speaks without having been asked
+        if exchange is None or not self._asked:  # unsolicited data
             if self.closing:
                 return
             self.stop()
@@ -147,7 +145,7 @@ class ClientConnection(Protocol):
         self._spent(self._seconds() - started_s)
 
     def _read(self, data: bytes) -> None:
-        """Have llhttp read, and note what it refuses."""
+        """Feed llhttp and record any parse error."""
         if self.switched:
             self.pieces.append(data)
             return
@@ -163,19 +161,19 @@ class ClientConnection(Protocol):
             self.excess = True
 
     def read_anew(self, data: bytes = b"") -> None:
-        """Read on with a new llhttp: the old one is lost, or waits for what will not come."""
+        """Continue with a new parser, after the old one failed or expects a body in vain."""
         self._parser = httptools.HttpResponseParser(self)
         self._read(data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Say what the end of the connection means for the exchange."""
+        """Report the closed connection to the pool, with an error for the current exchange."""
         self.gone = True
-        self._parser = None  # which holds this object's methods: a cycle
+        self._parser = None  # break the reference cycle through its callbacks
         exchange, self.exchange = self.exchange, None
         if exchange is None:
             self.pool.lost(self)
             return
-        # A body may end with the connection (RFC 9112, 6.3), if that ends in good order.
+        # A clean close may delimit the body (RFC 9112, 6.3).
         in_order = isinstance(reason.value, ConnectionDone)
         self.whole = self.head_whole and in_order and self.names.isdisjoint(_FRAMING)
         words = words_of(reason.value) or reason_words(reason)
@@ -188,31 +186,31 @@ class ClientConnection(Protocol):
     # --- The exchange's side --------------------------------------------------------------------
 
     def pause(self) -> None:
-        """Read nothing more; nothing is due meanwhile, as who answers is not who is slow."""
+        """Stop reading and suspend the deadline, since the server is not the slow side."""
         self.due_s = float("inf")
         self._paused = True
         self.transport.pauseProducing()
 
     def resume(self) -> None:
-        """Read again."""
+        """Resume reading and restart the deadline."""
         self._paused = False
         self.progressed()
         self.transport.resumeProducing()
 
     def progressed(self) -> None:
-        """Give what comes next its time."""
+        """Restart the deadline, unless paused."""
         if not self._paused:
             self.due_s = self.pool.due_s()
 
     def release(self) -> None:
-        """Carry another exchange, if that can be: the answer is whole."""
+        """Return the connection to the pool after a complete response."""
         exchange, self.exchange = self.exchange, None
         if self._paused:
-            self.resume()  # what TLS had read already came all the same
+            self.resume()  # TLS delivers buffered data even while paused
         self.pool.released(self, exchange)
 
     def stop(self) -> None:
-        """End the connection at once: nobody wants the rest of what it brings."""
+        """Abort the connection without notifying the exchange."""
         self.exchange = None
         self.pool.lost(self)
         if self.transport is not None:
@@ -226,9 +224,9 @@ class ClientConnection(Protocol):
         self.transport.loseConnection()
 
     def part(self) -> None:
-        """End a connection that carries nothing, in good order: a reset would stand in the log of who is there.
+        """Close an idle connection cleanly, so that the server does not log a reset.
 
-        TLS's last word goes out, and no answer to it is waited for (RFC 8446, 6.1).
+        Sends TLS close_notify without waiting for the peer's (RFC 8446, 6.1).
         """
         self.pool.lost(self)
         self.transport.loseConnection()
@@ -236,7 +234,7 @@ class ClientConnection(Protocol):
             self.transport.transport.loseConnection()
 
     def cut(self, kind: FailureKind, words: str) -> None:
-        """End the connection, and say why to whoever waits for something of it."""
+        """Abort the connection and report the error to its exchange, if any."""
         exchange = self.exchange
         self.stop()
         if exchange is not None:
@@ -244,13 +242,13 @@ class ClientConnection(Protocol):
 
     @property
     def reusable(self) -> bool:
-        """Whether, after a whole answer, another request can follow."""
+        """Whether the response is complete and another request may follow."""
         return self.whole and self._keeps_alive and not (self.excess or self.gone)
 
     # --- llhttp's side --------------------------------------------------------------------------
 
     def on_message_begin(self) -> None:
-        """Begin another head; or note an answer too many, which takes nothing from the one before."""
+        """Start a response head, or flag an extra response without affecting the first."""
         if self.head_whole:
             self.excess = True
             return
@@ -258,19 +256,20 @@ class ClientConnection(Protocol):
         self.headers: list[Field] = []
 
     def on_status(self, phrase: bytes) -> None:
-        """Take a part of the reason phrase."""
+        """Append to the reason phrase."""
         if not self.head_whole:
             self.phrase += phrase
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Take a field of the head; a trailer's, or another answer's, are none."""
+        """Record a header, ignoring trailers and the headers of an extra response."""
         if not self.head_whole:
             self.headers.append((name, value))
 
     def on_headers_complete(self) -> None:
-        """Note the head; 1xx only announce the answer (RFC 9110, 15.2), and have no body.
+        """Record the head, skipping interim 1xx responses (RFC 9110, 15.2).
 
-        llhttp reads one all the same where it is framed: it would stand before the answer's own.
+        A 1xx response that declares a body is an error: llhttp would parse that body ahead of the
+        final response.
         """
         if self.head_whole or self.flaw:
             return
@@ -284,7 +283,7 @@ class ClientConnection(Protocol):
             self._keeps_alive = self._parser.should_keep_alive()
             self.head_whole = True
             if self.version == "1.0" and CODED in self.names:
-                self.excess = True  # what follows may belong to it (RFC 9112, 6.1)
+                self.excess = True  # the framing is unreliable (RFC 9112, 6.1)
         elif status < 100:
             self.flaw = f"found status {status}; expected 100 to 999"
         elif any(
@@ -296,10 +295,10 @@ class ClientConnection(Protocol):
             self.continued = True
 
     def on_body(self, data: bytes) -> None:
-        """Take a piece of the body."""
+        """Buffer a body chunk."""
         if self.head_whole and not self.whole:
             self.pieces.append(data)
 
     def on_message_complete(self) -> None:
-        """Note that the answer is whole."""
+        """Mark the final response as complete."""
         self.whole = self.head_whole

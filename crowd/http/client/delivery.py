@@ -1,14 +1,13 @@
-"""A message's request to a consumer, whose answer says whether it was taken.
+"""Exchange that delivers a message to a consumer and buffers the response.
 
-Decides what of an answer is kept, and how much of it is needed: its head says what became of the
-request, so with its empty line there is an answer, however its body comes or ends; but for a request
-whose answer's body is to say it.
+A complete response head determines the outcome, however the body ends, unless the caller needs the
+body to know the result.
 
-Most answers come whole. Of one that does not, the head is enough: its message is delivered, and is
-told so within a sweep, so that neither a leader's death nor a stop has it sent again. The rest, a
-*tail*, is read on until the exchange's deadline: it may be work that the consumer does while it writes,
-and to close the connection would end that; and no other exchange may take it for its answer. For as
-long the consumer is busy with it, so a tail counts among the exchanges that it is to have at once.
+If the body is slow, the delivery is reported within one sweep of the pool, so that a leader failure
+or shutdown does not resend the message. The rest of the body is still read until the deadline: the
+consumer may be working while it writes, closing the connection could abort that work, and the bytes
+must not be mistaken for another response. Until then the exchange counts towards the consumer's
+concurrency.
 """
 
 from __future__ import annotations
@@ -32,20 +31,20 @@ if TYPE_CHECKING:
     from crowd.model.errors import AttemptFailedError
 
 ANSWER_BYTES_MAX: Final = 64 << 10
-"""How much of an answer is read. Its status decides; the rest is for nobody."""
+"""Response bytes read by default. The status determines the outcome; the rest is not needed."""
 
 PIECE_BYTES_MAX: Final = 1_024
-"""How much is kept of the body of an answer that is not 2xx: enough to say what was wrong."""
+"""Body bytes kept of a non-2xx response: enough for an error message."""
 
 _RETRY_AFTER: Final = b"retry-after"
 _KEPT: Final = frozenset({_RETRY_AFTER, b"date", b"location"})
 
 
 class KeptAnswer(BareAnswer):
-    """A consumer's answer: its status, and of its headers and its body what is kept.
+    """A buffered response, whose body may be truncated.
 
-    It has headers only if it is not 2xx or one of them is Retry-After. `fields` are all, as they
-    came. `whole`: all of its body is kept.
+    `headers` is populated only for a non-2xx status or with Retry-After. `fields` has all headers
+    as received. `whole` means that `body` is complete.
     """
 
     def __init__(self, heard: ClientConnection, body: bytes, *, whole: bool) -> None:
@@ -63,7 +62,7 @@ class KeptAnswer(BareAnswer):
                     self.headers.addRawHeader(name, value)
 
     def deliverBody(self, protocol: Any) -> None:  # noqa: N802  Twisted's name
-        """Deliver what is kept of the body, at once."""
+        """Deliver the buffered body synchronously."""
         if self.body:
             protocol.dataReceived(self.body)
         done: Any = ResponseDone()
@@ -74,9 +73,9 @@ class KeptAnswer(BareAnswer):
 class Delivery(Exchange):
     """One request to a consumer; fires with a `KeptAnswer`.
 
-    Of the answer's body `body_max` bytes are kept, whatever its status; 0 for a piece, and
-    only if the status is not 2xx. `awaited`: somebody waits for all of it. A 2xx body that is wanted
-    for another reason says what was done: without its end there is no answer.
+    Up to `body_max` bytes of the body are kept. With 0, only the start of a non-2xx body is kept.
+    `awaited` means that a client is waiting for the whole response. If `body_max` is set without
+    `awaited`, a 2xx body carries the result, and an incomplete one fails the exchange.
     """
 
     late = "no whole answer"
@@ -86,9 +85,9 @@ class Delivery(Exchange):
     """Called periodically while the body of an awaited 2xx response is still arriving."""
     _body: list[bytes] | None = None
     _body_bytes = 0
-    _is_cut = False  # more of the body came than is kept
-    _is_odd = False  # the head was written anew
-    _seen = b""  # of a head that is not whole
+    _is_cut = False  # the body was truncated
+    _is_odd = False  # the head was normalized
+    _seen = b""  # the incomplete head so far
 
     def __init__(
         self, head: bytes, body: bytes, body_max: int = 0, *, awaited: bool = False
@@ -100,7 +99,7 @@ class Delivery(Exchange):
         self.is_last = ENDING in head
 
     def knows(self, connection: ClientConnection, data: bytes) -> bool:
-        """Take an answer that has the same bytes as the last one: as most of a consumer's have within a second."""
+        """Skip parsing if `data` equals the cached response, as it mostly does within a second."""
         answer = None if self.body_max else connection.pool.usual.get(data)
         if answer is None:
             return False
@@ -110,7 +109,7 @@ class Delivery(Exchange):
         return True
 
     def heard(self, connection: ClientConnection, data: bytes) -> None:
-        """Take the answer if it is whole, or if no more of it is wanted."""
+        """Finish the exchange if the response is complete, malformed or over the size limit."""
         if not connection.head_whole:
             self._seen += data
             if connection.refused:
@@ -121,13 +120,13 @@ class Delivery(Exchange):
             answer = self._answer(connection)
             if answer.is_plain and connection.received == len(data) and connection.reusable:
                 connection.pool.usual = {data: answer}
-            connection.release()  # which may carry the next exchange at once
+            connection.release()  # may start the next exchange at once
             self.tell(answer)
         elif connection.flaw:
             connection.cut(FailureKind.MALFORMED, connection.flaw)
         elif self._is_too_long(connection):
             self._is_cut = True
-            connection.whole = connection.head_whole  # to those who asked it is
+            connection.whole = connection.head_whole  # complete enough for the caller
             words = f"no end of the answer's head within {ANSWER_BYTES_MAX} bytes"
             connection.cut(FailureKind.MALFORMED, words)
         elif self.slots is not None and self._body_bytes > SMALL_BYTES:
@@ -140,7 +139,7 @@ class Delivery(Exchange):
         return connection.received > ANSWER_BYTES_MAX + (0 if self.awaited else self.body_max)
 
     def _mend(self, connection: ClientConnection) -> None:
-        """Read a head that llhttp refused, and others understand, once it is whole."""
+        """Normalize and reparse a head that llhttp rejected, once it is complete."""
         if self._is_odd:
             return
         try:
@@ -153,7 +152,7 @@ class Delivery(Exchange):
             connection.read_anew(answer)
 
     def _keep(self, connection: ClientConnection) -> None:
-        """Keep the beginning of the body, if any of it is wanted."""
+        """Buffer body chunks up to the limit."""
         pieces, connection.pieces = connection.pieces, []
         body_max = self.body_max or (PIECE_BYTES_MAX if connection.status >= 300 else 0)
         if body_max:
@@ -167,26 +166,26 @@ class Delivery(Exchange):
             self._is_cut = True
 
     def broke(self, connection: ClientConnection, error: AttemptFailedError) -> None:
-        """Take the answer as far as it came, if that says what became of the request."""
+        """Return the partial response if it determines the outcome; otherwise fail."""
         if connection.whole or self._is_told(connection):
             self.tell(self._answer(connection))
         else:
             self.fail(error)
 
     def looked_at(self, connection: ClientConnection) -> None:
-        """Tell of a tail. Of a failure's body the beginning is wanted, as it may say what was wrong."""
+        """Report a response with a slow body early, except an error, whose text is needed."""
         if connection.status < 400 and not self.awaited and self._is_told(connection):
             self.tell(self._answer(connection))
         elif self.on_slow_body is not None and connection.status // 100 == 2:
             self.on_slow_body()
 
     def _is_told(self, connection: ClientConnection) -> bool:
-        """Whether the answer's head is there, and says what became of the request."""
+        """Return whether the head is complete and determines the outcome."""
         is_enough = connection.status >= 300 or self.awaited or not self.body_max
         return connection.head_whole and is_enough
 
     def _answer(self, connection: ClientConnection) -> KeptAnswer:
-        """Return the answer as far as it came."""
+        """Return the response received so far, and release its slot."""
         if self.slots is not None:
             self.slots.release(connection)
         body, self._body = b"".join(self._body or ()), None

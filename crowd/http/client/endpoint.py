@@ -1,12 +1,10 @@
-"""How a connection to a consumer is made: looked up, judged, connected, secured.
+"""Client endpoints: DNS lookup, egress filtering, connecting and TLS.
 
-Decides that a connection goes to an address which `reach` has judged, and to no other: a
-name is looked up once for a connection, and what is then connected to are the addresses
-that came back, in figures. So it does not matter what the name says a moment later (DNS
-rebinding). Leaves the judgement to ``reach``, and deadlines to ``pool``.
+A name is resolved once per connection, and only the resulting IP addresses that pass
+``crowd.http.client.reach`` are connected to. This defeats DNS rebinding.
 
-Several addresses are tried as Twisted's HostnameEndpoint does (RFC 8305, "happy eyeballs"):
-the next one 0.3 s after the last, without giving that up; the first connection wins.
+Multiple addresses are raced by Twisted's HostnameEndpoint (RFC 8305, "happy eyeballs"): attempts
+start 0.3 s apart, and the first connection wins.
 """
 
 from __future__ import annotations
@@ -34,14 +32,14 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
 
 CONNECT_S: Final = 5.0
-"""Two lost SYNs, sent again after 1 s and 3 s, still make a connection (RFC 6298)."""
+"""Long enough for two lost SYNs, retransmitted after 1 s and 3 s (RFC 6298)."""
 
 ADDRESSES_MAX: Final = 16
-"""Of a name's addresses so many are tried: more are not reached within `CONNECT_S`."""
+"""Addresses tried per name. More could not be started within `CONNECT_S`."""
 
 
 _TOLD_MAX: Final = 4
-"""Refused addresses in a failure's words, which stand in a log line and in the status."""
+"""Rejected addresses listed in an error, which appears in the log and the status."""
 
 
 class ClientEndpoint(Protocol):
@@ -56,7 +54,7 @@ class ClientEndpoint(Protocol):
 
 @implementer(IResolutionReceiver)
 class _Lookup:
-    """A lookup under way, and whoever waits for it."""
+    """A DNS lookup shared by several waiters."""
 
     def __init__(self) -> None:
         self.addresses: list[Any] = []
@@ -64,21 +62,21 @@ class _Lookup:
         self.complete = False
 
     def resolutionBegan(self, resolution: Any) -> None:  # noqa: N802  Twisted's name
-        """Do nothing: a lookup cannot be called off."""
+        """Do nothing: a lookup cannot be cancelled."""
 
     def addressResolved(self, address: Any) -> None:  # noqa: N802  Twisted's name
-        """Take an address."""
+        """Record an address."""
         self.addresses.append(address)
 
     def resolutionComplete(self) -> None:  # noqa: N802  Twisted's name
-        """Hand the addresses on."""
+        """Pass the addresses to all waiters."""
         self.complete = True
         waiting, self.waiting = self.waiting, []
         for waiter in waiting:
             waiter.callback(self.addresses)
 
     def wait(self) -> Deferred[list[Any]]:
-        """Fire with the addresses. Cancelled, the lookup goes on for the others."""
+        """Fire with the addresses. Cancelling does not affect other waiters."""
         waiter: Deferred[list[Any]] = Deferred(self.waiting.remove)
         self.waiting.append(waiter)
         if self.complete:
@@ -88,7 +86,7 @@ class _Lookup:
 
 @implementer(IReactorPluggableNameResolver, IHostnameResolver, IHostResolution)
 class _LookedUp:
-    """A reactor for which a name has the addresses that were looked up and judged."""
+    """A reactor proxy whose resolver returns a fixed list of permitted addresses."""
 
     def __init__(self, reactor: Any, host: str, addresses: list[Any]) -> None:
         self._reactor = reactor
@@ -100,11 +98,11 @@ class _LookedUp:
         return getattr(self._reactor, name)
 
     def installNameResolver(self, resolver: Any) -> None:  # noqa: N802  Twisted's name
-        """Refuse: the addresses stand."""
+        """Raise NotImplementedError: the addresses are fixed."""
         raise NotImplementedError
 
     def resolveHostName(self, receiver: Any, *_: Any, **__: Any) -> Any:  # noqa: N802  Twisted's name
-        """Hand the addresses on, at once."""
+        """Deliver the addresses synchronously."""
         receiver.resolutionBegan(self)
         for address in self._addresses:
             receiver.addressResolved(address)
@@ -112,18 +110,18 @@ class _LookedUp:
         return self
 
     def cancel(self) -> None:
-        """Do nothing: it is over."""
+        """Do nothing: the resolution is already complete."""
 
 
 class ReachingEndpoint:
-    """Connects to one host, at addresses that may be reached; a `ClientEndpoint`.
+    """A `ClientEndpoint` that connects only to a host's permitted addresses.
 
-    The connections that are waited for share one lookup, so that a consumer whose name
-    server is slow holds one of the reactor's threads and not all of them.
+    Concurrent connection attempts share one lookup, so a slow name server occupies only one of the
+    reactor's threads.
     """
 
     def __init__(self, reactor: Any, host: str, port: int, bounds: ReachNetworks) -> None:
-        """Take a host, in figures or by name; ValueError if it can be neither."""
+        """Accept an IP address or a host name; raise ValueError if `host` is neither."""
         self._reactor = reactor
         self._host = host
         self._port = port
@@ -131,11 +129,11 @@ class ReachingEndpoint:
         self._bounds = bounds
         self._address = numeric(host)
         if self._address is None:
-            host.encode("idna")  # a resolver would not say so: it would never answer
+            host.encode("idna")  # fail now: the resolver would never respond
         self._lookup: _Lookup | None = None
 
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]:  # noqa: N803  Twisted's name
-        """Connect; fails with AttemptFailedError if no address is found, or none may be reached."""
+        """Connect; fail with AttemptFailedError if the host has no permitted address."""
         if are_short():
             return fail(AttemptFailedError(FailureKind.CONNECT, "too few file descriptors here"))
         if self._address is not None:
@@ -148,9 +146,9 @@ class ReachingEndpoint:
         return self._looked_up().addCallback(self._connect, protocolFactory)
 
     def addresses(self) -> Deferred[list[str]]:
-        """Fire with the host's addresses that may be reached, in figures, for clients that connect by themselves.
+        """Fire with the host's permitted IP addresses, for clients that connect themselves.
 
-        Fails as `connect` does, if there is none.
+        Fails like `connect` if there are none.
         """
         if self._address is None:
             return self._looked_up().addCallback(lambda found: [each.host for each in found])
@@ -185,14 +183,14 @@ class ReachingEndpoint:
 
     def _connect(self, addresses: list[Any], factory: Any) -> Deferred[Any]:
         looked_up = _LookedUp(self._reactor, self._host, addresses)
-        # Not by its name, which Twisted would refuse if it has an underscore.
+        # Pass an address, because Twisted rejects names with an underscore.
         host = addresses[0].host
         endpoint: Any = HostnameEndpoint(looked_up, host, self._port, timeout=CONNECT_S)
         return endpoint.connect(factory)  # type: ignore[no-any-return]  # untyped
 
 
 class SecureEndpoint:
-    """Does TLS over another endpoint; a `ClientEndpoint`."""
+    """A `ClientEndpoint` that adds TLS to another endpoint."""
 
     def __init__(self, endpoint: ClientEndpoint, tls: ConsumerTLS) -> None:
         self._endpoint = endpoint
@@ -200,7 +198,7 @@ class SecureEndpoint:
         self.authority = endpoint.authority
 
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]:  # noqa: N803  Twisted's name
-        """Connect, and return the protocol within TLS; its handshake is still to come."""
+        """Connect, and return the wrapped protocol before the TLS handshake completes."""
         try:
             factory = self._tls.securing(protocolFactory)
         except AttemptFailedError as error:
@@ -212,7 +210,7 @@ class SecureEndpoint:
 def endpoint_to(
     reactor: Any, destination: HTTPAddress, definition: ConsumerDefinition
 ) -> ClientEndpoint:
-    """Return the endpoint of a consumer; ValueError if its host or its networks make no sense."""
+    """Return a consumer's endpoint; raise ValueError for an invalid host or network."""
     host = destination.host
     bounds = ReachNetworks(definition.reach)
     plain = ReachingEndpoint(reactor, host, destination.port, bounds)

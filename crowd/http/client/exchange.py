@@ -1,7 +1,6 @@
-"""One request and its answer, as the client carries them.
+"""Base classes for a request-response exchange and its response.
 
-A `Delivery` and a `Read` say what is kept of an answer, and when it is one. Connections, their
-deadlines and the reading of HTTP are the same for both: ``pool`` and ``connection``.
+`Delivery` buffers the response and `Read` streams it. Both use the same pool and connections.
 """
 
 from __future__ import annotations
@@ -42,15 +41,16 @@ class BareAnswer:
         raise NotImplementedError
 
     def setPreviousResponse(self, response: IResponse) -> None:  # noqa: N802  Twisted's name
-        """Refuse: nothing here follows redirects."""
+        """Raise NotImplementedError: redirects are never followed."""
         raise NotImplementedError("no redirect is followed")
 
 
 class Exchange:
-    """A request as it goes over the wire: its head, with the empty line, and its body.
+    """A serialized request (`head`, including the blank line, and `body`) and its state.
 
-    `answered` is None once it has fired, `due_s` when it is to have, by the clock. `reused` and
-    `resent` say on which connection it is, and `is_last` that this one carries no other after it.
+    `answered` is None once it has fired, and `due_s` is its deadline. `reused` means that it is on
+    a pooled connection, `resent` that it must not be retried again, and `is_last` that the
+    connection is closed afterwards.
     """
 
     head: bytes
@@ -60,9 +60,9 @@ class Exchange:
     reused = resent = False
     is_last = False
     login: object = None
-    """Whose login it is a part of, if it is one's; see `Pool`."""
+    """The client, if this is part of an NTLM or Negotiate handshake."""
     late = ""
-    """What there is none of in time."""
+    """The start of the error text for a timeout."""
     is_duplex = False
     """Whether `sent` is to be called, because more than `head` and `body` may follow."""
     upgrades = False
@@ -79,28 +79,28 @@ class Exchange:
         """Continue after `head` and `body` were written. Only called if `is_duplex`."""
 
     def knows(self, connection: ClientConnection, data: bytes) -> bool:  # noqa: ARG002
-        """Take `data`, the first that came, if it is an answer that need not be read; return whether it is."""
+        """Handle the first bytes received without parsing, if possible; return whether it did."""
         return False
 
     def heard(self, connection: ClientConnection, data: bytes) -> None:
-        """Take what `connection` has read; `data` is what came last."""
+        """Process the connection's parser state after it received `data`."""
         raise NotImplementedError
 
     def broke(self, connection: ClientConnection, error: AttemptFailedError) -> None:
-        """Take note that nothing more comes."""
+        """Handle the end or failure of the connection."""
         raise NotImplementedError
 
     def looked_at(self, connection: ClientConnection) -> None:
-        """Hear now and then that it goes on."""
+        """Do periodic work; called on each sweep of the pool while in flight."""
 
     def tell(self, answer: Any) -> None:
-        """Hand the answer on, once."""
+        """Fire `answered` with the response, unless it has already fired."""
         answered, self.answered = self.answered, None
         if answered is not None:
             answered.callback(answer)
 
     def fail(self, error: AttemptFailedError) -> None:
-        """Say that there is no answer, unless there was one."""
+        """Fail `answered` with `error`, unless it has already fired."""
         answered, self.answered = self.answered, None
         if answered is not None:
             answered.errback(error)

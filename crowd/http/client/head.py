@@ -1,11 +1,11 @@
-"""The heads of a read and of its answer, as they are passed on. Pure.
+"""Header rewriting for proxied reads and their responses.
 
-Decides which fields of either travel (all that are end-to-end, in their order and case) and
-what this hop adds: to the request what a delivery gets, too, and the list ``Crowd-Through``; to
-the answer ``Via``; and whether OPTIONS may go further. Decides as well what of an answer's framing
-is acceptable. Leaves how the answer is framed on the way out to whoever sends it.
+End-to-end headers are forwarded in their original order and case. A request gets the same
+forwarding headers as a delivery, plus ``Crowd-Through``; a response gets ``Via``. The upstream's
+framing is validated here, and the server chooses the framing towards the client.
 
-RFC 9110 sections 7.6 (forwarding), 7.6.2 (Max-Forwards) and 7.6.3 (Via); RFC 9112 section 6 (framing).
+RFC 9110 sections 7.6 (forwarding), 7.6.2 (Max-Forwards) and 7.6.3 (Via); RFC 9112 section 6
+(framing).
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 Field = tuple[bytes, bytes]
 
 HEAD_BYTES_MAX: Final = 64 << 10
-"""An answer's head: twice what a request's may be, as cookies and policies are set there."""
+"""Maximum response head: twice the request limit, to allow for cookies and policies."""
 
 FIELDS_MAX: Final = 256
-"""An answer's fields: twice a request's, for the same reason."""
+"""Maximum response headers: twice the request limit, for the same reason."""
 
 THROUGH: Final = b"Crowd-Through"
-"""The field that lists the nodes which a read has come through."""
+"""The header that lists the nodes a read has passed through."""
 
 _THROUGH: Final = THROUGH.lower()
 _MAX_FORWARDS: Final = b"max-forwards"
@@ -43,17 +43,17 @@ _HOP_BY_HOP: Final = frozenset({
     b"connection", b"keep-alive", b"proxy-connection", b"proxy-authenticate", b"te",
     b"trailer", b"transfer-encoding", b"upgrade",
 })  # fmt: skip
-"""Trailers are not passed on, so what announces them would not be true."""
+"""Includes Trailer, because trailers are not forwarded."""
 
 _PHRASE: Final = re.compile(rb"[\t\x20-\x7e\x80-\xff]*\Z")
-"""A reason phrase (RFC 9112, 4). llhttp takes any bytes but the line's end."""
+"""A valid reason phrase (RFC 9112, 4). llhttp accepts any bytes except a line ending."""
 
 _NEVER_NAMED: Final = frozenset({b"close", b"keep-alive", b"content-length", b"via"})
-"""What Connection may say beside names of fields, and the fields that stand if it names them."""
+"""Connection tokens that remove no header: options, and headers that are always kept."""
 
 
 def came_through(headers: Iterable[Field]) -> list[bytes]:
-    """Return the nodes that a read has come through, by its ``Crowd-Through``."""
+    """Return the nodes listed in a read's ``Crowd-Through`` headers."""
     return [
         node.strip()
         for name, value in headers
@@ -64,10 +64,10 @@ def came_through(headers: Iterable[Field]) -> list[bytes]:
 
 
 def one_hop_less(headers: Iterable[Field]) -> tuple[Field, ...] | None:
-    """Return the fields of OPTIONS for the next hop; None if whoever has it now is to answer.
+    """Decrement Max-Forwards for OPTIONS; return None if this hop must respond itself.
 
-    Max-Forwards counts the hops that are left (RFC 9110, 7.6.2): at most 999 999 999 here, as the
-    field may be of any length. One that is no number, or stands there twice, travels as it came.
+    The value (RFC 9110, 7.6.2) is capped at 999,999,999, because it may have any length. A
+    non-numeric or repeated header is forwarded unchanged.
     """
     fields = tuple(headers)
     places = [place for place, (name, _) in enumerate(fields) if name.lower() == _MAX_FORWARDS]
@@ -85,10 +85,10 @@ def one_hop_less(headers: Iterable[Field]) -> tuple[Field, ...] | None:
 def read_head(
     read: Message, destination: HTTPAddress, through: Iterable[bytes], hop: Iterable[bytes] = ()
 ) -> bytes:
-    """Return the head of the request for a read, up to and with its empty line.
+    """Return the serialized request head for a read, including the blank line.
 
-    `through` are the nodes that it has come through, this one the last. `hop` are further header lines
-    for this hop only, such as the framing of a streamed body.
+    `through` lists the nodes it has passed, ending with this one. `hop` has extra header lines for
+    this hop only, such as the framing of a streamed body.
     """
     lines = passed_on(read, destination, sized=False)
     lines += hop
@@ -97,11 +97,11 @@ def read_head(
 
 
 class AnswerHead(msgspec.Struct, frozen=True):
-    """An answer's head as it is passed on, without what frames it in transit.
+    """A response head ready for forwarding, without hop-by-hop headers.
 
-    `phrase` is empty if the answer has none, or one that is no text.
-    `fields` hold the Content-Length if there is one, and `length` its value. `bodiless`: no
-    body follows, whatever the length says. `dated`: there is a Date among the fields.
+    `phrase` is empty if it was missing or invalid. `fields` includes any Content-Length, whose
+    value is `length`. `bodiless` means that no body follows regardless of the length, and `dated`
+    that there is a Date header.
     """
 
     status: int
@@ -120,10 +120,10 @@ class AnswerHead(msgspec.Struct, frozen=True):
 def answer_head(
     status: int, phrase: bytes, version: str, headers: list[Field], *, asked_head: bool
 ) -> AnswerHead:
-    """Return an answer's head as it is passed on; `asked_head`: it answers HEAD.
+    """Return a response head for forwarding; `asked_head` means the request was HEAD.
 
-    Raises AttemptFailedError for one that cannot be: another version than 1.x, a transfer coding
-    beside ``chunked``, whose effect on the body would be lost, or a head over its bounds.
+    Raises AttemptFailedError for a version other than 1.x, an oversized head, or a transfer coding
+    other than ``chunked``, which would be lost in forwarding.
     """
     if version not in {"1.1", "1.0"}:
         raise AttemptFailedError(
@@ -141,7 +141,7 @@ def answer_head(
     bodiless = asked_head or status in {204, 304}
     dropped = _HOP_BY_HOP | _named(lowered)
     if status in {101, 204}:
-        dropped |= {b"content-length"}  # which RFC 9110, 8.6, forbids there
+        dropped |= {b"content-length"}  # forbidden by RFC 9110, 8.6
     fields: list[Field] = []
     length, dated, via = None, False, -1
     hop = b"%b crowd" % version.encode("ascii")
@@ -166,7 +166,7 @@ def answer_head(
 
 
 def _named(lowered: list[Field]) -> frozenset[bytes]:
-    """Return the fields that Connection names, in lower case."""
+    """Return the lowercase header names listed in Connection."""
     values = [value for name, value in lowered if name == b"connection"]
     names = {token.strip().lower() for value in values for token in value.split(b",")}
     return frozenset(names) - _NEVER_NAMED

@@ -1,12 +1,13 @@
-"""The heads of answers that are no strict HTTP/1.1, and that everybody else understands.
+"""Normalization of response heads that llhttp rejects but other clients accept.
 
-llhttp refuses a folded header, a space before a colon, a line that ends with LF alone, a
-Content-Length that is said twice and some more. To a client that means "no answer", and to a
-delivery that a message, which its consumer took, is sent again and again. So such a head is written
-anew for llhttp, which then finds status, headers and the body's end as in any other. Pure.
+Examples are folded headers, a space before the colon, bare LF line endings and a repeated
+Content-Length. Treating them as errors would keep resending a message that the consumer accepted,
+so the head is rewritten and parsed again.
 
-The connection of such an answer is to carry no other: where its body ends, two may see differently.
-RFC 9112, sections 2.2 (ends of lines), 5.1 and 5.2 (headers), 6.3 (the body's length).
+The connection must not be reused afterwards, because the two sides may disagree on where the body
+ends.
+
+RFC 9112, sections 2.2 (line endings), 5.1 and 5.2 (headers), 6.3 (body length).
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ _LENGTH: Final = re.compile(rb"[0-9]{1,18}\Z")
 
 
 def mended(seen: bytes) -> bytes | None:
-    """Return an answer's first bytes with a head that llhttp takes; None while the head has no end.
+    """Return `seen` with its head normalized, or None while the head is incomplete.
 
-    `seen` begins with the answer, or with the 1xx ones before it. ValueError if it is none.
+    `seen` starts with the response or preceding 1xx responses. Raises ValueError if it is not HTTP.
     """
     heads = b""
     while True:
@@ -43,7 +44,7 @@ def mended(seen: bytes) -> bytes | None:
 
 
 def _written_anew(status: bytes, rest: bytes) -> bytes:
-    """Return a head with its empty line; lines that are no headers are left out."""
+    """Return a normalized head, including the blank line, without invalid header lines."""
     _, _, lines = rest.partition(b"\n")
     headers: list[tuple[bytes, bytes]] = []
     lengths: set[bytes] = set()
@@ -61,8 +62,8 @@ def _written_anew(status: bytes, rest: bytes) -> bytes:
                 continue
             is_coded = True
         headers.append((name, value))
-    # A transfer coding goes before any length. Lengths that differ are none: the body is what comes
-    # until the connection ends.
+    # Transfer-Encoding overrides Content-Length. Conflicting lengths are dropped, so the body ends
+    # when the connection closes.
     if not is_coded and len(lengths) == 1 and _LENGTH.match(length := lengths.pop()):
         headers.append((b"Content-Length", length))
     return b"\r\n".join([status + b" -", *[b"%b: %b" % pair for pair in headers], b"\r\n"])

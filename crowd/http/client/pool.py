@@ -1,17 +1,16 @@
-"""The connections to one address, a consumer's or an upstream's: an IAgent under treq.
+"""Connection pool for one consumer or upstream: the IAgent under treq.
 
-Decides which connection carries an exchange, and when connecting, an exchange or an idle connection
-has taken too long. It sends a request's stored bytes as they are (I9): what the layers above it would
-add, recase or regroup it does not look at, as the head comes with the body, in an `Exchange`
-(docs/internals/decisions/0007-treq-over-own-agent.md). It follows no redirect and keeps no cookie, because
-nothing here would.
+Assigns exchanges to connections, and enforces connect, response and idle timeouts. It sends the
+bytes in an `Exchange` unchanged (I9), ignoring the headers from the layers above
+(docs/internals/decisions/0007-treq-over-own-agent.md). It follows no redirects and stores no
+cookies.
 
-A login by NTLM or Negotiate belongs to the connection on which it was made (RFC 4559, section 6): to
-the upstream whoever reads there next is that user. So such a read has a connection of its own. It is kept
-only while the upstream asks for more, and only for the same reader's next step; then it is closed.
+NTLM and Negotiate authenticate the connection (RFC 4559, section 6), so any later request on it
+would run as that user. Such a read gets a dedicated connection, which is kept only after a 401, and
+only for the same client's next handshake step.
 
-Invariant: as many connections are open as exchanges were ever under way together, and `LOGINS_MAX`
-between two steps. One that is idle is used before another is opened.
+Invariant: open connections never exceed the peak number of concurrent exchanges, plus `LOGINS_MAX`
+for handshakes. An idle connection is used before a new one is opened.
 """
 
 from __future__ import annotations
@@ -41,32 +40,36 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock, Timer
 
 IDLE_S: Final = 4.0
-"""Shorter than the shortest idle timeout in wide use (5 s, Node.js and Apache httpd), so that
-seldom a request meets a connection that is being closed."""
+"""Below the idle timeout of Node.js and Apache httpd (5 s), so that a request rarely meets a
+closing connection.
+"""
 
 AGE_S: Final = 30.0
-"""A connection that is older carries no further request. A name that leads elsewhere is so followed within a
-minute under steady traffic too; one connect in as many seconds costs next to nothing."""
+"""Maximum age for reuse, so that a DNS change takes effect within a minute even under steady
+traffic. Reconnecting this often costs almost nothing.
+"""
 
 SWEEP_S: Final = 0.5
-"""How late a deadline of seconds may be noticed; short ones are looked at ten times as often.
-One timer for all connections costs nothing for each request."""
+"""Maximum interval between deadline checks; a short timeout is checked ten times per period. One
+shared timer avoids a per-request cost.
+"""
 
 SWEEP_MIN_S: Final = 0.02
 
 AT_ONCE_MAX: Final = 8
-"""While so few exchanges are under way a request is written at once: in the reactor's next turn it
-would go a millisecond later on a busy leader. With more, those of a turn go together: the consumer
-that is woken once for all of them is quicker than one that is woken for each."""
+"""Up to this many exchanges in flight, a request is written at once, which saves a millisecond on a
+busy leader. Above it, one reactor turn's requests are written together, so that the consumer wakes
+once for all of them.
+"""
 
 LOGINS_MAX: Final = 256
-"""Logins between two steps, a connection each: who begins more has the oldest begin again."""
+"""Maximum connections reserved for unfinished handshakes. The oldest is evicted."""
 
 
 class _ExchangeFactory(Factory):
-    """Hands the endpoint a connection that was made for one exchange."""
+    """A factory that returns one prebuilt connection."""
 
-    noisy = False  # a line in the log for each connection tells nothing
+    noisy = False  # do not log every connection
 
     def __init__(self, connection: ClientConnection) -> None:
         self._connection = connection
@@ -78,7 +81,7 @@ class _ExchangeFactory(Factory):
 
 @implementer(IAgent)
 class Pool:
-    """The connections to one address, and the exchanges on them."""
+    """Connection pool for one origin server."""
 
     def __init__(
         self,
@@ -91,12 +94,12 @@ class Pool:
         spent: Callable[[float], None] = lambda _: None,
         at_once_max: float = float("inf"),
     ) -> None:
-        """Make a pool without a connection.
+        """Create an empty pool.
 
-        `timeout_s` bounds an exchange, connecting and asking again on another connection included;
-        where an answer flows it is for the head, and then for each piece of the body. `may_send` is
-        asked again after connecting (the fence); `spent` hears the seconds that answers took. What would
-        be more than `at_once_max` exchanges waits for one to end; who asks bounds how many those are.
+        `timeout_s` limits an exchange, including connecting and a retry on another connection. For
+        a streamed response it applies to the head and then to each chunk. `may_send` checks the
+        leader lease just before writing. `spent` receives the time spent processing responses.
+        Exchanges beyond `at_once_max` are queued; the caller must limit their number.
         """
         self.clock = clock
         self._endpoint = endpoint
@@ -107,13 +110,13 @@ class Pool:
         self.at_once_max = at_once_max
         self._sweep_every_s = min(SWEEP_S, max(SWEEP_MIN_S, timeout_s / 10))
         self._open: set[ClientConnection] = set()
-        self._idle: list[ClientConnection] = []  # of those
-        self._logins: dict[object, ClientConnection] = {}  # of those, too
+        self._idle: list[ClientConnection] = []  # subset of `_open`
+        self._logins: dict[object, ClientConnection] = {}  # subset of `_open`
         self._connecting: dict[Exchange, Deferred[Any]] = {}
         self._waiting: deque[Exchange] = deque()
         self._unsent: list[tuple[ClientConnection, Exchange]] = []  # for the reactor's next turn
         self.usual: dict[bytes, KeptAnswer] = {}
-        """The last answer that came whole and whose status says all, by its bytes."""
+        """Cache of the last complete plain 2xx response, keyed by its raw bytes."""
         self._sweeping: Timer | None = None
         self._closed = False
 
@@ -124,7 +127,7 @@ class Pool:
 
     @property
     def connections(self) -> int:
-        """How many connections are open or being opened."""
+        """The number of connections that are open or opening."""
         return len(self._open) + len(self._connecting)
 
     # --- IAgent -------------------------------------------------------------------------------------
@@ -136,10 +139,10 @@ class Pool:
         headers: Any = None,  # noqa: ARG002  only treq's Accept-Encoding, which is not sent
         bodyProducer: Any = None,  # noqa: N803  Twisted's name
     ) -> Deferred[Any]:
-        """Carry an `Exchange`. Fires with its answer, or fails with AttemptFailedError.
+        """Send an `Exchange`. Fires with its response, or fails with AttemptFailedError.
 
-        Fires once within the timeout, give or take a sweep, which begins when the request is sent:
-        after another one at most, if it waits. Cancelling it ends the exchange.
+        Fires once, within the timeout plus one sweep. The timeout starts when the exchange leaves
+        the queue, where it waits one further timeout at most. Cancelling aborts the exchange.
         """
         exchange = bodyProducer
         if not isinstance(exchange, Exchange):
@@ -183,28 +186,28 @@ class Pool:
     def _send_together(self) -> None:
         unsent, self._unsent = self._unsent, []
         for connection, exchange in unsent:
-            if connection.exchange is exchange:  # else its connection ended meanwhile
+            if connection.exchange is exchange:  # otherwise the connection has closed
                 self._send(connection, exchange)
 
     def _send(self, connection: ClientConnection, exchange: Exchange) -> None:
-        if self._may_send():  # a process may have been stopped since the attempt was begun
+        if self._may_send():  # the process may have been suspended since the attempt began
             connection.send(exchange)
         else:
             connection.stop()
             exchange.fail(AttemptFailedError(FailureKind.FENCED, "this node may no longer lead"))
 
     def due_s(self) -> float:
-        """Return when what begins now has taken too long."""
+        """Return the deadline for an operation that starts now."""
         return self.clock.seconds() + self._timeout_s
 
     def close(self) -> None:
-        """Begin no exchange; close every connection once it carries nothing."""
+        """Reject new exchanges, and close each connection once it is idle."""
         self._closed = True
         for connection in [*self._idle, *self._logins.values()]:
             connection.part()
 
     def abort(self) -> None:
-        """End everything at once; exchanges fail as STOPPED."""
+        """Abort all connections; exchanges fail as STOPPED."""
         self.close()
         for exchange in [*self._waiting, *self._connecting]:
             self._give_up(exchange, FailureKind.STOPPED, "this node stops sending")
@@ -215,10 +218,10 @@ class Pool:
             self._sweeping = None
 
     def _abandon(self, answered: Deferred[Any]) -> None:
-        """End a cancelled exchange.
+        """Abort a cancelled exchange.
 
-        It is looked for, as a Deferred that knew its exchange would be a cycle for each request,
-        for the garbage collector to find.
+        It is found by search: a reference from the Deferred would create a garbage cycle per
+        request.
         """
         for connection in self._open:
             if connection.exchange is not None and connection.exchange.answered is answered:
@@ -229,7 +232,7 @@ class Pool:
                 self._give_up(exchange, FailureKind.STOPPED, "cancelled")
 
     def _give_up(self, exchange: Exchange, kind: FailureKind, words: str) -> None:
-        """End an exchange that has no connection yet."""
+        """Fail an exchange that has no connection yet."""
         exchange.fail(AttemptFailedError(kind, words))
         connecting = self._connecting.get(exchange)
         if connecting is not None:
@@ -267,7 +270,7 @@ class Pool:
         exchange.fail(error)
 
     def ready(self, connection: ClientConnection) -> None:
-        """Send what the connection was opened for, if it is still wanted."""
+        """Send the request that the connection was opened for, unless it has ended."""
         exchange = connection.exchange
         if exchange is None or exchange.answered is None:
             connection.stop()
@@ -275,15 +278,15 @@ class Pool:
             connection.carry(exchange)
             self._send(connection, exchange)
 
-    # --- What becomes of connections --------------------------------------------------------------------
+    # --- Connection reuse -------------------------------------------------------------------------
 
     def released(self, connection: ClientConnection, exchange: Exchange | None) -> None:
-        """Keep a connection if it can carry another one after `exchange`, whose answer is whole."""
+        """Pool or close a connection after `exchange` got its complete response."""
         now_s = self.clock.seconds()
         connection.due_s = now_s + IDLE_S
         if exchange is None or exchange.is_last or not connection.reusable or self._closed:
             connection.stop()
-        elif exchange.login is not None:  # in the middle of a login its age does not matter
+        elif exchange.login is not None:  # the age limit does not apply during a handshake
             self._keep_login(connection, exchange.login)
         elif now_s < connection.used_until_s:
             self._idle.append(connection)
@@ -304,11 +307,11 @@ class Pool:
     def broken(
         self, connection: ClientConnection, exchange: Exchange, error: AttemptFailedError
     ) -> None:
-        """Try once more on a new connection if an old one broke before it said a word.
+        """Retry once on a new connection if a reused one broke before any response byte.
 
-        It was then most likely closed at the other end while it was idle. Should the request have been
-        taken nevertheless, it comes twice: a read may (RFC 9110, 9.2.2), and a message has the same id,
-        at least once (I4).
+        The server most likely closed it while idle. If it did process the request, the duplicate is
+        acceptable: reads are idempotent (RFC 9110, 9.2.2), and messages are delivered at least once
+        with the same id (I4).
         """
         untouched = error.kind == FailureKind.BROKEN and connection.received == 0
         if (
@@ -323,7 +326,7 @@ class Pool:
             exchange.broke(connection, error)
 
     def lost(self, connection: ClientConnection) -> None:
-        """Forget a connection that is gone, or that nobody wants any more."""
+        """Remove a closed or discarded connection from the pool."""
         self._open.discard(connection)
         if connection in self._idle:
             self._idle.remove(connection)
@@ -343,7 +346,7 @@ class Pool:
             self._sweeping = self.clock.callLater(self._sweep_every_s, self._sweep)
 
     def _sweep(self) -> None:
-        """End what has taken too long, by absolute deadlines; look at the rest."""
+        """Enforce the deadlines, and poll the exchanges still in flight."""
         self._sweeping = None
         now_s = self.clock.seconds()
         for exchange in [each for each in self._connecting if each.connect_until_s <= now_s]:

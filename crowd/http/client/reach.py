@@ -1,14 +1,12 @@
-"""Which addresses a consumer's host may be at.
+"""Egress filter: the IP addresses that a consumer's host may resolve to.
 
-Decides, for one numeric address, whether the consumer's `Reach` allows a connection to it,
-and in which words it does not. Pure. Leaves looking names up, and connecting to the very
-address that was judged, to ``endpoint``: only so does a name that changes its address
-between the two (DNS rebinding) get nowhere.
+To defeat DNS rebinding, ``crowd.http.client.endpoint`` connects to exactly the address that was
+checked.
 
-An IPv6 address can carry an IPv4 address, and a network that translates leads there. An
-IPv4-mapped one (RFC 4291, 2.5.5.2) *is* that IPv4 address, to every system. The others are
-refused wherever the IPv4 address in them is: IPv4-compatible ones (RFC 4291, 2.5.5.1), those
-of NAT64's well-known prefix (RFC 6052), of 6to4 (RFC 3056) and of Teredo (RFC 4380).
+An IPv6 address can embed an IPv4 address, which a translating network routes to. An IPv4-mapped
+address (RFC 4291, 2.5.5.2) is treated as that IPv4 address. IPv4-compatible (RFC 4291, 2.5.5.1),
+NAT64 well-known prefix (RFC 6052), 6to4 (RFC 3056) and Teredo (RFC 4380) addresses are denied if
+their embedded address is.
 """
 
 from __future__ import annotations
@@ -34,10 +32,9 @@ _LOOPBACK_6: Final = IPv6Address("::1")
 
 
 def numeric(host: str) -> Address | None:
-    """Return the address that `host` is in figures, or None if it is a name.
+    """Parse `host` as an IP address; return None if it is a name.
 
-    Short forms such as ``127.1`` are names here: a resolver makes an address of them, which
-    is then judged as any other.
+    Short forms such as ``127.1`` count as names: they are resolved, and the result is checked.
     """
     try:
         return ip_address(host)
@@ -46,15 +43,15 @@ def numeric(host: str) -> Address | None:
 
 
 class ReachNetworks:
-    """A consumer's `Reach`, its networks parsed once."""
+    """A consumer's parsed allow and deny lists."""
 
     def __init__(self, reach: Reach) -> None:
-        """Take the networks of `reach`; ValueError if one of them is none."""
+        """Parse the networks of `reach`; raise ValueError if one is invalid."""
         self._allow = tuple(map(ip_network, reach.allow))
         self._deny = tuple(map(ip_network, reach.deny))
 
     def refusal(self, address: Address) -> str | None:
-        """Return why no connection may be made to `address`, or None if one may."""
+        """Return why connecting to `address` is forbidden, or None if it is allowed."""
         mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
         itself = mapped or address
         if self._allow:
@@ -70,12 +67,12 @@ class ReachNetworks:
 
 
 def _holding(networks: Iterable[Network], address: Address) -> Network | None:
-    # Another IP version's network holds no address of this one's.
+    # `in` is False for a network of the other IP version.
     return next((network for network in networks if address in network), None)
 
 
 def _carried(address: Address) -> list[Address]:
-    """Return the other addresses that an address may lead to."""
+    """Return the other addresses that `address` may be routed to."""
     if isinstance(address, IPv4Address):
         return [_LOOPBACK_4] if address.is_unspecified else []
     if address.is_unspecified:

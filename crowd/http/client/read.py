@@ -1,9 +1,8 @@
 # ruff: noqa: N802 - Twisted's names
-"""A request whose answer flows: its head is handed on at once, and its body piece by piece.
+"""Exchange that streams its response: first the head, then the body in chunks.
 
-Decides where pieces of a body wait until somebody takes them: at most what one read of the
-connection brought, as it is not read before `StreamedAnswer.deliverBody`, nor while whoever
-takes the pieces has it paused.
+At most one transport read is buffered, because the connection is paused until
+`StreamedAnswer.deliverBody` and whenever the receiver pauses it.
 """
 
 from __future__ import annotations
@@ -28,9 +27,10 @@ if TYPE_CHECKING:
     from crowd.http.client.head import AnswerHead
 
 SENT_BYTES_MAX: Final = 64 << 10
-"""A longer request is its connection's last: its answer may come before all of it went out, and the
-next one would wait behind the rest. As much is in the buffers of the systems at either end, which on
-Linux begin with 16 and 64 KiB."""
+"""A larger request closes its connection: the response may arrive before it is fully sent, and the
+next request would wait behind the remainder. This much fits in the two socket buffers, which on
+Linux start at 16 and 64 KiB.
+"""
 
 
 def _already_closed(_: ClientConnection) -> None:
@@ -39,10 +39,10 @@ def _already_closed(_: ClientConnection) -> None:
 
 @implementer(IPushProducer)
 class StreamedAnswer(BareAnswer):
-    """An answer, whose body goes to one protocol, and to that as its transport.
+    """A streamed response, which also acts as the transport of the body's protocol.
 
-    The protocol hears ``connectionLost`` with ResponseDone once the body was whole, and
-    otherwise with the AttemptFailedError that cut it short.
+    The protocol's ``connectionLost`` gets ResponseDone for a complete body, and otherwise the
+    AttemptFailedError that interrupted it.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class StreamedAnswer(BareAnswer):
         self.head = head
         self.code = head.status
         self.phrase = head.phrase
-        self.paused = True  # until there is somebody to take the body
+        self.paused = True  # until `deliverBody`
         self._connection: ClientConnection | None = connection
         self._held: list[bytes] = []
         self._end: Failure | None = None
@@ -64,14 +64,14 @@ class StreamedAnswer(BareAnswer):
     # --- The connection's side ------------------------------------------------------------------
 
     def took(self, data: bytes) -> None:
-        """Take a piece of the body."""
+        """Forward a body chunk, or buffer it until `deliverBody`."""
         if self._protocol is None:
             self._held.append(data)
         else:
             self._protocol.dataReceived(data)
 
     def ended(self, error: AttemptFailedError | None) -> None:
-        """Take note that the body is whole, or else why it never will be."""
+        """End the body: complete if `error` is None, otherwise failed."""
         self._connection = None
         self._abandon = _already_closed  # the exchange's method would be a reference cycle
         done: Any = ResponseDone() if error is None else error
@@ -79,10 +79,10 @@ class StreamedAnswer(BareAnswer):
         if self._protocol is not None:
             self._protocol.connectionLost(self._end)
 
-    # --- The taker's side -----------------------------------------------------------------------
+    # --- The receiver's side ----------------------------------------------------------------------
 
     def deliverBody(self, protocol: Any) -> None:
-        """Deliver what is there of the body, and the rest when it comes."""
+        """Deliver the buffered part of the body, then stream the rest."""
         self._protocol = protocol
         self.paused = False
         protocol.makeConnection(self)
@@ -95,19 +95,19 @@ class StreamedAnswer(BareAnswer):
             self._connection.resume()
 
     def pauseProducing(self) -> None:
-        """Stop reading; the body may be whole already."""
+        """Pause reading, unless the body has already ended."""
         self.paused = True
         if self._connection is not None:
             self._connection.pause()
 
     def resumeProducing(self) -> None:
-        """Read again."""
+        """Resume reading."""
         self.paused = False
         if self._connection is not None:
             self._connection.resume()
 
     def stopProducing(self) -> None:
-        """End the connection: nobody wants the rest."""
+        """Discard the rest of the body and close the connection."""
         connection, self._connection = self._connection, None
         abandon, self._abandon = self._abandon, _already_closed
         if connection is not None:
@@ -117,11 +117,11 @@ class StreamedAnswer(BareAnswer):
 
 
 class Read(Exchange):
-    """One request to an upstream; fires with a `StreamedAnswer` once its head is whole."""
+    """One request to an upstream; fires with a `StreamedAnswer` once the head is complete."""
 
     late = "nothing"
     _answer: StreamedAnswer | None = None
-    _bodiless = 0  # bytes since the last piece of the body
+    _bodiless = 0  # bytes since the last body chunk
 
     def __init__(self, head: bytes, body: bytes, login: object = None) -> None:
         self.head = head
@@ -131,7 +131,7 @@ class Read(Exchange):
         self._asks_head = head.startswith(b"HEAD ")
 
     def heard(self, connection: ClientConnection, data: bytes) -> None:
-        """Hand on what came."""
+        """Forward the newly parsed head or body chunks."""
         if connection.head_whole and self._asks_head:
             self._end_with_head(connection, data)
         answer = self._answer
@@ -147,14 +147,14 @@ class Read(Exchange):
             connection.cut(FailureKind.LARGE, words)
 
     def _end_with_head(self, connection: ClientConnection, data: bytes) -> None:
-        """End an answer to HEAD: llhttp knows nothing of the request, and would wait for a body."""
+        """Complete a response to HEAD. llhttp does not know the method and expects a body."""
         more = CODED in connection.names if connection.whole else not data.endswith(b"\r\n\r\n")
         connection.excess |= more or bool(connection.pieces)
         connection.whole, connection.pieces = True, []
         connection.read_anew()
 
     def _begin(self, connection: ClientConnection) -> None:
-        """Hand the head on, with what came of the body."""
+        """Fire with the response, including any body received so far."""
         headers = [(name, value.rstrip(b" \t")) for name, value in connection.headers]
         try:
             head = answer_head(
@@ -172,20 +172,20 @@ class Read(Exchange):
         self.tell(answer)
 
     def _count(self, connection: ClientConnection, size: int) -> None:
-        """Bound what is no body: chunks' extensions, and a trailer, which httptools joins field by field."""
+        """Limit non-body bytes: chunk extensions, and trailers, which httptools buffers."""
         self._bodiless = 0 if connection.pieces else self._bodiless + size
         if self._bodiless > HEAD_BYTES_MAX and not connection.flaw:
             connection.flaw = f"no more of the body, and no end, within {HEAD_BYTES_MAX} bytes"
 
     def _further(self, connection: ClientConnection, answer: StreamedAnswer) -> None:
-        """Hand on what came of the body, and its end."""
+        """Forward pending body chunks, and the end of the body if reached."""
         if connection.pieces:
             pieces, connection.pieces = connection.pieces, []
             if not answer.paused:
                 connection.progressed()
             answer.took(b"".join(pieces))
             if connection.exchange is not self:
-                return  # whoever took it wants no more
+                return  # the receiver aborted
         if connection.whole:
             self._complete(connection, answer)
         elif connection.flaw:
@@ -201,7 +201,7 @@ class Read(Exchange):
         connection.stop()
 
     def broke(self, connection: ClientConnection, error: AttemptFailedError) -> None:
-        """Say that the body is over, or that there is no answer."""
+        """End the body, or fail the exchange if there is no response yet."""
         if self._answer is None:
             self.fail(error)
         else:

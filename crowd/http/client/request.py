@@ -1,11 +1,10 @@
-"""The request that a consumer gets, byte for byte (I9).
+"""Serialization of a stored message as an HTTP/1.1 request (I9).
 
-Decides how a stored message becomes an HTTP/1.1 request: the original method, target, end-
-to-end headers in their order and case, and body; the consumer's Host; the body's length; and
-what docs/internals/delivery.md lists as added. Pure. Leaves to the door what a message may
-hold, and to ``pool`` how the bytes are sent.
+The method, target, body and end-to-end headers are preserved, including header order and case. Host
+and Content-Length are set for the consumer, and the headers listed in docs/internals/delivery.md
+are added. The message was validated at admission.
 
-RFC 9110 for Via (7.6.3) and Host (7.2), RFC 7239 for Forwarded; X-Forwarded-* by custom.
+RFC 9110 for Via (7.6.3) and Host (7.2), RFC 7239 for Forwarded; X-Forwarded-* by convention.
 """
 
 from __future__ import annotations
@@ -25,36 +24,36 @@ if TYPE_CHECKING:
     from crowd.model.message import Message, Position
 
 _TOKEN = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+\Z")
-_PATH = re.compile(r"[\x21-\x7e]*\Z")  # visible ASCII: what may stand in a request line
+_PATH = re.compile(r"[\x21-\x7e]*\Z")  # visible ASCII, as in a request line
 _AUTHORITY = re.compile(rb"[^/?]*://[^/?]*")
 _PORTS: Final = {"http": 80, "https": 443}
 
-# Framing is made anew for the body that is sent; Host is the consumer's.
+# Headers that crowd sets itself, including the framing and the consumer's Host.
 _OURS: Final = frozenset({
     b"host", b"content-length", b"transfer-encoding", *map(bytes.lower, MARKS)
 })  # fmt: skip
-# Lists to whose end a proxy adds itself; the last occurrence is the end of the list.
+# List headers that each proxy appends to, at their last occurrence.
 _LISTS: Final = frozenset({b"x-forwarded-for", b"forwarded", b"via"})
-# Kept as they came if they came: the door stores them only of trusted proxies, and the outermost
-# saw the producer itself.
+# Preserved if present: admission stores them only from trusted proxies, the outermost of which saw
+# the producer's own request.
 _FIRST_HAND: Final = frozenset({b"x-forwarded-host", b"x-forwarded-proto"})
 _ADDED: Final = _LISTS | _FIRST_HAND
 _WATCHED: Final = _OURS | _ADDED
 
 
-# Whoever logs in so has the connection logged in, and all that follows on it (RFC 4559, section 6).
+# These schemes authenticate the connection, including later requests (RFC 4559, section 6).
 _LOGIN: Final = re.compile(rb"nego|ntlm", re.IGNORECASE)
 
 ENDING: Final = b"Connection: close"
-"""In the head of a request that is its connection's last."""
+"""The header line that marks a connection's last request."""
 
 
 class HTTPAddress(msgspec.Struct, frozen=True):
-    """Where a consumer is. ``authority`` is what its Host header says.
+    """An HTTP consumer's address. `authority` is the value of its Host header.
 
-    ``prefix`` goes before a message's own target. ``path``, if there is one, replaces that
-    target's path; and its query too if ``path`` has one of its own. If it ``keeps_host``, the Host
-    header says what the producer asked for, if that was anything.
+    `prefix` is prepended to a message's target. `path`, if set, replaces the target's path, and
+    also its query if `path` has one. With `keeps_host`, the producer's Host header is sent instead,
+    if there was one.
     """
 
     scheme: str
@@ -67,11 +66,11 @@ class HTTPAddress(msgspec.Struct, frozen=True):
 
 
 class Naming(msgspec.Struct, frozen=True, gc=False):
-    """What tells a consumer which message this is: the same id at every attempt (I4).
+    """Metadata for one delivery attempt. `id` is the same on every attempt (I4).
 
-    ``replay`` says that an operator had it delivered again, ``awaited`` that a producer waits for
-    the answer, which is to be kept. ``on_slow_body`` is called while a successful response's body is
-    still arriving. A request that is not ``repeatable`` is never sent twice within one attempt.
+    `replay` marks a redelivery requested by an operator. `awaited` means that a producer is
+    waiting, so the response is kept. `on_slow_body` is called while a successful response's body is
+    still arriving. A request that is not `repeatable` is never sent twice within one attempt.
     """
 
     id: str
@@ -84,7 +83,7 @@ class Naming(msgspec.Struct, frozen=True, gc=False):
 
 
 def parse_destination(url: str, path: str | None, *, keeps_host: bool = False) -> HTTPAddress:
-    """Return where `url` points; raise ValueError, saying why, if that is no HTTP consumer."""
+    """Parse an HTTP consumer's URL; raise ValueError with the reason if it is invalid."""
     parts = urlsplit(url)
     if parts.scheme not in _PORTS:
         raise ValueError("url: expected http:// or https://")
@@ -109,7 +108,7 @@ def parse_destination(url: str, path: str | None, *, keeps_host: bool = False) -
 
 
 def origin_form(target: bytes) -> bytes:
-    """Return path and query of a message's own `target`, which begin with a slash."""
+    """Return the path and query of `target`, starting with a slash."""
     if target.startswith(b"/"):
         return target
     # Absolute form (RFC 9112, 3.2.2): what follows the authority is the origin form.
@@ -129,9 +128,9 @@ def target_at(destination: HTTPAddress, target: bytes) -> bytes:
 
 
 def request_head(message: Message, destination: HTTPAddress, naming: Naming) -> bytes:
-    """Return the head of the request for one attempt, up to and with its empty line.
+    """Return the serialized request head for one attempt, including the blank line.
 
-    Every header of the message's own stands where it stood; what is added follows.
+    The message's headers keep their positions, and added headers follow them.
     """
     lines = passed_on(message, destination)
     if logs_in(message):
@@ -146,7 +145,7 @@ def request_head(message: Message, destination: HTTPAddress, naming: Naming) -> 
 
 
 def logs_in(message: Message) -> bool:
-    """Tell whether a message has a login that belongs to its connection: NTLM or Negotiate."""
+    """Return whether a message uses connection-based authentication: NTLM or Negotiate."""
     for name, value in message.headers:
         if len(name) == 13 and name.lower() == b"authorization" and _LOGIN.match(value):
             return True
@@ -154,10 +153,10 @@ def logs_in(message: Message) -> bool:
 
 
 def passed_on(message: Message, destination: HTTPAddress, *, sized: bool = True) -> list[bytes]:
-    """Return the lines of a request's head as they are passed on, the request line first.
+    """Return the request line and header lines to forward.
 
-    With `sized` it says its body's length even if that is 0 and the message did not say it; a
-    read without a body does not (RFC 9110, 8.6).
+    With `sized`, Content-Length is added even for an empty body. A read without a body omits it
+    (RFC 9110, 8.6).
     """
     host, version = b"", b"1.1"
     lines = [
@@ -189,7 +188,7 @@ def passed_on(message: Message, destination: HTTPAddress, *, sized: bool = True)
 def _add_path(
     lines: list[bytes], seen: dict[bytes, int], message: Message, host: bytes, version: bytes
 ) -> None:
-    """Say where the message came from: appended to lists that exist, as headers otherwise."""
+    """Add the forwarding headers, appending to existing lists."""
     client, scheme = message.client or b"unknown", message.scheme
     if _ADDED.isdisjoint(seen):
         lines.append(_whole_path(client, host, scheme, version))
@@ -215,9 +214,9 @@ def _add_path(
 
 @lru_cache(
     maxsize=1_024
-)  # The producers that come often: quoting takes longer than all else of a head.
+)  # Cached for frequent producers: quoting costs more than the rest of the head.
 def _whole_path(client: bytes, host: bytes, scheme: bytes, version: bytes) -> bytes:
-    """Return the lines of a message that says nothing of its way itself."""
+    """Return the forwarding headers for a message that has none."""
     lines = [
         b"X-Forwarded-For: " + client,
         b"Forwarded: " + _forwarded(client, host, scheme),

@@ -1,14 +1,12 @@
-"""TLS with a consumer: whom crowd believes, and what it shows of itself.
+"""Client-side TLS for consumers: server verification and client certificates.
 
-Decides which authority, and which certificate of crowd's own, a connection uses, when their
-files are read again, and whether a consumer has proved that it is the host of its URL, a name
-or an IP address, whatever address the connection goes to: the chain by OpenSSL, the host by
-service-identity (RFC 6125). TLS 1.2 or newer. Leaves connecting to ``endpoint``.
+OpenSSL verifies the chain. service-identity (RFC 6125) verifies the URL's host name or IP address,
+whichever address is connected to. TLS 1.2 or newer is required. Certificate files are reloaded when
+they change.
 
-Twisted's `optionsForClientTLS` would do the same, but for one thing: to a certificate of a
-believed authority in which there is no name at all, or one that makes no sense, its check
-raises an error that it logs, and goes on as if there had been none. Here all that is not
-proof is refused, and OpenSSL's reason is told.
+Twisted's `optionsForClientTLS` is not used: for a trusted certificate with a missing or malformed
+name, its check logs an exception and lets the handshake continue. Here every verification error is
+fatal, and OpenSSL's reason is reported.
 """
 
 from __future__ import annotations
@@ -41,41 +39,42 @@ if TYPE_CHECKING:
     from crowd.model.definition import Proof
 
 LOOK_AGAIN_S: Final = 60.0
-"""How long files may have changed before a new connection notices: renewals come hours
-before an old certificate ends. While they are of no use, each new connection looks again."""
+"""Interval between checks for changed files; renewals come hours before expiry. While the files are
+unusable, every new connection checks.
+"""
 
 FILE_BYTES_MAX: Final = 4 << 20
-"""The bundle of all authorities that browsers trust has a quarter of a megabyte."""
+"""The CA bundle that browsers trust is about 250 KB."""
 
 _Stamp = tuple[int, int, int]
 
 
 class _TLSFactory(TLSMemoryBIOFactory):
-    # Without Twisted's buffer in front: a request is written whole, so there is nothing to
-    # gather, and the buffer would hold it until the reactor's next turn.
+    # Skip Twisted's write buffering. A request is written in one call, so the buffer would only
+    # delay it until the next reactor turn.
     protocol = TLSMemoryBIOProtocol
 
 
 @implementer(IOpenSSLClientConnectionCreator)
 class _Demanding:
-    """Makes the TLS of connections to one host, each of which demands that it is the host."""
+    """Creates TLS connections that verify the server's identity against one host."""
 
     def __init__(self, host: str, options: Any) -> None:
-        """Connect with Twisted's `options`; ValueError if no certificate can be for `host`."""
+        """Use Twisted's `options`; raise ValueError if `host` is not a valid identity."""
         self._context: SSL.Context = options.getContext()
         self._host = host
         self._identity, self._called = _identity(host)
 
     def clientConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:  # noqa: N802, N803
-        """Return what does the handshake for `tlsProtocol`, which hears of what is no proof."""
+        """Return an OpenSSL connection that reports verification errors to `tlsProtocol`."""
         connection = SSL.Connection(self._context, None)
         if self._called is not None:
             connection.set_tlsext_host_name(self._called)
-        protocol = weakref.ref(tlsProtocol)  # which holds the connection: no cycle
+        protocol = weakref.ref(tlsProtocol)  # it owns the connection: avoid a cycle
 
         def judge(_: Any, certificate: X509, flaw: int, depth: int, ok: int) -> bool:
-            # OpenSSL asks for each certificate from the authority's down to the consumer's
-            # own, at depth 0, and again for each flaw; the first refusal ends the handshake.
+            # OpenSSL calls this for each certificate from the CA down to the leaf (depth 0), and
+            # again for each error. The first rejection ends the handshake.
             words = self._refusal(certificate, flaw, depth) if ok else flaw_words(flaw, depth)
             judged = protocol()
             if words is not None and judged is not None:
@@ -103,15 +102,14 @@ class _Demanding:
 
 
 class ConsumerTLS:
-    """The connecting side of TLS with one consumer, whose URL names `host`.
+    """TLS client configuration for one consumer, whose URL names `host`.
 
-    Files are read within `securing`, in the reactor's thread: a few kilobytes, and only if
-    they have changed. They should not be on a network's file system. OpenSSL takes some
-    milliseconds to read the system's authorities, at the first connection.
+    `securing` reads changed files (a few kilobytes) on the reactor thread, so they should not be on
+    a network file system. Loading the system CAs takes a few milliseconds on the first connection.
     """
 
     def __init__(self, clock: Clock, host: str, proof: Proof) -> None:
-        """Read nothing yet; ValueError if no certificate can be for `host`."""
+        """Raise ValueError if `host` is not a valid identity. Files are read on first use."""
         _identity(host)
         self._clock = clock
         self._host = host
@@ -129,9 +127,9 @@ class ConsumerTLS:
         self._looked_s = 0.0
 
     def securing(self, factory: Any) -> Any:
-        """Return a factory that does TLS around the protocols of `factory`.
+        """Return a factory that wraps the protocols of `factory` in TLS.
 
-        Raises AttemptFailedError, which names the file, if one of them is of no use.
+        Raises AttemptFailedError, naming the file, if a file is unusable.
         """
         now_s = self._clock.seconds()
         if self._options is None or now_s - self._looked_s >= LOOK_AGAIN_S:
@@ -141,7 +139,7 @@ class ConsumerTLS:
         return _TLSFactory(self._options, True, factory, clock)
 
     def _look(self) -> None:
-        """Read the files if they have changed. An old certificate does not outlive its file."""
+        """Reload the files if they have changed. There is no fallback to an old certificate."""
         stamps = {key: _stamp(key, path) for key, path in self._paths.items()}
         if self._options is not None and stamps == self._stamps:
             return
@@ -155,7 +153,7 @@ class ConsumerTLS:
             raise _unusable(
                 f"tls.private_key {path}: found another key; expected the one of tls.certificate"
             )
-        systems: Callable[[], Any] = platformTrust  # which Twisted has not annotated
+        systems: Callable[[], Any] = platformTrust  # untyped in Twisted
         trust = {"authorities": authorities} if authorities else {"trustRoot": systems()}
         try:
             options = make_options(chain or (), key, **trust)
@@ -165,7 +163,7 @@ class ConsumerTLS:
         self._options = _Demanding(self._host, options)
 
     def _read(self, key: str, reading: Callable[[bytes], Any]) -> Any:
-        """Return what is in a file, or None if none is named."""
+        """Return a file's parsed contents, or None if no path is configured."""
         if key not in self._paths:
             return None
         path = self._paths[key]
@@ -176,31 +174,31 @@ class ConsumerTLS:
 
 
 def words_of(error: BaseException | None) -> str | None:
-    """Return what went wrong with TLS in words for an operator; None if `error` is no TLS error."""
+    """Return a description of a TLS error for operators, or None for other errors."""
     if isinstance(error, AttemptFailedError):
         return error.words
     if isinstance(error, SSL.Error):
-        # OpenSSL's errors are (library, function, reason), the first one first.
+        # OpenSSL's errors are (library, function, reason) tuples, earliest first.
         entries = error.args[0] if error.args and isinstance(error.args[0], list) else []
         return ", ".join(entry[2] for entry in entries if entry[2]) or "ended by the consumer"
     return None
 
 
 def refuses_us(error: BaseException | None) -> bool:
-    """Return whether a consumer ended TLS because of what crowd showed, or did not show.
+    """Return whether the server rejected crowd's client certificate, or its absence.
 
-    In TLS 1.3 it says so after the handshake, and so perhaps after a request was written;
-    it has read none of it.
+    In TLS 1.3 the alert comes after the handshake, possibly after a request was written. The server
+    has not read that request.
     """
     words = (words_of(error) or "") if isinstance(error, SSL.Error) else ""
     return "alert" in words and ("certificate" in words or "unknown ca" in words)
 
 
 def _identity(host: str) -> tuple[Any, bytes | None]:
-    """Return what a certificate must be for, and the name to call (SNI); an address has none."""
+    """Return the identity to verify and the SNI name, which is None for an IP address."""
     if numeric(host) is not None:
         return IPAddress_ID(host), None
-    # A dot at the end is the resolver's business; neither certificates nor SNI have it.
+    # A trailing dot matters only to the resolver; certificates and SNI omit it.
     identity = DNS_ID(host.removesuffix("."))
     return identity, identity.hostname
 

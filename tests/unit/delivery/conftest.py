@@ -1,4 +1,4 @@
-"""A reactor for tests of delivery over real sockets."""
+"""Fixtures for delivery tests: a private reactor for real sockets, and log capture."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from twisted.logger import formatEvent, globalLogPublisher
 
 @pytest.fixture
 def reactor():
-    """Return a reactor of this test's own, with the monotonic clock; nothing of it is global."""
+    """Return a private, non-global reactor that uses the monotonic clock."""
     made = SelectReactor()
     made.seconds = time.monotonic
     yield made
@@ -23,7 +23,7 @@ def reactor():
 
 @pytest.fixture
 def logged():
-    """Return what gives the lines that were logged since the test began."""
+    """Return a function that lists the lines logged since the test began."""
     events = []
     observer = events.append
     globalLogPublisher.addObserver(observer)

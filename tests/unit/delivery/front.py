@@ -1,4 +1,4 @@
-"""A leader in front of an API, with clients that wait for the API's response."""
+"""Test harness: a leader in front of an API, with clients that wait for the API's response."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Delivery on the leader for tests: a ledger, consumers in memory, a clock that tests advance."""
+"""Test harness for delivery on the leader: a ledger, in-memory consumers and a fake clock."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ def consumer(
     name, *, routes=(), concurrency=4, url="http://127.0.0.1:1", rate=None, order="none",
     retry=RETRY, **more,
 ):  # fmt: skip
-    """Return a definition; `more` are fields by their names. What is refused is dead at once."""
+    """Return a consumer definition with extra fields `more`.
+
+    By default, the statuses in `REFUSES` dead-letter a message immediately.
+    """
     more.setdefault("answers", REFUSES)
     return ConsumerDefinition(
         name, url, None, routes, concurrency, rate, 1_000_000, order, "beginning", retry, 10**9,
@@ -51,7 +54,7 @@ def stored(body, target=b"/leads", headers=()):
 
 
 class Cluster:
-    """The log and the ledger of a leader; a node's death is a new dispatcher beside it."""
+    """A leader's log and ledger. To simulate a failover, attach a new dispatcher."""
 
     def __init__(self, *consumers):
         self.clock = Clock()
@@ -60,7 +63,7 @@ class Cluster:
         self.ledger.skip(Index(1), Term(0))
         self.log = {}
         self.listeners = []
-        self.pending = []  # proposals that are appended and not yet applied
+        self.pending = []  # proposals appended but not yet applied
         self.leads = True
         self.quorum = True
         self.held = False
@@ -91,7 +94,7 @@ class Cluster:
 
     @contextlib.contextmanager
     def one_turn(self):
-        """Have what is appended within applied in one turn, as an engine does what came together."""
+        """Notify listeners once for all commands appended in the block, as the engine would."""
         self._gathers = True
         yield
         self._gathers = False
@@ -102,14 +105,14 @@ class Cluster:
         self.append(Define("a", random.Random(str(consumers)).randbytes(32), routes, consumers))
 
     def accept(self, *bodies, route=1):
-        """Accept messages, given as bodies or in their stored form."""
+        """Accept messages, given as bodies or already encoded."""
         self.number += 1
         routes = (RouteId(route),) * len(bodies)
         messages = tuple(body if body[:1] == b"\x88" else stored(body) for body in bodies)
         self.append(Accept(self.session, self.number, self.number, routes, messages))
 
     def commit(self):
-        """Apply what was proposed."""
+        """Apply all pending proposals."""
         self.held = False
         while self.pending:
             self.append(self.pending.pop(0))
@@ -122,7 +125,7 @@ class Cluster:
             for first, last in command.ranges
         ]
 
-    # The leadership that the dispatcher uses.
+    # The leadership interface used by the dispatcher.
 
     def obstacle(self, version):
         return self.old_members
@@ -146,18 +149,18 @@ class Cluster:
     def propose(self, command):
         if not self.leads:
             return False
-        self.pending.append(decode_command(encode_command(command)))  # as the engine does
+        self.pending.append(decode_command(encode_command(command)))  # round trip, as in the engine
         if not self.held:
             self.clock.callLater(0.001, self.commit)
         return True
 
 
 class Node:
-    """A dispatcher, and what its couriers were given.
+    """A dispatcher that records the attempts passed to its senders.
 
-    `answer` says what a consumer answers, at once, or with the seconds that it takes. To a batch
-    it is given the list of messages and that of their names, and may say a list of answers.
-    `batches` are those made, as the consumer and the names.
+    `answer` returns the consumer's response, or a pair of response and delay in seconds. For a
+    batch it receives lists of messages and metadata, and may return a list of responses. `batches`
+    records each batch as its consumer's name and the metadata.
     """
 
     def __init__(
@@ -185,7 +188,7 @@ class Node:
         self.cluster.clock.pump([step] * round(seconds / step))
 
     def end(self, answer=OK):
-        """Answer all that is open."""
+        """Complete every open attempt with `answer`."""
         ending, self.open = self.open, []
         for _, answered, _ in ending:
             answered.callback(answer)
@@ -196,7 +199,7 @@ class Node:
 
 
 class Courier:
-    """A consumer in memory."""
+    """An in-memory sender."""
 
     def __init__(self, node, definition):
         if "nowhere" in definition.url:
@@ -220,7 +223,7 @@ class Courier:
         return answered
 
     def attempt_batch(self, items):
-        """Make one attempt; what is open of it is open under its first message's name."""
+        """Attempt a batch; an open batch is listed under its first message's metadata."""
         items, name = list(items), self.definition.name
         self.node.batches.append((name, [naming for _, naming in items]))
         self.node.attempts += [(name, message, naming) for message, naming in items]

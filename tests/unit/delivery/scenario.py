@@ -1,21 +1,20 @@
-"""Delivery told as a script: events go in, and what is attempted and kept comes out.
+"""Interpreter for delivery scenarios: scripts of events and expected attempts.
 
-A script is text. Lines that begin with ``>`` are what follows from the line before them; the
-others are events:
+Lines that begin with ``>`` are the expected output of the preceding event. The events are:
 
-    consumer NAME [KEY=VALUE ...]   a consumer, with fields of its definition
-    accept TARGET ...               messages, in one entry; each has the next position
-    NAME answers POSITION WHAT      a status, with @SECONDS for a Retry-After, or a failure's kind
-    NAME answers all WHAT           the same for each attempt that is under way, in their order
-    pass SECONDS                    time goes by
-    pause NAME, resume NAME         an operator's orders
-    replay LETTER, purge LETTER     and more of them
-    leader dies                     another begins, with what the log has
-    leader leaves                   the same, and it has said what there was to say
+    consumer NAME [KEY=VALUE ...]   define a consumer with these options
+    accept TARGET ...               accept messages in one entry, at consecutive positions
+    NAME answers POSITION WHAT      respond with a status (@SECONDS: Retry-After) or failure kind
+    NAME answers all WHAT           respond to every attempt in flight, in order
+    pass SECONDS                    advance the clock
+    pause NAME, resume NAME         operator commands for a consumer
+    replay LETTER, purge LETTER     operator commands for a dead letter
+    leader dies                     fail over, keeping only what is in the log
+    leader leaves                   fail over after committing all results
 
-An attempt is shown as its message's position, and with ``#2`` if it is not the first; a letter's
-as ``letter 1``. Those of one request, of a consumer with ``batch=COUNT``, are in brackets; it is answered
-by its first one's position. Times are those since the script began.
+An attempt is shown as its message's position, with ``#2`` for the second attempt, and with
+``replayed`` for a replayed letter. With ``batch=COUNT``, the attempts of one request are in
+brackets, and a response names the first position. Times are seconds since the script began.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from tests.unit.delivery.rig import Cluster, Node, consumer, stored
 
 
 def definition(name, words):
-    """Return a definition: waits of 10 s, and no chance in them."""
+    """Return a consumer definition with a fixed 10 s backoff and no jitter."""
     given = dict(word.split("=") for word in words)
     take = lambda key, default: type(default)(given.pop(key, default))  # noqa: E731
     retry = Retry(
@@ -58,7 +57,7 @@ def shown(naming):
 
 
 class Scenario:
-    """A script as it runs."""
+    """The state of one running script."""
 
     def __init__(self):
         self.consumers = []
@@ -69,7 +68,7 @@ class Scenario:
         self.letters = set()
 
     def run(self, script):
-        """Return the script with what really followed from each event."""
+        """Run the script and return it with the actual output of each event."""
         lines = []
         for line in script.splitlines():
             if line.startswith(">"):
@@ -146,7 +145,7 @@ class Scenario:
         self.advance(0)
 
     def advance(self, seconds):
-        """Let time go by, from each timer to the next, and show what happens."""
+        """Advance the clock timer by timer, recording the output."""
         clock = self.cluster.clock
         until_s = clock.seconds() + seconds
         while True:
@@ -159,7 +158,7 @@ class Scenario:
         clock.advance(max(0.0, until_s - clock.seconds()))
 
     def show(self):
-        """Show what is new: attempts, letters, and whether a consumer is held."""
+        """Record new attempts and changes to letters and circuit breakers."""
         now = f"{self.cluster.clock.seconds():.2f}"
         attempts, self.node.attempts = self.node.attempts, []
         batches, self.node.batches = self.node.batches, []

@@ -1,4 +1,4 @@
-"""Many messages in one request: its bytes, and what its answer says of each message."""
+"""Batch encoding: the request bytes, and the per-message results parsed from the response."""
 
 from __future__ import annotations
 
@@ -54,21 +54,20 @@ def one_of_each():
 
 
 def test_ndjson_byte_for_byte():
-    """A line for each, and an object with base64 for what is no JSON."""
+    """A body that is not JSON is wrapped in an object as base64."""
     assert batch_body("ndjson", one_of_each()) == (
         b'{"a":1}\n[2,3]\n{"crowd_base64":"cGxhaW4=","content_type":"application/json"}\n'
     )
 
 
 def test_json_byte_for_byte():
-    """An array of the same values."""
     assert batch_body("json", one_of_each()) == (
         b'[{"a":1},\n[2,3],\n{"crowd_base64":"cGxhaW4=","content_type":"application/json"}]'
     )
 
 
 def test_bulk_byte_for_byte():
-    """An action with the message's id, and a document, which is an object."""
+    """Documents must be objects, so any other body is wrapped as base64."""
     assert batch_body("bulk", one_of_each()) == (
         b'{"index":{"_id":"0123abcd-0000000000000001"}}\n'
         b'{"a":1}\n'
@@ -80,7 +79,6 @@ def test_bulk_byte_for_byte():
 
 
 def test_a_batch_of_events():
-    """Each is what would be sent alone, and a CloudEvents library reads each."""
     events = json.loads(batch_body("cloudevents", one_of_each()))
     assert [event["id"][-1] for event in events] == ["1", "2", "3"]
     read = [JSONFormat().read(None, json.dumps(event)) for event in events]
@@ -88,7 +86,6 @@ def test_a_batch_of_events():
 
 
 def test_the_head_byte_for_byte():
-    """What a consumer reads before the body."""
     made = form("ndjson", url="http://es:9200/in").batch(items(b"1", b"2", b"3")[::-1])
     assert made.head == (
         b"POST /in HTTP/1.1\r\n"
@@ -107,7 +104,6 @@ def test_the_head_byte_for_byte():
 
 
 def test_a_replayed_message_says_so():
-    """It is alone in its request."""
     ((message, naming),) = items(b"1")
     made = form("ndjson").batch([(message, msgspec.structs.replace(naming, replay=True))])
     assert b"\r\nCrowd-Replay: 1\r\nCrowd-Batch: 1\r\n" in made.head
@@ -126,13 +122,12 @@ def test_a_replayed_message_says_so():
     ],
 )
 def test_where_a_batch_goes(kind, url, path, target):
-    """To the consumer's own path: a batch has messages of many targets."""
+    """A batch mixes request targets, so the messages' own targets are not used."""
     head = form(kind, url=url, path=path).batch(items(b"{}")).head
     assert head.startswith(b"POST " + target + b" HTTP/1.1\r\n")
 
 
 def test_gzip_where_it_helps():
-    """A batch is compressed as a whole, to the same bytes each time."""
     many = items(*[b'{"shop":"a23m07b23"}'] * 50)
     for kind in FORMS:
         made = form(kind, gzip=True).batch(many)
@@ -146,7 +141,6 @@ def test_gzip_where_it_helps():
 
 
 def test_a_batchs_name():
-    """The same messages in the same order have one; others have another."""
     three = items(b"1", b"2", b"3")
     assert batch_id(three) == batch_id(items(b"x", b"y", b"z"))
     assert len({batch_id(three), batch_id(three[:2]), batch_id(three[::-1])}) == 3
@@ -154,7 +148,7 @@ def test_a_batchs_name():
     assert len(batch_id(three)) == 38
 
 
-# --- Answers ----------------------------------------------------------------------------------------
+# --- Responses ---
 
 
 @pytest.mark.parametrize("kind", ["ndjson", "json", "cloudevents"])
@@ -162,7 +156,6 @@ def test_a_batchs_name():
     "answer", [Answered(200), Answered(503, 7.0), Answered(400), Failed(FailureKind.TIMEOUT, "")]
 )
 def test_one_answer_for_all(kind, answer):
-    """Where a format tells messages not apart, they share the request's answer."""
     assert form(kind).answers(items(b"1", b"2"), answer, b'{"errors":true}') == [answer] * 2
 
 
@@ -180,7 +173,6 @@ def bulk_answer(*statuses, errors=True, ids=True):
 
 @pytest.mark.parametrize("ids", [True, False])
 def test_a_bulk_answer_tells_each(ids):
-    """An item's status is its message's own, with the beginning of what was wrong."""
     three = items(b"{}", b"{}", b"{}")
     found = form("bulk").answers(three, Answered(200, 5.0), bulk_answer(201, 400, 429, ids=ids))
     assert [answer.status for answer in found] == [201, 400, 429]
@@ -190,7 +182,6 @@ def test_a_bulk_answer_tells_each(ids):
 
 
 def test_whose_answer_it_is():
-    """One for all may be about one of them; an item's own, and that of one alone, is not."""
     three, one = items(b"{}", b"{}", b"{}"), items(b"{}")
     refused = Answered(400)
     assert is_shared(form("json").answers(three, refused, b""))
@@ -200,7 +191,6 @@ def test_whose_answer_it_is():
 
 
 def test_a_bulk_answer_without_errors():
-    """Then all are delivered, whatever else it says."""
     two = items(b"{}", b"{}")
     for body in (
         bulk_answer(201, 200, errors=False),
@@ -214,7 +204,6 @@ def test_a_bulk_answer_without_errors():
     "answer", [Answered(413), Answered(429, 3.0), Failed(FailureKind.BROKEN, "")]
 )
 def test_a_bulk_request_that_was_refused(answer):
-    """Its answer is everyone's."""
     body = bulk_answer(201, 201)
     assert form("bulk").answers(items(b"{}", b"{}"), answer, body) == [answer] * 2
 
@@ -230,7 +219,7 @@ def test_a_bulk_request_that_was_refused(answer):
     ],
 )  # fmt: skip
 def test_a_bulk_answer_that_tells_nothing(body):
-    """Nobody knows what became of any: all are tried again, under their ids."""
+    """The outcome is unknown, so all messages are retried under the same IDs."""
     found = form("bulk").answers(items(b"{}", b"{}"), Answered(200), body)
     assert len(found) == 2
     assert {outcome_of(answer) for answer in found} == {Outcome.UNKNOWN}
@@ -238,12 +227,10 @@ def test_a_bulk_answer_that_tells_nothing(body):
 
 @given(st.binary(max_size=200))
 def test_no_bulk_answer_breaks_it(body):
-    """Whatever comes back, each message has an answer."""
     assert len(form("bulk").answers(items(b"{}", b"{}"), Answered(200), body)) == 2
 
 
 def test_how_much_of_an_answer_is_read():
-    """Enough for errors that explain themselves, and bounded."""
     assert answer_bytes_max(1) == 67_584
     assert answer_bytes_max(500) == 1_089_536
     assert answer_bytes_max(10_000) == 16 << 20
@@ -272,7 +259,7 @@ TYPES = st.sampled_from([b"application/json", b"text/plain", b"", b"a\xffb", b'a
 
 
 def held(value, body):
-    """Whether `value` in a batch holds `body`: the same JSON, or the same bytes."""
+    """Return whether the batch element `value` has the same JSON or bytes as `body`."""
     if isinstance(value, dict) and "crowd_base64" in value:
         return base64.b64decode(value["crowd_base64"]) == body
     return json.dumps(value) == json.dumps(json.loads(body.decode("utf-8")))
@@ -280,7 +267,6 @@ def held(value, body):
 
 @given(st.lists(BODIES, min_size=1, max_size=5), TYPES, st.sampled_from(FORMS))
 def test_every_body_is_in_its_place(bodies, content_type, kind):
-    """Each form is valid, has one value for each message in their order, and loses no byte."""
     many = items(*bodies, content_type=content_type)
     body = batch_body(kind, many)
     if kind == "bulk":
@@ -304,7 +290,6 @@ def test_every_body_is_in_its_place(bodies, content_type, kind):
 
 @given(st.lists(BODIES, min_size=1, max_size=3), st.sampled_from(FORMS), st.booleans())
 def test_every_request_is_http(bodies, kind, zipped):
-    """An HTTP parser reads one request, with the body's own length."""
     made = form(kind, gzip=zipped).batch(items(*bodies))
     read, done = [], []
 
@@ -330,14 +315,14 @@ def test_every_request_is_http(bodies, kind, zipped):
     ],
 )  # fmt: skip
 def test_the_checker_is_strict(body):
-    """The reader that checks what is sent refuses what Elasticsearch would."""
+    """`read_bulk`, the oracle of these tests, must reject what Elasticsearch rejects."""
     with pytest.raises(ValueError, match=r"."):
         read_bulk(body)
 
 
 @pytest.mark.parametrize("kind", FORMS)
 def test_with_the_form_each_message_of_a_batch_is_an_event(kind):
-    """One that was posted keeps its name, which a batch has no headers for."""
+    """A posted event keeps its ID and type, which a batch cannot carry in headers."""
     names = (
         (b"ce-specversion", b"1.0"),
         (b"ce-id", b"A1"),

@@ -1,4 +1,4 @@
-"""Messages as CloudEvents, read by the `cloudevents` package."""
+"""Encoding messages as CloudEvents, verified with the `cloudevents` package."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def message(
 
 
 def read(stored):
-    """Return what the package makes of a message that was made an event."""
+    """Parse an encoded message with the `cloudevents` package."""
     headers = {name.decode("ascii"): value.decode("latin-1") for name, value in stored.headers}
     return from_http_event(HTTPMessage(headers, stored.body))
 
@@ -36,7 +36,7 @@ def attribute(stored, name):
 
 
 def test_structured_byte_for_byte():
-    """What docs/reference/forms.md shows is what is sent."""
+    """The bytes match the example in docs/reference/forms.md."""
     assert event_json(message(), NAMING) == (
         b'{"specversion":"1.0","id":"0123abcd-0000000000000007",'
         b'"source":"https://leads.example:2104/leads","type":"crowd.message",'
@@ -47,7 +47,6 @@ def test_structured_byte_for_byte():
 
 
 def test_binary_byte_for_byte():
-    """The attributes are headers behind the message's own, and the body is as it came."""
     made = as_binary(message(), NAMING)
     assert made.headers == (
         *JSON,
@@ -65,7 +64,6 @@ def test_binary_byte_for_byte():
 
 @pytest.mark.parametrize("make", [as_structured, as_binary])
 def test_the_package_reads_it(make):
-    """Both modes say the same to a CloudEvents library."""
     event = read(make(message(target=b'/caf\xc3\xa9/%C3%a9/100%?q="a b"\\'), NAMING))
     assert event.get_id() == NAMING.id
     assert event.get_type() == "crowd.message"
@@ -100,21 +98,18 @@ def test_the_package_reads_it(make):
     ],
 )
 def test_what_is_embedded(headers, body, member, value):
-    """JSON stands in the event as it is; all else, and what is encoded, in base64."""
     text = event_json(message(body, headers), NAMING)
     assert b'"%b":%b}' % (member.encode(), value) in text
     assert (b'"data":' in text) is (member == "data")
 
 
 def test_an_empty_body_is_no_data():
-    """An event can do without."""
     event = read(as_structured(message(b""), NAMING))
     assert event.get_data() is None
     assert b"data_base64" not in event_json(message(b""), NAMING)
 
 
 def test_what_a_producer_encoded_says_so():
-    """The encoding goes into the event: its request has none of its own."""
     made = as_structured(message(b"\x1f\x8b", (*JSON, (b"Content-Encoding", b"gzip"))), NAMING)
     assert b"content-encoding" not in {name.lower() for name, _ in made.headers}
     event = read(made)
@@ -123,7 +118,6 @@ def test_what_a_producer_encoded_says_so():
 
 
 def test_headers_that_would_be_untrue_or_in_doubt_go():
-    """No digest of another body, and no attribute that is not the event's."""
     headers = (
         *JSON, (b"X-Shop", b"a23"), (b"Content-Digest", b"sha-256=:x:"), (b"CE-Id", b"mine"),
         (b"Authorization", b"Bearer t"), (b"Content-MD5", b"x"),
@@ -152,12 +146,11 @@ def test_headers_that_would_be_untrue_or_in_doubt_go():
     ],
 )
 def test_the_source_is_a_uri(headers, target, source):
-    """Where the message was posted to, and nothing that no URI can hold."""
     assert attribute(message(headers=headers, target=target), b"source") == source
 
 
 def test_a_clock_out_of_its_mind_gives_no_time():
-    """RFC 3339 has four digits for a year."""
+    """RFC 3339 allows only four-digit years."""
     assert attribute(message(at=-1), b"time") is None
     assert attribute(message(at=253_402_300_800_000_000), b"time") is None
     assert attribute(message(at=253_402_300_799_999_999), b"time") == b"9999-12-31T23:59:59.999999Z"
@@ -165,7 +158,6 @@ def test_a_clock_out_of_its_mind_gives_no_time():
 
 @given(st.integers(0, 253_402_300_799_999_999))
 def test_times_are_the_calendars(at):
-    """As the standard library writes them."""
     expected = datetime.fromtimestamp(at // 1_000_000, UTC).strftime("%Y-%m-%dT%H:%M:%S")
     year = datetime.fromtimestamp(at // 1_000_000, UTC).year
     expected = f"{year:04d}{expected[expected.index('-') :]}.{at % 1_000_000:06d}Z"
@@ -190,7 +182,6 @@ HEADERS = st.lists(
     HEADERS, TARGETS,
 )  # fmt: skip
 def test_any_message_is_an_event(body, headers, target):
-    """Whatever a producer posts, a CloudEvents library reads the event, with the bytes in it."""
     stored = message(body, headers, target=target)
     event = read(as_structured(stored, NAMING))
     text = json.loads(event_json(stored, NAMING))

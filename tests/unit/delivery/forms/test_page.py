@@ -1,4 +1,4 @@
-"""docs/reference/forms.md shows what is sent."""
+"""The examples in docs/reference/forms.md match the bytes that are sent."""
 
 from __future__ import annotations
 
@@ -35,7 +35,6 @@ ITEMS = [
 
 
 def test_events():
-    """Headers of the binary mode, and the body of the structured one."""
     headers = as_binary(MESSAGE, NAMING).headers[2:]
     assert [f"{name.decode()}: {value.decode()}" for name, value in headers] in BLOCKS
     assert event_json(MESSAGE, NAMING).decode() in ["".join(block) for block in BLOCKS]
@@ -45,12 +44,10 @@ def test_events():
 
 @pytest.mark.parametrize("form", ["ndjson", "bulk"])
 def test_batches(form):
-    """The body of three messages."""
     assert batch_body(form, ITEMS).decode().splitlines() in BLOCKS
 
 
 def test_a_batchs_head():
-    """Its lines, and the type of each form's body."""
     destination = parse_destination("http://es:9200/in", None)
     head = batch_head(BatchBounds("ndjson"), destination, ITEMS, 6, ())
     assert head.decode().splitlines()[:-1] in BLOCKS
@@ -59,7 +56,7 @@ def test_a_batchs_head():
 
 
 def test_a_signature():
-    """That of the published vectors."""
+    """The inputs are the published Standard Webhooks test vectors."""
     keys = [
         parse_key(Secret(text))
         for text in (

@@ -1,4 +1,4 @@
-"""What a producer posted as a CloudEvent is that event in whatever form it is delivered."""
+"""A CloudEvent posted by a producer keeps its identity in every delivery format."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def structured(event, *extra):
 
 
 def read(stored):
-    """Return the attributes and data that the CloudEvents package finds."""
+    """Return the attributes and data as parsed by the `cloudevents` package."""
     headers = {name.decode("ascii"): value.decode("latin-1") for name, value in stored.headers}
     event = from_http_event(HTTPMessage(headers, stored.body))
     return event.get_attributes(), event.get_data()
@@ -57,7 +57,6 @@ def read(stored):
     [("application/json", {"a": [1.5, None]}), ("text/plain", "é"), ("image/png", b"\x89\xff")],
 )
 def test_what_the_package_posts_it_finds_again(post, deliver, media, data):
-    """Each mode in each form: all attributes, extensions included, and the data."""
     attributes = {n: v for n, v in ATTRIBUTES.items() if n != "time"} | {"datacontenttype": media}
     posted = post(CloudEvent(attributes, data))
     stored = message([(n.encode(), v.encode()) for n, v in posted.headers.items()], posted.body)
@@ -67,13 +66,12 @@ def test_what_the_package_posts_it_finds_again(post, deliver, media, data):
 
 
 def test_what_a_producer_left_out_stays_out():
-    """Neither a subject nor a time is made up for an event that has none."""
     event = json.loads(event_json(message(BINARY), NAMING))
     assert set(event) == {"specversion", "id", "source", "type", "datacontenttype", "data", *OWN}
 
 
 def test_a_structured_event_stays_as_it_came():
-    """Its members keep their order and digits; only what crowd says of itself is crowd's."""
+    """Member order and number formatting are preserved; only crowd's extensions are replaced."""
     sent = b'{"id":"1","specversion":"1.0","data":1.50,"source":"/","n":7,"crowdposition":"3","type":"t"}'
     made = as_structured(structured(sent, (b"X-A", b"b"), (b"ce-id", b"2")), NAMING)
     assert made.body == (
@@ -96,14 +94,13 @@ def test_an_encoded_event_is_read():
 
 
 def test_the_coding_of_a_binary_events_body():
-    """One attribute says it, and it is that of the body."""
     headers = (*BINARY, (b"ce-contentencoding", b"br"), (b"Content-Encoding", b"gzip"))
     assert event_json(message(headers), NAMING).count(b'"contentencoding":"gzip"') == 1
     assert b"br" not in event_json(message(headers), NAMING)
 
 
 def test_one_that_0_1_0_stored_is_the_event_that_it_made_of_it():
-    """Its first attempts may have been made by that version, and an event is the same at every attempt."""
+    """Version 0.1.0 may have made earlier attempts, and retries must send the same event."""
     marked = message(BINARY)
     stored = msgspec.structs.replace(marked, headers=marked.headers[:-1])
     assert read(as_structured(stored, NAMING))[0]["type"] == "crowd.message"
@@ -130,14 +127,13 @@ def event(**changed):
     ],
 )
 def test_what_is_no_event_is_a_message_like_any_other(stored):
-    """It becomes an event of crowd's, whole, and nothing is lost or raised."""
     assert json.loads(event_json(stored, NAMING))["type"] == "crowd.message"
     made = as_binary(stored, NAMING)
     assert (made.body, dict(made.headers)[b"ce-type"]) == (stored.body, b"crowd.message")
 
 
 def test_names_that_no_event_may_have_and_values_that_no_field_holds():
-    """A library would refuse the whole event for one odd extension."""
+    """One invalid extension would make a library reject the whole event."""
     odd = event(**{"with-dash": "x", "UPPER": "x", "b": True, "o": {}, "z": None, "l": "a\r\nb"})
     headers = dict(as_binary(structured(odd), NAMING).headers)
     assert {n for n in headers if n.startswith(b"ce-")} == {

@@ -1,4 +1,4 @@
-"""Signatures, against the `standardwebhooks` package and the published vectors."""
+"""Webhook signatures, checked against `standardwebhooks` and the published test vectors."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from standardwebhooks import Webhook, WebhookVerificationError
 from crowd.delivery.forms.signing import Secret, as_signed, parse_key, signature_headers
 from crowd.model.message import Message
 
-# The vectors that implementations of the specification share.
+# Test vectors shared by implementations of the specification.
 ID, STAMP, BODY = b"msg_p5jXN8AQM9LWM0D4loKWxJek", 1_614_265_330, b'{"test": 2432232314}'
 SYMMETRIC = b"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 SYMMETRIC_SIGNATURE = b"v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="
@@ -39,7 +39,6 @@ def signatures(keys, body=BODY, stamp=STAMP):
 
 
 def test_the_published_vectors():
-    """Both versions, byte for byte, and in the order of the keys."""
     assert signatures([key(SYMMETRIC)]) == SYMMETRIC_SIGNATURE
     assert signatures([key(ASYMMETRIC)]) == ASYMMETRIC_SIGNATURE
     both = signature_headers([key(ASYMMETRIC), key(SYMMETRIC)], ID, STAMP, BODY)
@@ -51,7 +50,6 @@ def test_the_published_vectors():
 
 
 def test_an_ed25519_key_by_its_seed():
-    """The private key alone does as well as with its public one."""
     seed = base64.b64encode(base64.b64decode(PAIR)[:32])
     assert signatures([key(b"whsk_" + seed)]) == ASYMMETRIC_SIGNATURE
 
@@ -61,7 +59,7 @@ SECRETS = st.binary(min_size=24, max_size=64).map(lambda raw: b"whsec_" + base64
 
 @given(SECRETS, st.text(max_size=60), st.integers(0, 2**33), st.sampled_from([b"", b"\n", b" "]))
 def test_v1_is_what_the_package_signs(secret, text, stamp, end):
-    """For any secret, time and body, with or without a newline behind the secret."""
+    """A trailing newline or space after the secret is ignored."""
     ours = signatures([key(secret + end)], text.encode("utf-8", "surrogatepass"), stamp)
     if not text.isprintable():
         return
@@ -71,7 +69,7 @@ def test_v1_is_what_the_package_signs(secret, text, stamp, end):
 
 @given(st.lists(SECRETS, min_size=1, max_size=8, unique=True), st.data())
 def test_whoever_knows_one_secret_is_content(secrets, data):
-    """While a secret changes, the old and the new one both verify; a third one does not."""
+    """During rotation, the old and the new secret must both verify."""
     assume(b"whsec_" + b"B" * 32 not in secrets)
     stored = Message(b"POST", b"/", (), b'{"a": 1}', 1, b"", b"http")
     made = as_signed(stored, [key(each) for each in secrets], b"m-1", int(time.time()))
@@ -83,7 +81,6 @@ def test_whoever_knows_one_secret_is_content(secrets, data):
 
 
 def test_v1a_is_verified_by_the_public_key():
-    """Over id, time and body: another of any of them does not verify."""
     public = Ed25519PublicKey.from_public_bytes(base64.b64decode(PAIR)[32:])
     made = base64.b64decode(signatures([key(ASYMMETRIC)], b"\xff\x00").removeprefix(b"v1a,"))
     public.verify(made, ID + b".1614265330.\xff\x00")
@@ -93,7 +90,6 @@ def test_v1a_is_verified_by_the_public_key():
 
 
 def test_a_producers_own_signature_is_replaced():
-    """A consumer that has a secret finds one id, one time and one signature: ours."""
     stored = Message(
         b"POST", b"/", ((b"webhook-id", b"theirs"), (b"WEBHOOK-SIGNATURE", b"v1,x"), (b"A", b"1"),
         (b"Webhook-Timestamp", b"1"), (b"Webhook-Other", b"2")), BODY, 1, b"", b"http",
@@ -126,7 +122,6 @@ BAD = [
 
 @pytest.mark.parametrize(("text", "words"), BAD)
 def test_what_is_no_secret(text, words):
-    """The error says what is expected, and nothing of what was found."""
     with pytest.raises(ValueError, match=words) as caught:
         key(text)
     shown = "".join(traceback.format_exception(caught.value)[1:])
@@ -141,7 +136,6 @@ def test_what_is_no_secret(text, words):
 
 @given(st.binary(max_size=90))
 def test_any_bytes_are_a_key_or_a_value_error(text):
-    """The parser has one error."""
     for prefix in (b"", b"whsec_", b"whsk_"):
         try:
             key(prefix + text)
@@ -150,7 +144,6 @@ def test_any_bytes_are_a_key_or_a_value_error(text):
 
 
 def test_a_secret_shows_nothing():
-    """Not in text, not in a format, not in a pickle or a copy of one."""
     secret, made = Secret(SYMMETRIC), (key(SYMMETRIC), key(ASYMMETRIC))
     shown = f"{secret} {secret!r} {[secret]} {made} {vars(type(secret)).get('__dict__')}"
     assert "Secret(…)" in shown

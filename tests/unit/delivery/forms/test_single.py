@@ -1,4 +1,4 @@
-"""One message's request in its consumer's form: what is done, in which order (I9)."""
+"""Encoding one message for its consumer: format, compression and signing, in order (I9)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,6 @@ def parsed(outgoing):
 
 
 def test_i9_without_a_form_the_request_is_the_original():
-    """What asks for nothing gets what it always got, and the very body."""
     stored = message()
     made = form().request(stored, NAMING)
     assert made.head == request_head(stored, DESTINATION, NAMING)
@@ -53,7 +52,6 @@ def test_i9_without_a_form_the_request_is_the_original():
 
 
 def test_a_producers_signature_passes_a_consumer_without_secrets():
-    """It is the producer's and the consumer's own affair, and still verifies."""
     now = int(time.time())
     stored = message()
     at = datetime.fromtimestamp(now, UTC)
@@ -67,7 +65,6 @@ def test_a_producers_signature_passes_a_consumer_without_secrets():
 
 
 def test_gzip_is_undone_to_the_same_bytes():
-    """The body is compressed once, always to the same bytes, and its length is true."""
     stored = message()
     made = form(gzip=True).request(stored, NAMING)
     line, headers = parsed(made)
@@ -75,7 +72,7 @@ def test_gzip_is_undone_to_the_same_bytes():
     assert headers["Content-Encoding"] == "gzip"
     assert int(headers["Content-Length"]) == len(made.body) < len(stored.body)
     assert gzip.decompress(made.body) == stored.body
-    assert made.body[4:8] == bytes(4)  # no time
+    assert made.body[4:8] == bytes(4)  # gzip MTIME is zero
     assert form(gzip=True).request(stored, NAMING) == made
 
 
@@ -91,7 +88,7 @@ def test_gzip_is_undone_to_the_same_bytes():
     ],
 )
 def test_what_is_not_compressed(stored):
-    """What would not get smaller, is the producer's to encode, was summed up, or is too large."""
+    """Cases: would not shrink, already encoded, covered by a digest, or too large."""
     assert as_gzipped(stored) is stored
     made = form(gzip=True).request(stored, NAMING)
     assert made.body is stored.body
@@ -100,7 +97,6 @@ def test_what_is_not_compressed(stored):
 
 @given(st.binary(max_size=300))
 def test_gzip_never_grows(body):
-    """And is undone to the same bytes."""
     smaller = gzipped(body)
     if smaller is not None:
         assert len(smaller) < len(body)
@@ -108,7 +104,6 @@ def test_gzip_never_grows(body):
 
 
 def test_what_is_signed_is_what_is_sent():
-    """The event, compressed; each attempt with its own time, all with one id."""
     keys = (parse_key(Secret(SECRET.encode())),)
     both = form(form="cloudevents-structured", gzip=True)
     made = both.request(message(), NAMING, keys, 1_614_265_330)
@@ -127,7 +122,6 @@ def test_what_is_signed_is_what_is_sent():
 @pytest.mark.parametrize("kind", ["request", "cloudevents-binary", "cloudevents-structured"])
 @pytest.mark.parametrize("zipped", [False, True])
 def test_crowds_own_headers_come_last(kind, zipped):
-    """Whatever the form, a consumer finds id, position and attempt where they always are."""
     head = form(form=kind, gzip=zipped).request(message(), NAMING).head
     assert head.endswith(
         b"Crowd-Message-Id: 0123abcd-0000000000000007\r\nCrowd-Position: 7\r\nCrowd-Attempt: 2\r\n\r\n"

@@ -1,4 +1,4 @@
-"""What is kept of the last attempts, and how much."""
+"""Bounded history of recent delivery attempts, and the recent delivery rate."""
 
 from __future__ import annotations
 

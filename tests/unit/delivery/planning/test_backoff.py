@@ -1,4 +1,4 @@
-"""How long a failed message waits."""
+"""Retry backoff: delays, jitter and retry limits."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from crowd.model.definition import Retry
 
 BACKOFFS = st.builds(
     Backoff,
-    first_s=st.just(0.0) | st.floats(1e-6, 1e6),  # definitions count in microseconds
+    first_s=st.just(0.0) | st.floats(1e-6, 1e6),  # definitions use microseconds
     factor=st.floats(1, 1_000),
     most_s=st.floats(0, 1e7),
 )
@@ -22,26 +22,22 @@ CHANCES = st.floats(0, 1, exclude_max=True)
 
 
 def test_ceilings_double_up_to_the_most():
-    """The defaults: 1 s, 2 s, 4 s and so on, never above 5 minutes."""
     backoff = Backoff.from_definition(Retry(1_000_000, 2.0, 300_000_000, 10**12))
     assert [backoff.ceiling_s(n) for n in (1, 2, 3, 9, 10, 10**9)] == [1, 2, 4, 256, 300, 300]
 
 
 @given(BACKOFFS, st.integers(1, 10**9), CHANCES)
 def test_a_wait_is_within_its_bounds(backoff, failures, chance):
-    """No wait is negative or above the most, after any number of failures."""
     assert 0 <= backoff.delay_s(failures, chance) <= backoff.most_s
 
 
 @given(BACKOFFS, st.integers(1, 1_000))
 def test_ceilings_never_shrink(backoff, failures):
-    """Each failure makes the next wait's ceiling as long or longer."""
     assert backoff.ceiling_s(failures) <= backoff.ceiling_s(failures + 1) * (1 + 1e-9)
 
 
 @given(BACKOFFS, st.integers(1, 1_000), CHANCES, st.floats(0, 1))
 def test_chance_decides_of_no_more_than_its_share(backoff, failures, chance, jitter):
-    """With `jitter = 0.2` a wait is at least four fifths of its ceiling."""
     backoff = msgspec.structs.replace(backoff, jitter=jitter)
     ceiling_s = backoff.ceiling_s(failures)
     delay_s = backoff.delay_s(failures, chance)
@@ -49,7 +45,7 @@ def test_chance_decides_of_no_more_than_its_share(backoff, failures, chance, jit
 
 
 def test_a_schedule_names_its_waits_and_ends():
-    """`schedule = ["5 s", "5 min"]` is three attempts, and the message is dead."""
+    """`schedule = ["5 s", "5 min"]` allows three attempts."""
     retry = Retry(1, 2.0, 2, 10**12, jitter=0.0, schedule_us=(5_000_000, 300_000_000))
     backoff = Backoff.from_definition(retry)
     assert [backoff.delay_s(n, 0.3) for n in (1, 2)] == [5, 300]
@@ -66,7 +62,6 @@ def test_the_lower_bound_of_attempts_counts(attempts, schedule, bound):
 
 
 def test_a_message_is_dead_by_attempts_or_by_age():
-    """Whichever of `attempts` and `for` is reached first; without them neither ever is."""
     backoff = Backoff(1.0, 2.0, 300.0, attempts_max=3, for_s=60.0)
     assert backoff.spent(2, 59.9) is None
     assert backoff.spent(3, 0.0) == "attempts"
@@ -75,14 +70,13 @@ def test_a_message_is_dead_by_attempts_or_by_age():
 
 
 def test_a_consumers_wish_is_kept_up_to_its_cap():
-    """Retry-After is honoured, but no consumer stops its own deliveries for days."""
+    """The cap keeps a consumer from suspending its own deliveries for days."""
     assert Backoff(1.0, 2.0, 300.0).honoured_s(900.0) == 900.0
     assert Backoff(1.0, 2.0, 300.0, asked_most_s=30.0).honoured_s(900.0) == 30.0
 
 
 @given(st.lists(st.tuples(st.floats(0, 100), st.sampled_from(["stand", "run", "later"]))))
 def test_the_answering_clock_counts_what_was_answered(steps):
-    """Time that a consumer was held is never counted, and all other time is."""
     clock, now_s, counted_s, runs_from_s = AnsweringClock(), 0.0, 0.0, math.inf
     for seconds, what in steps:
         counted_s += max(0.0, now_s + seconds - max(now_s, runs_from_s))

@@ -1,4 +1,4 @@
-"""What goes in one request, and what becomes of it, checked against a small model of a ledger."""
+"""Batch scheduling, with a state machine test against a small model of the ledger."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def plan_of(concurrency=4, batch=BATCH, rate=None, *, backoff=BACKOFF, **rules):
 
 
 def gathered(plan, now_s=0.0, size=1):
-    """Gather all that there is to gather; return the positions."""
+    """Add every eligible message to the open batch; return their positions."""
     found = []
     for trial in plan.choose(now_s):
         plan.gather(trial, size, now_s)
@@ -46,13 +46,12 @@ def gathered(plan, now_s=0.0, size=1):
 
 
 def sent(plan, now_s=0.0):
-    """Return the batch that goes now, or None."""
+    """Return the positions of the batch that is ready to send, or None."""
     batch = plan.next_batch(now_s, lambda _: [])
     return None if batch is None else [attempt.position for attempt in batch]
 
 
 def test_a_batch_gathers_while_others_are_under_way():
-    """It is ready when a request may start, and no more is chosen than goes in it."""
     plan = plan_of(concurrency=1)
     plan.take(positions(1, 20))
     assert gathered(plan) == [1, 2, 3, 4]
@@ -65,7 +64,7 @@ def test_a_batch_gathers_while_others_are_under_way():
 
 
 def test_a_batch_goes_when_the_next_message_lies_past_the_window():
-    """It waits for no message that cannot be taken before those gathered are done."""
+    """A message past the window cannot be loaded until the batch completes, so waiting is futile."""
     plan = plan_of(batch=BatchBounds("bulk", 4, 100, 0))
     plan.take([*positions(1, 2), Position(WINDOW + 1)])
     assert gathered(plan) == [1, 2]
@@ -74,7 +73,6 @@ def test_a_batch_goes_when_the_next_message_lies_past_the_window():
 
 
 def test_a_message_does_not_age_while_it_is_gathered():
-    """Its age counts from its first attempt on, however long its batch waited for its turn."""
     plan = BatchPlan(Rules(Backoff(1.0, 2.0, 300.0, for_s=10.0), 1, batch=BATCH), Position(0))
     plan.take(positions(1, 8))
     assert gathered(plan) == [1, 2, 3, 4]
@@ -88,7 +86,6 @@ def test_a_message_does_not_age_while_it_is_gathered():
 
 
 def test_when_there_is_something_to_do():
-    """At once while there is something to gather, and then when the linger is over."""
     plan = plan_of()
     assert plan.next_due_s() is None
     plan.take(positions(1, 2))
@@ -100,7 +97,6 @@ def test_when_there_is_something_to_do():
 
 
 def test_what_is_asked_holds_what_has_gathered():
-    """Retry-After of a consumer that is held holds a batch that was ready."""
     plan = plan_of(concurrency=2, breaker=BreakerDefinition(2))
     plan.take(positions(1, 20))
     for _ in range(2):
@@ -114,7 +110,6 @@ def test_what_is_asked_holds_what_has_gathered():
 
 
 def test_halves_and_then_alone():
-    """The company of what failed together shrinks until the culprit is alone, which dies."""
     plan = plan_of(concurrency=1)
     plan.take(positions(1, 4))
     seen = []
@@ -131,10 +126,7 @@ def test_halves_and_then_alone():
 
 
 def test_one_item_delivered_is_a_sign_of_life():
-    """A request of which a part was refused says nothing against the consumer, and those are dead.
-
-    The same answer took the others: what was refused of it was for what it says.
-    """
+    """The response accepted other items, so a 4xx item is at fault and becomes a dead letter."""
     plan = plan_of(breaker=BreakerDefinition(1))
     plan.take(positions(1, 4))
     gathered(plan)
@@ -147,7 +139,7 @@ def test_one_item_delivered_is_a_sign_of_life():
 
 
 def test_a_bulk_answer_that_takes_none_kills_none():
-    """Where every item is refused it may be the index that is wrong."""
+    """If every item is rejected, the index may be at fault."""
     plan = plan_of(answers=Meanings())
     plan.take(positions(1, 4))
     gathered(plan)
@@ -158,7 +150,6 @@ def test_a_bulk_answer_that_takes_none_kills_none():
 
 
 def test_items_that_hold_go_before_others():
-    """If none is taken, the one that holds the consumer says why."""
     plan = plan_of(answers=Meanings(hold=("401",)))
     plan.take(positions(1, 2))
     gathered(plan)
@@ -168,7 +159,6 @@ def test_items_that_hold_go_before_others():
 
 
 def test_letters_go_alone_beside_batches():
-    """One in a few requests is a letter's, and all are while there is nothing else."""
     plan = plan_of(concurrency=1_000)
     plan.take_letters([3, 7], 0.0)
     assert plan.next_letter(0.0).position == letter_place(3)
@@ -198,7 +188,6 @@ def test_a_letter_beside_batches_ages_from_its_first_attempt_on():
 
 
 def test_what_gathers_is_told_to_the_next_leader():
-    """A message that waits for others has its attempts behind it all the same."""
     plan = plan_of()
     plan.take(positions(1, 1))
     gathered(plan)
@@ -209,7 +198,7 @@ def test_what_gathers_is_told_to_the_next_leader():
 
 
 class BatchMachine(PlanMachine):
-    """The same ledger, beside a plan for batches. ``in_flight`` has each request's positions."""
+    """`PlanMachine` for batches. ``in_flight`` holds the positions of each request."""
 
     @initialize(
         concurrency=st.integers(1, 4),
@@ -251,7 +240,7 @@ class BatchMachine(PlanMachine):
         assert self.turn() == (due_s is not None and due_s <= self.now_s)
 
     def turn(self):
-        """Do what a lane does in its turn; return whether that was anything."""
+        """Run one pipeline iteration; return whether it did any work."""
         plan, now_s = self.plan, self.now_s
         if plan.hold.held:
             attempt = plan.next_attempt(now_s)
@@ -312,7 +301,7 @@ class BatchMachine(PlanMachine):
     def is_bounded_and_complete(self):
         plan = self.plan
         assert plan.in_flight == len(self.in_flight) <= self.rules.concurrency
-        assert plan.endings.proposed <= len(self.log)  # a skip may have settled what is in one
+        assert plan.endings.proposed <= len(self.log)  # a skip may have settled a proposed position
         assert plan.gathered <= self.rules.batch.count + 1
         places = [
             [trial.position for trial in plan.backlog.waiting],
@@ -331,7 +320,7 @@ class BatchMachine(PlanMachine):
         assert set(range(self.watermark() + 1, plan.cursor + 1)) <= known, "nothing is lost"
 
     def teardown(self):
-        """Whatever came before: of a consumer that answers, everything ends."""
+        """Check that every message is eventually settled once the consumer accepts everything."""
         if not hasattr(self, "plan"):
             return
         for _ in range(4_000):

@@ -1,4 +1,4 @@
-"""How many attempts at a consumer are under way at once."""
+"""Adaptive concurrency limit for one consumer."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ def asks(pace, now_s, started_s):
 
 
 def run(pace, says, seconds, *, rejects_in_s=0.1, chance=None, from_s=2_000.0):
-    """Use all that may be under way for so long; return the limits, one for each answer.
+    """Simulate a saturated pipeline for `seconds`; return the limit after each response.
 
-    `says` tells whether an attempt with so many others being worked on succeeds, which takes 0.1 s.
+    `says(busy, rng)` returns whether an attempt succeeds while the consumer is processing `busy`
+    others. A successful attempt takes about 0.1 s.
     """
     chance = chance or random.Random(1)
     now_s, under_way, limits = from_s, [], []
@@ -48,7 +49,7 @@ def test_it_begins_at_the_consumers_own_bound():
 
 
 def test_overload_halves_it_once_for_all_that_began_before():
-    """Thirty 429s that answer one moment are one sign, not thirty."""
+    """Thirty 429s for concurrent requests are one overload signal, not thirty."""
     pace = Concurrency(32, adaptive=True)
     for _ in range(30):
         asks(pace, 10.0, 9.9)
@@ -61,7 +62,6 @@ def test_overload_halves_it_once_for_all_that_began_before():
 
 
 def test_successes_add_one_a_window():
-    """What a consumer bears is approached again step by step, up to its bound."""
     pace = Concurrency(16, adaptive=True)
     asks(pace, 1.0, 0.5)
     limits = []
@@ -72,7 +72,7 @@ def test_successes_add_one_a_window():
 
 
 def test_a_limit_that_is_not_used_does_not_grow():
-    """A quiet time says nothing about what a consumer bears."""
+    """Low traffic is no evidence of the consumer's capacity."""
     pace = Concurrency(16, adaptive=True)
     asks(pace, 1.0, 0.5)
     for _ in range(1_000):
@@ -81,7 +81,6 @@ def test_a_limit_that_is_not_used_does_not_grow():
 
 
 def test_slow_answers_lower_it_and_a_slow_consumer_keeps_it():
-    """Queueing shows as answers that take several times as long; a steady 300 ms does not."""
     pace = Concurrency(32, adaptive=True)
     succeed(pace, 320, took_s=0.3)
     assert pace.limit == 32
@@ -90,7 +89,7 @@ def test_slow_answers_lower_it_and_a_slow_consumer_keeps_it():
 
 
 def test_a_consumer_that_queues_gets_about_what_it_can_serve():
-    """One that serves one request at a time in 20 ms is not sent 32 at once."""
+    """The simulated consumer serves one request at a time, in 20 ms."""
     pace = Concurrency(32, adaptive=True)
     succeed(pace, 1, took_s=0.02)
     asks(pace, 1.0, 0.5)
@@ -105,7 +104,6 @@ def test_a_consumer_that_queues_gets_about_what_it_can_serve():
 
 
 def test_a_consumer_that_became_slow_for_good_is_believed():
-    """One that takes ten times as long from today on has its full concurrency again soon."""
     pace = Concurrency(16, adaptive=True)
     succeed(pace, 200, took_s=0.1)
     limits = []
@@ -117,7 +115,6 @@ def test_a_consumer_that_became_slow_for_good_is_believed():
 
 
 def test_after_an_outage_it_starts_slowly():
-    """A consumer that has just come back gets one request, then two, four, eight."""
     pace = Concurrency(32, adaptive=True)
     pace.restart(10.0)
     limits = [pace.limit]
@@ -130,7 +127,6 @@ def test_after_an_outage_it_starts_slowly():
 
 
 def test_a_slow_start_is_made_without_adapting_too_and_ends_at_the_bound():
-    """`adaptive = false` means the bound, but for the moment after an outage."""
     pace = Concurrency(10, adaptive=False)
     asks(pace, 1.0, 0.9)
     succeed(pace, 100, took_s=9.0)
@@ -158,7 +154,6 @@ def test_another_bound_counts_at_once():
 @settings(max_examples=30, deadline=None)
 @given(seed=st.integers(0, 10**6), bound=st.integers(2, 64), share=st.floats(0.05, 0.4))
 def test_failures_that_more_or_fewer_attempts_do_not_change_cost_no_throughput(seed, bound, share):
-    """A consumer that answers 503 by chance, to three in ten say, is used as fully as before."""
     pace = Concurrency(bound, adaptive=True)
     limits = run(pace, lambda _, chance: chance.random() > share, 120, chance=random.Random(seed))
     assert mean(limits) >= 0.75 * bound
@@ -168,7 +163,6 @@ def test_failures_that_more_or_fewer_attempts_do_not_change_cost_no_throughput(s
 @settings(max_examples=30, deadline=None)
 @given(seed=st.integers(0, 10**6), bound=st.integers(2, 64), data=st.data())
 def test_an_overload_brings_it_down_to_what_the_consumer_takes(seed, bound, data):
-    """One that takes so many at once, and answers 503 to any more, is given about so many."""
     takes = data.draw(st.integers(max(1, bound // 8), bound))
     pace = Concurrency(bound, adaptive=True)
     limits = run(pace, lambda now, _: now < takes, 120, chance=random.Random(seed))
@@ -178,7 +172,7 @@ def test_an_overload_brings_it_down_to_what_the_consumer_takes(seed, bound, data
 
 
 def test_refusals_that_come_at_once_are_seen_through_too():
-    """They come ten times as fast as work is done, and so are most of the answers."""
+    """Rejections return ten times faster than successes, so they dominate the responses."""
     pace = Concurrency(16, adaptive=True)
     limits = run(pace, lambda now, _: now < 8, 120, rejects_in_s=0.01)
     assert 5 <= mean(limits[len(limits) // 2 :]) <= 11
@@ -186,7 +180,6 @@ def test_refusals_that_come_at_once_are_seen_through_too():
 
 @pytest.mark.parametrize("share", [0.3, 0.5])
 def test_an_overload_is_seen_beside_failures_by_chance(share):
-    """What is usual at a consumer is no excuse for what comes on top of it."""
     pace = Concurrency(32, adaptive=True)
     run(pace, lambda _, chance: chance.random() > share, 60)
     assert pace.limit == 32
@@ -215,7 +208,6 @@ def test_once_the_failures_end_it_is_at_its_bound_again_soon():
     ),
 )
 def test_it_is_always_between_one_and_the_bound(bound, adaptive, events):
-    """Whatever happens, attempts go on, and never more than the consumer was said to bear."""
     pace, now_s = Concurrency(bound, adaptive=adaptive), 0.0
     for event, seconds, number in events:
         now_s += seconds

@@ -1,4 +1,4 @@
-"""When many messages become dead letters, and when that is over."""
+"""Detection of the start and end of a burst of dead letters."""
 
 from __future__ import annotations
 

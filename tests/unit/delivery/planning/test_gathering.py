@@ -1,4 +1,4 @@
-"""Which messages go together, and when."""
+"""Batcher: count, byte and linger limits."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ def gathering(count=3, bytes_max=100, linger_us=50_000):
 
 
 def test_a_batch_goes_when_it_has_its_count():
-    """The third of three is waited for no longer."""
     made = gathering()
     full = [made.add(1, 7.0) and made.ready(7.0) for _ in range(3)]
     assert full == [False, False, True]
@@ -27,7 +26,7 @@ def test_a_batch_goes_when_it_has_its_count():
 
 
 def test_a_batch_goes_when_its_first_has_waited():
-    """What comes later does not make it wait longer."""
+    """Later messages do not extend the deadline."""
     made = gathering()
     assert made.due_s is None
     assert not made.ready(9.0)
@@ -41,7 +40,6 @@ def test_a_batch_goes_when_its_first_has_waited():
 
 
 def test_without_linger_each_goes_as_it_comes():
-    """A batch is then what came in one turn."""
     made = gathering(linger_us=0)
     assert made.add(1, 7.0)
     assert made.ready(7.0)
@@ -50,7 +48,6 @@ def test_without_linger_each_goes_as_it_comes():
 
 
 def test_a_batch_has_its_bytes():
-    """One that does not fit waits for the next batch; one too large for any goes alone."""
     made = gathering()
     assert made.add(60, 7.0)
     assert not made.add(41, 7.0)
@@ -64,7 +61,6 @@ def test_a_batch_has_its_bytes():
 
 @given(st.lists(st.integers(0, 150), max_size=30), st.integers(1, 5))
 def test_batches_are_within_their_bounds(sizes, count):
-    """By count and by bytes, in order, and none is ended before the next message is too much."""
     batch = BatchBounds("json", count, 100, 10**6)
     made, batches = Gathering(batch), [[]]
     for size in sizes:

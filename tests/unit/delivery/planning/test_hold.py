@@ -1,4 +1,4 @@
-"""When a consumer as a whole is held, and when one message tries whether it is back."""
+"""Circuit breaker for one consumer: when it opens, and when it probes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ def test_ten_different_messages_in_a_row_hold_it():
 
 
 def test_the_same_message_counts_once():
-    """However often it is refused: it is about itself."""
     hold = Hold(USUAL)
     assert not any(fail(hold, 1) for _ in range(100))
     assert fail(hold, 1, for_any=True) is False
@@ -39,13 +38,12 @@ def test_one_delivery_clears_all_that_failed_before():
 
 
 def test_where_all_is_in_one_order_the_second_failure_holds_it():
-    """Nothing else can be tried there, so more failures would tell no more."""
+    """No other message can be tried, so further failures would add no evidence."""
     hold = Hold(USUAL, all_in_line=True)
     assert (fail(hold, 1), fail(hold, 1)) == (False, True)
 
 
 def test_bounds_that_somebody_set_count_every_failure():
-    """`breaker.failures = 3` is three failures in a row, of whichever message."""
     hold = Hold(Breaker(failures=3))
     assert [fail(hold, 1) for _ in range(3)] == [False, False, True]
 
@@ -108,7 +106,7 @@ def test_a_head_of_a_line_is_given_up_after_ten_refusals_and_five_minutes_and_no
 
 
 def test_an_outage_gives_up_nobody():
-    """Where nobody answers, or a proxy does, the count begins anew."""
+    """A connection failure or a proxy error resets the rejection count."""
     hold = Hold(USUAL, all_in_line=True)
     for now_s in range(10_000):
         assert not hold.sacrifices(now_s, refused=now_s % 9 != 0)
@@ -117,7 +115,6 @@ def test_an_outage_gives_up_nobody():
 @pytest.mark.parametrize("failures", [1, 3, 7])
 @given(heard=st.lists(st.tuples(st.booleans(), st.integers(1, 12), st.floats(0, 100)), max_size=60))
 def test_it_is_held_only_after_failures_in_a_row(failures, heard):
-    """Whatever comes: a delivery ends any hold, and before `failures` of them there is none."""
     hold, run, now_s = Hold(Breaker(failures=failures)), 0, 0.0
     for lives, position, later_s in heard:
         now_s += later_s

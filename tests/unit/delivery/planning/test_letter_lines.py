@@ -1,4 +1,4 @@
-"""Letters of a consumer with an order, and which of them may be attempted."""
+"""Ordering of replayed dead letters for an ordered consumer."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ COUNT = 2 * LEARNT_MAX + 1
 
 
 def test_none_is_attempted_before_it_is_known_which_is_the_first():
-    """The letter of the oldest message may have the highest number."""
+    """The oldest message may have the highest letter number."""
     plan = plan_of(4, order=Order("all"))
     numbers = range(1, COUNT + 1)
     position_of = lambda number: COUNT + 1 - number  # noqa: E731
@@ -45,7 +45,7 @@ def test_no_more_are_read_than_may_wait_for_their_turn():
 
 
 def test_a_letter_whose_bytes_do_not_come_holds_up_others_for_a_moment_only():
-    """Nobody can tell its key; on which node they are is said elsewhere."""
+    """The key of a letter is unknown until its payload is available."""
     cluster = Cluster(consumer("c", order="path"))
     node = Node(cluster, answer=lambda *_: Answered(400))
     node.dispatcher.lead()

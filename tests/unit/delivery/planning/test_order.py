@@ -1,4 +1,4 @@
-"""What is in order with what."""
+"""Ordering keys: extraction from messages, and per-key queues."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def message(target=b"/leads", headers=(), body=b""):
 
 
 def same(text, one, other):
-    """Whether two messages are in order with each other; None if one of them is on its own."""
+    """Return whether two messages share an ordering key, or None if either has no key."""
     order = Order.from_text(text)
     keys = order.key(one), order.key(other)
     return None if None in keys else keys[0] == keys[1]
@@ -28,14 +28,13 @@ def test_all_are_in_one_order():
 
 
 def test_messages_to_one_path_are_in_order():
-    """The query is no part of it, nor is the form in which a producer wrote the target."""
     assert same("path", message(b"/a?x=1"), message(b"/a?x=2"))
     assert same("path", message(b"/a"), message(b"http://example.net/a?x"))
     assert not same("path", message(b"/a"), message(b"/a/"))
 
 
 def test_messages_with_one_header_value_are_in_order():
-    """The name's case is nothing; several lines are one list; without it each is on its own."""
+    """Names are case-insensitive, repeated headers are joined, and no header means no key."""
     one = message(headers=((b"X-Shop", b"7"),))
     assert same("header:x-shop", one, message(headers=((b"x-SHOP", b"7"),)))
     assert not same("header:X-Shop", one, message(headers=((b"X-Shop", b"8"),)))
@@ -65,7 +64,7 @@ def test_messages_with_one_header_value_are_in_order():
     ],
 )
 def test_messages_with_one_json_value_are_in_order(pointer, one, other, are):
-    """What is no JSON, or has nothing there, is on its own: it blocks nothing and waits for none."""
+    """Invalid JSON or a missing value gives no key, so the message is unordered."""
     assert same(f"json:{pointer}", message(body=one), message(body=other)) is are
 
 
@@ -74,7 +73,6 @@ def test_messages_with_one_json_value_are_in_order(pointer, one, other, are):
     lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
 ).map(lambda value: json.dumps(value).encode()), st.sampled_from(["/a", "", "/0/0", "/~0"]))  # fmt: skip
 def test_any_body_has_a_short_key_or_none(body, pointer):
-    """Whatever producers send, a key takes no more memory than another."""
     key = Order.from_text(f"json:{pointer}").key(message(body=body))
     assert key is None or len(key) == KEY_BYTES
 
@@ -87,7 +85,6 @@ def test_what_is_no_order_is_refused(text):
 
 @given(st.lists(st.tuples(st.sampled_from([None, b"a", b"b", b"c"]), st.booleans()), max_size=60))
 def test_one_of_each_key_at_a_time_and_in_order(steps):
-    """Heads leave in any order; within a key they come up as they were taken."""
     lines, heads, queued, seen = Lines(), [], {}, {}
     for number, (key, leaves) in enumerate(steps, 1):
         position = Position(number)

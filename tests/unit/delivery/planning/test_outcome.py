@@ -1,4 +1,4 @@
-"""What answers mean."""
+"""Classification of consumer responses and transport failures into delivery outcomes."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def table():
 
 @pytest.mark.parametrize(("answer", "answers", "outcome"), list(table()))
 def test_the_table_of_outcomes(answer, answers, outcome):
-    """Each answer, under each configuration, means what docs/deliver.md says."""
+    """The table mirrors docs/deliver.md."""
     assert outcome_of(answer, answers) is outcome
 
 
@@ -88,7 +88,7 @@ TRIED = {
 
 @pytest.mark.parametrize("status", range(300, 600))
 def test_the_manual_says_what_becomes_of_each_refusal(status):
-    """For how long its message is tried, and what `crowd why` has one look at."""
+    """Checks the retry duration and the advice of `crowd why` for each status."""
     rows = [line.split(" | ") for line in PAGE.splitlines() if line.startswith("| ")]
     rows = [row for row in rows if len(row) == 5 and "is tried again" in row[1]]
     exact = [row for row in rows if str(status) in re.findall(r"\d{3}", row[0])]
@@ -106,13 +106,12 @@ def test_the_manual_says_what_becomes_of_each_refusal(status):
     ),
 )
 def test_only_a_2xx_delivers(status, answers):
-    """A message is done with when its consumer says 2xx, unless `done` names another status."""
     delivered = outcome_of(Answered(status), answers) is Outcome.DELIVERED
     assert delivered == (status // 100 == 2)
 
 
 def test_a_redirect_to_a_page_of_its_own_is_done_unless_somebody_said_otherwise():
-    """Post/Redirect/Get: the form was taken, and its page is elsewhere."""
+    """Post/Redirect/Get: the form was accepted, and the redirect names the result page."""
     done = Answered(303, leads_to="http://shop.example/thanks", is_done=True)
     assert outcome_of(done) is Outcome.DELIVERED
     assert outcome_of(done, Meanings(dead=("303",))) is Outcome.DEAD
@@ -122,7 +121,7 @@ def test_a_redirect_to_a_page_of_its_own_is_done_unless_somebody_said_otherwise(
 
 
 def test_what_counts_as_done_can_be_said():
-    """A 409 of a consumer that has the order already; it is not one for who waits to end a message with."""
+    """Example: a consumer returns 409 for an order that it already has."""
     answers = Meanings(retry=("429",), dead=("4xx",), done=("409",))
     assert outcome_of(Answered(409), answers) is Outcome.DELIVERED
     assert outcome_of(Answered(404), answers) is Outcome.DEAD
@@ -131,14 +130,13 @@ def test_what_counts_as_done_can_be_said():
 
 
 def test_a_bulk_request_that_is_refused_took_nothing():
-    """`done = ["404"]` is about one message; a missing index is about none."""
+    """`done = ["404"]` applies to a single message, not to a missing index."""
     refused = Answered(404, takes_none=True)
     assert outcome_of(refused, Meanings(done=("4xx",))) is Outcome.RETRY
     assert outcome_of(refused, Meanings(dead=("4xx",))) is Outcome.DEAD
 
 
 def test_the_exact_status_decides_before_its_class():
-    """`dead = ["4xx"]` with `retry = ["409"]` retries a 409 alone."""
     answers = Meanings(retry=("409",), dead=("4xx",))
     assert outcome_of(Answered(409), answers) is Outcome.RETRY
     assert outcome_of(Answered(404), answers) is Outcome.DEAD
@@ -159,13 +157,15 @@ def test_the_exact_status_decides_before_its_class():
     ],
 )
 def test_how_long_a_refused_message_is_tried(answer, answers, message_s, letter_s):
-    """What it says is believed after a minute, who asks or where after an hour: a deployment's gap."""
+    """Content errors are final after a minute; auth and routing errors after an hour.
+
+    The hour covers the gap of a deployment.
+    """
     assert refused_for_s(answer, answers, letter=False) == message_s
     assert refused_for_s(answer, answers, letter=True) == letter_s
 
 
 def test_which_answers_a_waiting_producer_is_given():
-    """All that are about its message, and none after which crowd tries again."""
     final = [
         status
         for status in (302, 400, 401, 404, 402, 451)
@@ -178,7 +178,7 @@ def test_which_answers_a_waiting_producer_is_given():
 
 
 def test_for_which_failures_a_batch_is_split():
-    """One message of it may be what a 400 or a 500 is about, and none is what a 401 or a 503 is."""
+    """One message can cause a 400 or a 500, but not a 401 or a 503."""
     assert all(map(is_of_content, (Answered(400), Answered(500), Failed(FailureKind.BROKEN, ""))))
     others = (
         Answered(401),
@@ -192,7 +192,6 @@ def test_for_which_failures_a_batch_is_split():
 
 @given(st.binary(max_size=3_000) | st.text(max_size=3_000).map(str.encode))
 def test_what_a_letter_keeps_of_an_answer_is_plain_text(piece):
-    """Whatever a consumer answers, a terminal or a page that shows it sees one line of text."""
     words = last_words(Answered(400, None, piece))
     assert len(words) <= WORDS_MAX
     assert words.isprintable()
@@ -222,19 +221,18 @@ def test_a_letter_keeps_an_answers_text():
     ],
 )
 def test_retry_after_is_seconds_or_a_date_against_the_answers_own(value, date, seconds):
-    """A wrong clock, the consumer's or ours, changes no wait."""
+    """Clock skew on either side must not change the delay."""
     assert retry_after_s(value, date) == seconds
 
 
 @given(st.binary(max_size=60), st.binary(max_size=60))
 def test_any_retry_after_is_a_wait_or_nothing(value, date):
-    """Whatever a consumer writes there, delivery goes on."""
     seconds = retry_after_s(value, date)
     assert seconds is None or seconds >= 0
 
 
 def test_who_asks_for_less_and_who_only_fails():
-    """A plain 503 and a timeout may have reasons that fewer attempts do not change."""
+    """A plain 503 or a timeout may have causes that lower concurrency does not fix."""
     assert asks_for_less(Answered(429))
     assert asks_for_less(Answered(503, 0.0))
     late = Failed(FailureKind.TIMEOUT, "late")
@@ -249,5 +247,5 @@ def test_who_asks_for_less_and_who_only_fails():
     + [(Failed(kind, ""), kind is FailureKind.REFUSED) for kind in FailureKind],
 )
 def test_who_is_there(answer, there):
-    """A proxy's word for a consumer that is gone is not the consumer's."""
+    """A proxy's 502, 503 or 504 does not show that the consumer is up."""
     assert is_there(answer) is there

@@ -1,4 +1,4 @@
-"""Delivery's share of the reactor while producers wait, and a consumer's rate."""
+"""Delivery's reactor time budget while producers wait, and the per-consumer rate limit."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from crowd.delivery.planning.pace import BURST_S, SHARE, TURN_S, AttemptRate, Ti
     st.lists(st.tuples(st.floats(0, 0.01), st.floats(0, 1), st.floats(0, BURST_S)), max_size=200)
 )
 def test_work_stays_within_its_share_and_what_others_leave(steps):
-    """Over any span delivery takes its share, what others left, a burst and a last slice."""
+    """The upper limit is delivery's share, plus unused time, one burst and one final slice."""
     budget, now_s, worked_s, left_s = TimeBudget(), 0.0, 0.0, 0.0
     budget.slice_s(0.0, 1.0)
     for pause_s, busy, wanted_s in steps:
@@ -31,7 +31,6 @@ def test_work_stays_within_its_share_and_what_others_leave(steps):
 
 @given(st.floats(0, 1), st.floats(0, 100))
 def test_who_waits_as_told_has_a_slice_in_the_end(spent_s, now_s):
-    """A budget is never exhausted for good, however much others have to do."""
     budget = TimeBudget()
     budget.slice_s(now_s, 1.0)
     budget.work(spent_s)
@@ -41,7 +40,6 @@ def test_who_waits_as_told_has_a_slice_in_the_end(spent_s, now_s):
 
 
 def test_what_others_leave_of_a_turn_is_free():
-    """A reactor that has next to nothing else to do delivers nearly all the time."""
     budget = TimeBudget()
     budget.slice_s(0.0, 1.0)
     budget.work(3_600.0)
@@ -50,7 +48,7 @@ def test_what_others_leave_of_a_turn_is_free():
 
 
 def test_debt_is_bounded():
-    """Work while nobody waited does not stop delivery when somebody does."""
+    """Work done while no producer waited must not stall delivery once one does."""
     budget = TimeBudget()
     budget.slice_s(0.0, 1.0)
     budget.work(3_600.0)
@@ -64,7 +62,7 @@ def test_debt_is_bounded():
     pauses=st.lists(st.tuples(st.integers(0, 40), st.floats(0, 3)), max_size=40),
 )
 def test_no_window_has_more_attempts_than_the_rate_and_a_burst(per_s, burst, start_s, pauses):
-    """Over any w seconds at most rate * w + burst attempts start, however they are asked for."""
+    """In any w seconds, at most rate * w + burst attempts start."""
     rate, now_s, taken_s = AttemptRate(per_s, burst, start_s), start_s, []
     for tries, intervals in pauses:
         for _ in range(tries):
@@ -72,7 +70,7 @@ def test_no_window_has_more_attempts_than_the_rate_and_a_burst(per_s, burst, sta
                 rate.take(now_s)
                 taken_s.append(now_s)
         now_s = now_s + intervals / per_s if intervals > 1 else max(now_s, rate.due_s())
-    clock_s = 1e-7  # a float of seconds is no finer than this at the times above
+    clock_s = 1e-7  # float resolution at the timestamps used here
     for first, start in enumerate(taken_s):
         for count, end in enumerate(taken_s[first:], 1):
             assert count <= per_s * (end - start + clock_s) + burst + 1e-6
@@ -80,7 +78,6 @@ def test_no_window_has_more_attempts_than_the_rate_and_a_burst(per_s, burst, sta
 
 @given(st.floats(0.01, 5_000), st.integers(1, 30), st.floats(0, 1e7))
 def test_whoever_waits_as_told_reaches_the_rate(per_s, burst, start_s):
-    """A rate is no less than it says: a hundred attempts take a hundred intervals."""
     rate, now_s = AttemptRate(per_s, burst, start_s), start_s
     for _ in range(100):
         now_s = max(now_s, rate.due_s())
@@ -90,7 +87,6 @@ def test_whoever_waits_as_told_reaches_the_rate(per_s, burst, start_s):
 
 
 def test_a_rate_begins_with_one_and_saves_up_a_burst():
-    """The first attempt starts at once; after a quiet time a tenth of a second's come together."""
     rate = AttemptRate.from_text("200/s", 50.0)
 
     def burst(now_s):

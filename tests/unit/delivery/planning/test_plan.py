@@ -1,4 +1,4 @@
-"""What is attempted next, checked against a small model of a ledger."""
+"""Delivery scheduler, with a state machine test against a small model of the ledger."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ BACKOFF = Backoff(1.0, 2.0, 300.0)
 OK = Answered(200)
 DOWN = Failed(FailureKind.CONNECT, "refused")
 REFUSED = Answered(422)
-"""Retried at the consumers of these tests."""
+"""A status that these tests' consumers retry."""
 BAD = Answered(400)
-"""And the end of a message."""
+"""A status that dead-letters the message."""
 FENCED = Failed(FailureKind.FENCED, "")
 
 
@@ -52,7 +52,7 @@ def positions(first, last):
 
 
 def started(plan, now_s=0.0):
-    """Start all that is due; return the positions."""
+    """Start every due attempt; return the positions."""
     found = []
     while (attempt := plan.next_attempt(now_s)) is not None:
         found.append(attempt.position)
@@ -60,7 +60,6 @@ def started(plan, now_s=0.0):
 
 
 def test_at_most_concurrency_attempts_are_in_flight():
-    """`concurrency = 3` means three at a time, in the order of acceptance."""
     plan = plan_of(3, 10)
     plan.take(positions(11, 20))
     assert started(plan) == [11, 12, 13]
@@ -69,7 +68,7 @@ def test_at_most_concurrency_attempts_are_in_flight():
 
 
 def test_an_attempt_that_was_aborted_hides_no_refusal():
-    """Another message was delivered since the consumer refused this one, whatever happened in between."""
+    """A delivery since the last rejection still counts as evidence after an aborted attempt."""
     plan = plan_of(2, backoff=Backoff(1.0, 2.0, 300.0, attempts_max=2, is_bounded=True))
     plan.take(positions(1, 2))
     busy, lost = Answered(503), Failed(FailureKind.STOPPED, "aborted")
@@ -87,7 +86,6 @@ def test_an_attempt_that_was_aborted_hides_no_refusal():
 
 
 def test_a_failed_message_comes_back_with_the_next_number():
-    """Attempts count from 1, and a retry waits as long as its backoff says."""
     plan = plan_of(1, 0)
     plan.take(positions(1, 1))
     assert plan.next_attempt(0.0).number == 1
@@ -99,7 +97,6 @@ def test_a_failed_message_comes_back_with_the_next_number():
 
 
 def test_a_retry_that_is_due_goes_before_fresh_messages():
-    """A message that failed is not starved by those that come after it."""
     plan = plan_of(1, 0)
     plan.take(positions(1, 5))
     started(plan)
@@ -108,7 +105,6 @@ def test_a_retry_that_is_due_goes_before_fresh_messages():
 
 
 def test_a_fenced_attempt_was_none():
-    """What was not sent keeps its number, and says nothing about the consumer."""
     plan = plan_of(1, 0)
     plan.take(positions(1, 1))
     for _ in range(50):
@@ -118,7 +114,7 @@ def test_a_fenced_attempt_was_none():
 
 
 def test_what_was_never_sent_has_not_aged():
-    """The lease expired while it was connecting: `retry.for` begins with the first attempt."""
+    """The lease expired while connecting; `retry.for` starts with the first real attempt."""
     plan = plan_of(1, 0)
     plan.take(positions(1, 1))
     plan.next_attempt(0.0)
@@ -129,7 +125,7 @@ def test_what_was_never_sent_has_not_aged():
 
 
 def test_an_unknown_outcome_is_attempted_again():
-    """A timeout may have been a delivery; the message is delivered at least once."""
+    """A timeout may have been a delivery; delivery is at least once."""
     plan = plan_of(1, 0)
     plan.take(positions(1, 1))
     started(plan)
@@ -139,7 +135,6 @@ def test_an_unknown_outcome_is_attempted_again():
 
 
 def test_attempts_and_retries_keep_the_rate():
-    """Waiting to be told "now" costs no slot, and a retry counts like a first attempt."""
     clock, taken_s = Clock(), []
     plan = plan_of(100, 0, AttemptRate(10.0, 2, 0.0))
     plan.take(positions(1, 40))
@@ -162,7 +157,6 @@ def test_attempts_and_retries_keep_the_rate():
 
 
 def test_probes_of_a_consumer_that_is_down_keep_the_rate():
-    """A rate below the breaker's probes holds while the consumer is down, too."""
     breaker = BreakerDefinition(10, 2.0, 1_000_000, 1_000_000)
     plan = plan_of(4, 0, AttemptRate(0.2, 1, 0.0), breaker=breaker)
     plan.take(positions(1, 20))
@@ -179,7 +173,7 @@ def test_probes_of_a_consumer_that_is_down_keep_the_rate():
 
 
 def downed(concurrency=4, **rules):
-    """Return a plan whose consumer has just been held, and when that was."""
+    """Return a scheduler whose breaker has just opened, and the current time."""
     plan = plan_of(concurrency, **rules)
     plan.take(positions(1, 200))
     now_s = 0.0
@@ -191,12 +185,12 @@ def downed(concurrency=4, **rules):
 
 
 def test_a_consumer_that_is_down_is_probed_and_not_flooded():
-    """A minute's outage costs some fifteen attempts, all with the oldest message."""
+    """A one-minute outage costs fifteen attempts, all with the oldest message."""
     plan, now_s = downed()
     assert plan.waiting <= 13
     assert plan.next_attempt(now_s) is None
     tried = []
-    for _ in range(600):  # a minute in tenths of a second
+    for _ in range(600):  # one minute in 0.1 s steps
         now_s += 0.1
         for position in started(plan, now_s):
             tried.append(position)
@@ -206,7 +200,7 @@ def test_a_consumer_that_is_down_is_probed_and_not_flooded():
 
 
 def test_what_failed_already_probes_with_growing_pauses():
-    """Where nothing new comes, the pause is a quarter of the outage so far, from a second to a minute."""
+    """The interval is a quarter of the outage so far, between a second and a minute."""
     plan = plan_of(4)
     plan.take(positions(1, 12))
     now_s, at_s = 0.0, []
@@ -222,7 +216,6 @@ def test_what_failed_already_probes_with_growing_pauses():
 
 
 def test_a_success_has_all_that_waited_go_on_in_order():
-    """A consumer that is back gets what waited first, and is not flattened by it."""
     plan, now_s = downed(concurrency=8, adaptive=True)
     now_s += 1.0
     (probe,) = started(plan, now_s)
@@ -241,7 +234,6 @@ def test_a_success_has_all_that_waited_go_on_in_order():
 
 
 def test_refusals_among_deliveries_hold_nobody():
-    """However many messages are refused, those after them go on as long as one in ten is taken."""
     plan = plan_of(4)
     plan.take(positions(1, 250))
     for _ in range(50):
@@ -252,7 +244,6 @@ def test_refusals_among_deliveries_hold_nobody():
 
 
 def test_one_message_that_fails_again_and_again_holds_nobody():
-    """Ten different ones do, and one that fails ten times does not."""
     plan = plan_of(2)
     plan.take(positions(1, 1))
     now_s = 0.0
@@ -272,7 +263,7 @@ def test_one_message_that_fails_again_and_again_holds_nobody():
 
 
 def test_nobody_answers_is_about_the_consumer_whichever_message_meets_it():
-    """One message that finds no connection ten times holds the consumer: any other would find none."""
+    """Any other message would fail to connect too."""
     plan = plan_of(2)
     plan.take(positions(1, 1))
     now_s = 0.0
@@ -285,7 +276,6 @@ def test_nobody_answers_is_about_the_consumer_whichever_message_meets_it():
 
 
 def test_an_unreadable_secret_holds_at_once():
-    """Nothing was sent, and nothing can be until the secret is there."""
     plan = plan_of(2)
     plan.take(positions(1, 2))
     started(plan)
@@ -294,7 +284,7 @@ def test_an_unreadable_secret_holds_at_once():
 
 
 def test_a_held_consumer_loses_nothing_however_long():
-    """A wrong password of a week throws no message away, whatever `attempts` and `for` say."""
+    """A wrong password for a week loses no message, regardless of `attempts` and `for`."""
     backoff = Backoff(1.0, 2.0, 60.0, attempts_max=2, for_s=3_600.0, is_bounded=True)
     plan = plan_of(4, backoff=backoff)
     plan.take(positions(1, 10))
@@ -311,7 +301,6 @@ def test_a_held_consumer_loses_nothing_however_long():
 
 
 def test_a_consumers_wish_is_for_its_message():
-    """Retry-After stops attempts of the message that hears it, and is capped by `asked_most`."""
     plan = plan_of(1, backoff=Backoff(1.0, 2.0, 300.0, asked_most_s=60.0))
     plan.take(positions(1, 2))
     started(plan)
@@ -322,7 +311,7 @@ def test_a_consumers_wish_is_for_its_message():
 
 
 def test_a_wish_is_for_all_once_the_consumer_is_held_and_each_heard_it():
-    """One that heard none was refused for another reason, and then a new message need not wait so long."""
+    """A failure without Retry-After had another cause, so the probe need not wait as long."""
     for first, due_s in ((Answered(503, 30.0), 30.0), (Answered(500), 1.0)):
         plan = plan_of(2, breaker=BreakerDefinition(2))
         plan.take(positions(1, 10))
@@ -336,11 +325,10 @@ def test_a_wish_is_for_all_once_the_consumer_is_held_and_each_heard_it():
         assert plan.held(due_s) == ("", None)
 
 
-# --- The end of a message -------------------------------------------------------------------------
+# --- Dead-lettering ---
 
 
 def test_a_message_dies_by_attempts():
-    """`attempts = 3` is three attempts, and what the last one came to is told."""
     plan = plan_of(1, backoff=Backoff(1.0, 2.0, 300.0, attempts_max=3, is_bounded=True))
     plan.take(positions(1, 1))
     for now_s in (0.0, 10.0, 20.0):
@@ -353,7 +341,6 @@ def test_a_message_dies_by_attempts():
 
 
 def test_a_message_that_is_refused_for_good_dies_at_once():
-    """Where somebody named the status: `answers.dead`."""
     plan = plan_of(1)
     plan.take(positions(1, 2))
     started(plan)
@@ -363,7 +350,6 @@ def test_a_message_that_is_refused_for_good_dies_at_once():
 
 
 def test_a_message_ages_only_while_its_consumer_is_attempted():
-    """With `for = "1 h"` an outage, a pause and a wish of days kill nothing."""
     plan = plan_of(3, backoff=Backoff(1.0, 2.0, 60.0, for_s=3_600.0, is_bounded=True))
     plan.take(positions(1, 3))
     first, second, third = started(plan)
@@ -371,7 +357,7 @@ def test_a_message_ages_only_while_its_consumer_is_attempted():
     plan.answered(second, Answered(429, 3_000.0), 0.0, 0.5)
     plan.answered(third, Answered(429, 3_000.0), 0.0, 0.5)
     plan.begin_at(3_000.0, "waits", 0.0)
-    plan.set_paused(4_000.0, paused=True)  # 1 000 s old
+    plan.set_paused(4_000.0, paused=True)  # 1,000 s old
     plan.set_paused(90_000.0, paused=False)
     now_s = 90_000.0
     while not plan.endings.dead:
@@ -385,7 +371,6 @@ def test_a_message_ages_only_while_its_consumer_is_attempted():
 
 
 def test_attempts_of_an_outage_do_not_count():
-    """Probes are numbered and told of, and bring no message nearer to its end."""
     plan = plan_of(1, backoff=Backoff(0.0, 2.0, 0.0, attempts_max=2), breaker=BreakerDefinition(1))
     plan.take(positions(1, 1))
     now_s, numbers = 0.0, []
@@ -399,7 +384,7 @@ def test_attempts_of_an_outage_do_not_count():
 
 
 def test_the_dead_do_not_gather_without_bound():
-    """I7: while none of them finds its way into the log, no more can die."""
+    """I7: attempts stop while too many dead letters are waiting to be proposed."""
     plan = plan_of(1_000)
     for _ in range(40):
         if plan.wants():
@@ -413,7 +398,6 @@ def test_the_dead_do_not_gather_without_bound():
 
 
 def test_what_finds_no_room_is_not_tried_before_its_consumer_asked():
-    """It would be dead, and nobody would ask again; as it waits, the answer's time still holds."""
     plan = plan_of(1)
     plan.take(positions(1, 1))
     plan.answered(*started(plan), Answered(400, retry_after_s=50.0), 0.0, 0.5)
@@ -422,7 +406,7 @@ def test_what_finds_no_room_is_not_tried_before_its_consumer_asked():
 
 
 def test_what_finds_no_room_among_the_letters_waits_and_the_others_go_on():
-    """About one of them a second is tried again, however many there are; when there is room it dies."""
+    """About one per second is retried; it becomes a dead letter once there is capacity."""
     plan = plan_of(1)
     plan.take(positions(1, 5))
     for position in positions(1, 3):
@@ -444,7 +428,7 @@ def test_what_finds_no_room_among_the_letters_waits_and_the_others_go_on():
 
 
 def test_a_message_of_its_own_trouble_dies_once_it_was_refused_often_and_for_long():
-    """422: eight times and a minute; 404 and a redirect: an hour; 402: as long as `retry.for`."""
+    """422: eight attempts and a minute. 404 and redirects: an hour. 402: `retry.for`."""
     for status, least_s in ((422, 60), (404, 3_600), (302, 3_600), (402, 86_400)):
         plan = plan_of(2, answers=Meanings(), backoff=Backoff(1.0, 2.0, 300.0, for_s=86_400.0))
         plan.take(positions(1, 1))
@@ -461,7 +445,7 @@ def test_a_message_of_its_own_trouble_dies_once_it_was_refused_often_and_for_lon
 
 
 def test_an_answer_that_its_producer_was_given_ends_a_message():
-    """Whoever waits hears 404 and decides: nothing is sent again behind his back. A 500 is tried again."""
+    """The producer acts on the 404, so the message must not be resent. A 500 is retried."""
     plan = plan_of(2, answers=Meanings())
     plan.take(positions(1, 2))
     started(plan)
@@ -470,11 +454,10 @@ def test_an_answer_that_its_producer_was_given_ends_a_message():
     assert [dead.position for dead in plan.endings.dead] == [1]
 
 
-# --- Shares ---------------------------------------------------------------------------------------
+# --- Fairness ---
 
 
 def test_new_messages_and_retries_take_turns():
-    """Neither a stream of new messages nor a heap of old ones keeps the other out."""
     plan = plan_of(1)
     plan.take(positions(1, 100))
     for _ in range(9):
@@ -489,7 +472,6 @@ def test_new_messages_and_retries_take_turns():
 
 
 def test_what_is_refused_again_and_again_takes_a_ninth_of_a_busy_consumer_at_most():
-    """Where a consumer has no time to spare, new messages have it; otherwise nobody waits for them."""
     plan = plan_of(1)
     plan.take(positions(1, 400))
     now_s, refusals = 0.0, []
@@ -502,7 +484,6 @@ def test_what_is_refused_again_and_again_takes_a_ninth_of_a_busy_consumer_at_mos
 
 
 def test_letters_have_their_turn_behind_the_others():
-    """What was parked or replayed is brought too, an attempt in nine while there is other work."""
     plan = plan_of(1)
     plan.take(positions(1, 200))
     plan.take_letters(range(1, 6), 0.0)
@@ -531,7 +512,7 @@ def test_letters_that_fail_come_back_and_those_gone_do_not():
 
 
 def test_in_an_outage_a_letter_goes_as_soon_as_its_bytes_are_here():
-    """Otherwise each letter would cost the time in which bytes may come, and be gone by its turn."""
+    """Otherwise each letter would wait out the fetch delay and be evicted before its turn."""
     plan = plan_of(1, breaker=BreakerDefinition(failures=1, ratio=2.0))
     plan.take(positions(1, 1))
     started(plan)
@@ -539,7 +520,7 @@ def test_in_an_outage_a_letter_goes_as_soon_as_its_bytes_are_here():
     plan.pass_over(Passed(Position(1)))
     plan.take_letters([3, 7, 9], 0.0)
     assert plan.next_attempt(1.0).letter == 3
-    plan.postpone(letter_place(3), 2.5)  # its bytes have to be read
+    plan.postpone(letter_place(3), 2.5)  # its payload has to be read
     assert plan.next_attempt(1.0).letter == 7
     plan.postpone(letter_place(7), 2.5)
     plan.hasten({letter_place(7)}, 1.0)
@@ -548,7 +529,6 @@ def test_in_an_outage_a_letter_goes_as_soon_as_its_bytes_are_here():
 
 
 def test_letters_that_are_refused_again_hold_nobody():
-    """What was replayed in vain is dead again, and new messages do not notice."""
     plan = plan_of(4, answers=Meanings())
     plan.take_letters(range(1, 31), 0.0)
     for position in [each for _ in range(9) for each in started(plan)]:
@@ -558,7 +538,6 @@ def test_letters_that_are_refused_again_hold_nobody():
 
 
 def test_a_letter_ages_from_its_first_attempt_on():
-    """What waits for its turn, or for its bytes, is not nearer to its end for that."""
     plan = plan_of(4, backoff=Backoff(1.0, 2.0, 60.0, for_s=3_600.0))
     plan.take_letters([3], 0.0)
     assert started(plan, 7_200.0) == [letter_place(3)]
@@ -570,7 +549,6 @@ def test_a_letter_ages_from_its_first_attempt_on():
 
 
 def test_a_letter_can_die_again():
-    """What was replayed and is refused again goes back where it came from."""
     plan = plan_of(4)
     plan.take_letters([3], 0.0)
     started(plan)
@@ -587,7 +565,7 @@ def test_a_letter_can_die_again():
 
 
 def test_a_burial_without_effect_is_tried_again():
-    """The ledger may have no room for more letters: the messages stay the consumer's."""
+    """The ledger may be at its letter limit; the messages then stay in the backlog."""
     plan = plan_of(4)
     plan.take(positions(1, 3))
     started(plan)
@@ -602,7 +580,7 @@ def test_a_burial_without_effect_is_tried_again():
 
 
 def test_the_next_leader_makes_one_more_attempt_with_what_found_no_room():
-    """That it is dead is in no entry of the log; how often it was attempted is."""
+    """The log records the attempt count, but not the decision to dead-letter."""
     backoff = Backoff(0.0, 2.0, 60.0, attempts_max=3, is_bounded=True)
     plan = plan_of(1, backoff=backoff)
     plan.take(positions(1, 1))
@@ -629,7 +607,6 @@ def ordered(concurrency=4, by="path", **rules):
 
 
 def test_one_at_a_time_in_the_order_of_acceptance():
-    """`order = "all"`: a message is attempted when the one before it is delivered, not earlier."""
     plan = ordered(by="all")
     plan.take(positions(1, 4))
     assert started(plan) == [1]
@@ -651,7 +628,7 @@ def test_a_keys_trouble_holds_that_key_only():
 
 
 def test_a_dead_message_releases_its_key_once_it_is_a_letter():
-    """Before the log has it a new leader would attempt it again: what follows waits until then."""
+    """Until the letter is in the log, a new leader would attempt the message again."""
     plan = ordered()
     plan.take(positions(1, 2), [b"a", b"a"])
     started(plan)
@@ -663,7 +640,6 @@ def test_a_dead_message_releases_its_key_once_it_is_a_letter():
 
 
 def test_a_dead_message_holds_its_key_where_that_is_wanted():
-    """`on_dead = "hold"`: what follows waits until the letter is gone."""
     plan = ordered(holds_dead=True)
     plan.take(positions(1, 3), [b"a", b"a", b"b"])
     assert started(plan) == [1, 3]
@@ -677,7 +653,6 @@ def test_a_dead_message_holds_its_key_where_that_is_wanted():
 
 
 def test_a_key_is_held_from_before():
-    """A new leader knows which keys dead letters hold."""
     plan = plan_of(4, 10, order=Order("path"), holds_dead=True)
     plan.hold_key(Position(4), b"a")
     plan.take(positions(11, 12), [b"a", b"b"])
@@ -687,7 +662,7 @@ def test_a_key_is_held_from_before():
 
 
 def test_a_key_is_held_until_the_last_of_its_letters_is_gone():
-    """Several letters may hold one key: those of a time in which the dead let it go."""
+    """Letters created under `on_dead = "release"` can share a key."""
     plan = plan_of(4, order=Order("path"), holds_dead=True)
     for position in positions(1, 3):
         plan.hold_key(position, b"one")
@@ -703,7 +678,6 @@ def test_a_key_is_held_until_the_last_of_its_letters_is_gone():
 
 
 def test_i7_a_blocked_key_is_looked_behind_within_bounds(monkeypatch):
-    """One key's trouble lets a bounded number of later messages be taken, and it is said at the bound."""
     monkeypatch.setattr(backlog, "LINES_MAX", 2_000)
     plan = ordered()
     while plan.wants():
@@ -727,11 +701,10 @@ def test_a_hundred_thousand_messages_behind_a_key_that_fails_stop_no_other():
     assert plan.held(0.0) == ("", None)
 
 
-# --- Bounds ---------------------------------------------------------------------------------------
+# --- Limits ---
 
 
 def test_the_cursor_stays_within_the_window():
-    """I7: what a plan holds is bounded, whatever the backlog."""
     plan = plan_of(1, 5)
     taken = 0
     while plan.wants():
@@ -747,7 +720,7 @@ def test_the_cursor_stays_within_the_window():
 
 @pytest.mark.long
 def test_i7_a_full_window_is_small():
-    """A hundred thousand messages that a consumer refuses cost the leader less than 30 MB."""
+    """100,000 rejected messages cost the leader less than 30 MB."""
     tracemalloc.start()
     plan = plan_of(100, 0)
     while plan.wants():
@@ -764,7 +737,6 @@ def test_i7_a_full_window_is_small():
 
 
 def test_settled_in_ranges():
-    """Outcomes go into the log as few ranges."""
     assert ranges_of([]) == ()
     assert ranges_of(positions(3, 5) + positions(7, 7) + positions(9, 10)) == (
         (3, 5),
@@ -774,7 +746,7 @@ def test_settled_in_ranges():
 
 
 def test_one_straggler_has_the_log_keep_no_more_than_it_must(monkeypatch):
-    """A message that fails while a hundred thousand others are done becomes a letter, and is tried on."""
+    """The failing message becomes a parked letter and is still retried."""
     monkeypatch.setattr(backlog, "PARK_AT", 10_000)
     monkeypatch.setattr(backlog, "PARK_SPAN", 1_000)
     plan = plan_of(300)
@@ -794,7 +766,7 @@ def test_one_straggler_has_the_log_keep_no_more_than_it_must(monkeypatch):
 
 
 def test_what_lies_past_the_window_is_not_asked_for_again_and_again():
-    """The window is full when its end is reached, though no message stands right at that end."""
+    """The window is full even though no message lies exactly at its end."""
     plan = plan_of(4)
     plan.take([*positions(1, 2), Position(WINDOW + 1)])
     for position in started(plan):
@@ -820,7 +792,6 @@ def test_what_finds_no_room_to_be_parked_is_not_tried_before_its_consumer_asked(
 
 
 def test_an_outage_parks_nothing():
-    """What waits for a consumer that is down holds up nobody, and stays where it is."""
     plan = plan_of(4, breaker=BreakerDefinition(4))
     plan.take(positions(1, 8))
     for position in started(plan):
@@ -836,7 +807,6 @@ def test_an_outage_parks_nothing():
 
 
 def test_a_new_leader_goes_on_where_the_one_before_it_was():
-    """Attempts, due times and ages are as they were; nothing begins anew."""
     backoff = Backoff(100.0, 2.0, 300.0, attempts_max=3, is_bounded=True)
     plan = plan_of(4, backoff=backoff)
     plan.take(positions(1, 4))
@@ -860,7 +830,6 @@ def test_a_new_leader_goes_on_where_the_one_before_it_was():
 
 
 def test_a_new_leader_begins_without_judgement_of_the_consumer():
-    """It tries at once, and what was refused before brings nothing to its end."""
     plan, now_s = downed()
     heir = Plan(plan.rules, Position(0), None, now_s, plan.remember(now_s))
     heir.take(positions(1, 200))
@@ -869,7 +838,6 @@ def test_a_new_leader_begins_without_judgement_of_the_consumer():
 
 
 def test_what_a_leader_says_is_bounded_and_new_with_each_failure():
-    """I7: an entry of what waits is small, however much waits; without failures there is none."""
     plan = plan_of(1_000)
     for _ in range(20):
         plan.take(positions(plan.cursor + 1, plan.cursor + 250))
@@ -887,7 +855,7 @@ def test_what_a_leader_says_is_bounded_and_new_with_each_failure():
 
 
 class PlanMachine(RuleBasedStateMachine):
-    """A plan beside a ledger that is sets: accepted, settled, and what the next leader knows."""
+    """Drives a scheduler against a ledger modelled as sets of positions."""
 
     @initialize(
         concurrency=st.integers(1, 12),
@@ -905,7 +873,7 @@ class PlanMachine(RuleBasedStateMachine):
         self.letters = set()
         self.keys = keys
         self.rate = rate
-        self.ended = set(settled)  # delivered or dead, at any leader
+        self.ended = set(settled)  # delivered or dead, under any leader
         self.attempted = set()
         self.counted = {}
         self.rules = Rules(
@@ -966,7 +934,7 @@ class PlanMachine(RuleBasedStateMachine):
             assert position not in self.in_flight, "one attempt at a time"
             assert position not in self.settled, "never attempted once settled"
             if position in self.ended:
-                # Only if its outcome was lost with a leader: then it is as if it had none.
+                # Allowed only if the outcome was lost in a leader change.
                 assert position in self.lost, "never attempted once delivered or dead"
             self.in_flight[position] = not self.plan.hold.held
             key = self.key(position)
@@ -990,7 +958,7 @@ class PlanMachine(RuleBasedStateMachine):
             in_time = self.in_flight.pop(position) and not self.plan.hold.held
             dead = len(self.plan.endings.dead)
             outcome = self.plan.answered(position, answer, self.now_s, chance)
-            # What nobody answered does not count, nor what is about who asks or where.
+            # Connection failures and auth or routing errors do not count as attempts.
             if in_time and outcome is Outcome.RETRY and answer not in (FENCED, DOWN, Answered(401)):
                 self.counted[position] = self.counted.get(position, 0) + 1
             if position in self.plan.backlog.passed:
@@ -1022,7 +990,7 @@ class PlanMachine(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def skip(self, data):
-        """An operator's order, which the plan hears of as soon as it is applied."""
+        """Apply an operator's skip and notify the scheduler immediately."""
         mark = self.watermark()
         through = data.draw(st.integers(mark, min(self.accepted, mark + 15)))
         self.settled.update(range(1, through + 1))
@@ -1032,7 +1000,7 @@ class PlanMachine(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def erase(self, data):
-        """Some messages are erased, wherever they are."""
+        """Erase a few messages in any state."""
         mark = self.watermark()
         if mark < self.accepted:
             some = data.draw(st.sets(st.integers(mark + 1, self.accepted), min_size=1, max_size=3))
@@ -1051,7 +1019,7 @@ class PlanMachine(RuleBasedStateMachine):
 
     @rule(told=st.booleans())
     def change_leader(self, told):
-        """What was in no entry is lost, and what was in flight is unknown."""
+        """Lose every uncommitted result; attempts in flight have unknown outcomes."""
         self.lost = set(self.ended - self.settled)
         self.lead(self.plan.remember(self.now_s) if told else None)
         if not told:
@@ -1061,7 +1029,7 @@ class PlanMachine(RuleBasedStateMachine):
     def is_bounded_and_complete(self):
         plan = self.plan
         assert plan.in_flight == len(self.in_flight) <= self.rules.concurrency
-        assert plan.endings.proposed <= len(self.log)  # a skip may have settled what is in one
+        assert plan.endings.proposed <= len(self.log)  # a skip may have settled a proposed position
         assert all(position not in plan.backlog.passed for position in plan.endings.delivered)
         waiting = {trial.position for trial in plan.backlog.waiting}
         in_line = set()
@@ -1077,12 +1045,12 @@ class PlanMachine(RuleBasedStateMachine):
         done |= set(plan.endings.delivered) | {dead.position for dead in plan.endings.dead}
         known = held | done | self.settled
         assert set(range(self.watermark() + 1, plan.cursor + 1)) <= known, "nothing is lost"
-        # What was skipped is let go of at once, but for attempts under way.
+        # Skipped messages are dropped immediately, unless they are in flight.
         skipped = {p for p in self.in_flight if p in plan.backlog.passed}
         assert not (held - skipped) & (done | self.settled), "nothing is in two places"
 
     def teardown(self):
-        """Whatever came before: of a consumer that answers, everything ends."""
+        """Check that every message is eventually settled once the consumer accepts everything."""
         if not hasattr(self, "plan"):
             return
         for position in list(self.in_flight):

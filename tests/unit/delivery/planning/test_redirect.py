@@ -1,4 +1,4 @@
-"""Redirects: which mean that the request was done, and what is said of the others."""
+"""Redirect classification: which redirects count as delivered, and the reason for the rest."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ API = parse_destination("http://10.0.0.5:8080/app", None)
 
 
 def message(target=b"/order?n=1", scheme=b"https", **fields):
-    """A producer's request to https://shop.example."""
+    """Return a producer's request to https://shop.example."""
     headers = {"Host": "shop.example", "Content_Type": FORM, **fields}
     pairs = tuple((k.replace("_", "-").encode(), v.encode()) for k, v in headers.items())
     return Message(b"POST", target, pairs, b"", 1, b"192.0.2.1", scheme)
@@ -36,14 +36,15 @@ def read(location, status=303, asked=None, destination=API):
         (b"thanks?order=17#top", "http://10.0.0.5:8080/app/thanks"),
         (b"../x/./y", "http://10.0.0.5:8080/x/y"),
         (b"?sent=1", "http://10.0.0.5:8080/app/order"),
-        (b"/app/order?n=1", "http://10.0.0.5:8080/app/order"),  # its own path
+        (b"/app/order?n=1", "http://10.0.0.5:8080/app/order"),  # the request's own path
         (b"http://10.0.0.5:8080/thanks", "http://10.0.0.5:8080/thanks"),
         (b"http://10.0.0.5/", "http://10.0.0.5/"),
-        (b"http://10.0.0.5:3000/", "http://10.0.0.5:3000/"),  # whatever its port
+        (b"http://10.0.0.5:3000/", "http://10.0.0.5:3000/"),  # any port
         (b"https://10.0.0.5:443", "https://10.0.0.5/"),
         (b"//10.0.0.5/thanks", "http://10.0.0.5/thanks"),
         (b"https://shop.example/thanks", "https://shop.example/thanks"),
-        (b"https://shop.example/order", "https://shop.example/order"),  # its own, as asked for
+        # the producer's original URL
+        (b"https://shop.example/order", "https://shop.example/order"),
         (b"HTTP://Shop.Example.:80/thanks", "http://shop.example./thanks"),
         (b"https://me:secret@shop.example/thanks", "https://shop.example/thanks"),
         ("/danke-schön".encode(), "http://10.0.0.5:8080/danke-sch%C3%B6n"),
@@ -55,7 +56,7 @@ def read(location, status=303, asked=None, destination=API):
 )  # fmt: skip
 @pytest.mark.parametrize("status", [302, 303])
 def test_a_page_of_its_own_means_done(location, leads_to, status):
-    """Post/Redirect/Get, however the application writes its own address."""
+    """Post/Redirect/Get, however the application spells its own address."""
     assert read(location, status) == (leads_to, "")
 
 
@@ -83,7 +84,6 @@ def test_a_page_of_its_own_means_done(location, leads_to, status):
     ],
 )
 def test_what_leads_elsewhere_is_not_done(location, leads_to, why_not):
-    """Nothing was done, or nobody knows; people are told where it leads."""
     found = read(location, 302)
     assert found.leads_to == leads_to
     assert why_not in found.why_not
@@ -91,7 +91,7 @@ def test_what_leads_elsewhere_is_not_done(location, leads_to, why_not):
 
 @pytest.mark.parametrize("status", [300, 301, 305, 307, 308])
 def test_other_redirects_mean_ask_there(status):
-    """A permanent one says that the address is wrong, and 307 and 308 that the request is to go there."""
+    """301 means that the URL is wrong; 307 and 308 ask for the request to be sent elsewhere."""
     found = read(b"/thanks", status)
     assert found.leads_to == "http://10.0.0.5:8080/thanks"
     assert "302 or 303" in found.why_not
@@ -108,7 +108,6 @@ def test_other_redirects_mean_ask_there(status):
     ],
 )  # fmt: skip
 def test_login_pages(place):
-    """Who is sent there has done nothing yet."""
     assert "login" in read(place).why_not
 
 
@@ -122,7 +121,7 @@ def test_login_pages(place):
     ],
 )  # fmt: skip
 def test_pages_that_only_sound_like_login_pages(place):
-    """An order that led to such a page is not made twice."""
+    """A false positive would submit the order twice."""
     assert read(place).why_not == ""
 
 
@@ -134,7 +133,7 @@ def test_pages_that_only_sound_like_login_pages(place):
     ],
 )  # fmt: skip
 def test_pages_that_tell_of_an_error(place):
-    """A proxy sends everybody there while the application is away: who counts that as done loses messages."""
+    """Proxies redirect there during an outage; counting that as delivered loses messages."""
     assert "error" in read(place).why_not
 
 
@@ -153,7 +152,7 @@ def test_pages_that_tell_of_none(place):
     ],
 )  # fmt: skip
 def test_only_a_form_is_answered_with_a_page(kind, is_done):
-    """A program that posts JSON is sent to no page: that is a proxy's doing, or a wrong address."""
+    """A redirect of a JSON request comes from a proxy or a wrong URL."""
     assert (read(b"/thanks", asked=message(Content_Type=kind)).why_not == "") == is_done
 
 
@@ -172,13 +171,12 @@ def test_the_words_stand_in_the_docs(words):
     ],
 )
 def test_the_host_that_a_proxy_saw(fields):
-    """Before crowd a balancer may have written its own Host."""
+    """A load balancer in front of crowd may have rewritten Host."""
     asked = message(Host="crowd.internal", **fields)
     assert read(b"https://shop.example/thanks", asked=asked).why_not == ""
 
 
 def test_https_was_asked_for():
-    """Only a request that came over http can be sent to https."""
     place = b"https://shop.example/order"
     assert read(place, asked=message(scheme=b"http")).why_not
     assert not read(place, asked=message(scheme=b"http", X_Forwarded_Proto="https")).why_not
@@ -200,7 +198,6 @@ def test_a_batch_is_no_form():
     st.sampled_from([302, 307]),
 )
 def test_any_location_is_read(locations, host, status):
-    """Whatever stands there: a line that can stand in a log, and nothing is raised."""
     asked = Message(b"POST", b"/x", ((b"Host", host),), b"", 1, b"", b"http")
     leads_to, _ = read_redirect(status, locations, API, b"/x", asked)
     assert len(leads_to) <= LEADS_TO_MAX

@@ -1,4 +1,4 @@
-"""A desk at which messages are handed to a table of PostgreSQL, for the tests of its courier."""
+"""Test harness for the PostgreSQL sender."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _NOTE_COMMITS = (
 
 
 class Desk:
-    """A consumer whose messages go to table `leads`, and attempts at it."""
+    """Builds senders for the table `leads` and runs delivery attempts against it."""
 
     def __init__(self, reactor, server):
         self.reactor, self.server = reactor, server
@@ -34,17 +34,17 @@ class Desk:
         self.couriers = []
 
     def make(self, body="bytea"):
-        """Make the table anew."""
+        """Drop and recreate the table."""
         self.server.query("DROP TABLE IF EXISTS leads")
         self.server.query(MAKE.format("leads", body))
 
     def note_commits(self):
-        """Have the server write down for each row whether its commit waits for the disk."""
+        """Install a trigger that records `synchronous_commit` for each inserted row."""
         for statement in _NOTE_COMMITS:
             self.server.query(statement)
 
     def commits(self):
-        """Return what `note_commits` had written down, each once."""
+        """Return the distinct values recorded by `note_commits`."""
         return {how for (how,) in self.server.query("SELECT how FROM commits")}
 
     def courier(self, more="", *, host="127.0.0.1", database="postgres", table="leads"):

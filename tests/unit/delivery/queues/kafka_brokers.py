@@ -1,4 +1,4 @@
-"""Brokers that err when they are told to: librdkafka's own mock cluster, and a door of TLS and passwords before it."""
+"""Kafka test doubles: librdkafka's mock cluster, and a TLS and SASL proxy in front of it."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ import threading
 from confluent_kafka import cimpl
 
 PRODUCE, HANDSHAKE, VERSIONS, AUTHENTICATE = 0, 17, 18, 36
-"""Requests of Kafka's protocol, by their numbers."""
+"""Kafka protocol API keys."""
 
 
 class Brokers:
-    """A mock cluster, on loopback, which ends with `close`."""
+    """A mock cluster on loopback. Call `close` to stop it."""
 
     def __init__(self, size=1):
         library = self._library = ctypes.CDLL(cimpl.__file__)
@@ -36,7 +36,7 @@ class Brokers:
         self._library.rd_kafka_mock_topic_create(self._cluster, topic.encode(), partitions, 1)
 
     def refuse(self, *errors):
-        """Answer the next requests to write with these errors, by librdkafka's numbers."""
+        """Fail the next produce requests with these librdkafka error codes."""
         numbers = (ctypes.c_int * len(errors))(*errors)
         count = ctypes.c_size_t(len(errors))
         self._library.rd_kafka_mock_push_request_errors_array(
@@ -44,11 +44,11 @@ class Brokers:
         )
 
     def advertise(self, port):
-        """Have clients that ask the one broker for its address go there."""
+        """Advertise `port` as the address of broker 1."""
         self._library.rd_kafka_mock_broker_set_host_port(self._cluster, 1, b"127.0.0.1", port)
 
     def delay(self, milliseconds):
-        """Have the one broker take so long for each answer."""
+        """Delay each response of broker 1."""
         self._library.rd_kafka_mock_broker_set_rtt(self._cluster, 1, milliseconds)
 
     def set_down(self, number):
@@ -63,9 +63,10 @@ class Brokers:
 
 
 class Door(socketserver.ThreadingTCPServer):
-    """Lets those through to a broker who know the password, if one is set (SASL PLAIN, RFC 4616, and SCRAM, RFC 5802).
+    """A proxy for one broker, with optional authentication and TLS.
 
-    With a `context` it speaks TLS.
+    With `login`, it requires SASL PLAIN (RFC 4616) or SCRAM (RFC 5802). With `context`, it uses
+    TLS.
     """
 
     daemon_threads = True
@@ -78,7 +79,7 @@ class Door(socketserver.ThreadingTCPServer):
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def handle_error(self, *_):
-        """Say nothing of who went away."""
+        """Ignore errors from clients that disconnect."""
 
 
 class _Passage(socketserver.BaseRequestHandler):
@@ -91,7 +92,7 @@ class _Passage(socketserver.BaseRequestHandler):
             while frame := _frame(client):
                 kind, version, number = struct.unpack(">hhi", frame[:8])
                 if kind == HANDSHAKE:
-                    name = frame[frame.rindex(b"\0") + 2 :]  # after its length, which is below 256
+                    name = frame[frame.rindex(b"\0") + 2 :]  # skip the length, which is below 256
                     scram = Scram(name, *door.login) if name.startswith(b"SCRAM") else None
                     answer = struct.pack(">ihih", number, 0, 1, len(name)) + name
                     client.sendall(_framed(answer))
@@ -107,11 +108,12 @@ class _Passage(socketserver.BaseRequestHandler):
                     error = 0 if may_pass else 58
                     client.sendall(_framed(struct.pack(">ihhiq", number, error, -1, 0, 0)))
                 elif kind == VERSIONS and version:
-                    client.sendall(_framed(struct.pack(">ihi", number, 35, 0)))  # ask in version 0
+                    # make the client retry with version 0
+                    client.sendall(_framed(struct.pack(">ihi", number, 35, 0)))
                 elif may_pass or kind == VERSIONS:
                     broker.sendall(_framed(frame))
                     answer = _frame(broker)
-                    if kind == VERSIONS:  # the mock cluster knows of no logins
+                    if kind == VERSIONS:  # the mock cluster does not advertise SASL
                         count = struct.unpack(">i", answer[6:10])[0] + 2
                         more = struct.pack(">hhhhhh", HANDSHAKE, 0, 1, AUTHENTICATE, 0, 1)
                         answer = answer[:6] + struct.pack(">i", count) + answer[10:] + more
@@ -121,7 +123,7 @@ class _Passage(socketserver.BaseRequestHandler):
 
 
 class Scram:
-    """The server's side of one login, of two messages each way."""
+    """The server side of one SCRAM exchange: two messages each way."""
 
     def __init__(self, mechanism, user, password):
         self.hash = mechanism.decode().removeprefix("SCRAM-").replace("-", "").lower()
@@ -132,7 +134,7 @@ class Scram:
         return hmac.digest(key, text, self.hash)
 
     def answer(self, frame):
-        """Return what is said to a request, None if the login is refused."""
+        """Return the response to a request, or None if authentication fails."""
         if self.first is None:
             client = frame[frame.index(b"n,,") + 3 :]
             if not client.startswith(b"n=%b,r=" % self.user):

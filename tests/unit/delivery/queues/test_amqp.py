@@ -1,4 +1,4 @@
-"""The courier to RabbitMQ, at a broker in memory that says what a test has it say."""
+"""The RabbitMQ sender, against a scripted in-memory broker."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Transport(StringTransport):
 
 
 class Broker:
-    """The other end of the connection that a courier asked for last."""
+    """The broker's end of the sender's most recent connection."""
 
     def __init__(self, reactor):
         self.transport = Transport()
@@ -45,7 +45,7 @@ class Broker:
         self.login = None
 
     def read(self):
-        """Return the methods, and the bodies, that came since."""
+        """Return the methods, properties and bodies received since the last call."""
         data, found = self.transport.value(), []
         self.transport.clear()
         while data:
@@ -61,7 +61,7 @@ class Broker:
         self.protocol.dataReceived(frame.Method(channel, method).marshal())
 
     def welcome(self):
-        """Take the login."""
+        """Accept the client's login."""
         self.read()
         properties = {"capabilities": CAPABILITIES}
         self.say(spec.Connection.Start(server_properties=properties), 0)
@@ -70,14 +70,14 @@ class Broker:
         self.say(spec.Connection.Tune(2047, 131072, 60), 0)
 
     def open(self):
-        """Take the login, and open the channel."""
+        """Accept the login and open the channel."""
         self.welcome()
         self.say(spec.Connection.OpenOk(), 0)
         self.say(spec.Channel.OpenOk())
         return self
 
     def published(self):
-        """Return what was written since of messages: their bodies."""
+        """Return the message bodies published since the last read."""
         return [one for one in self.read() if isinstance(one, bytes)]
 
     @property
@@ -86,7 +86,7 @@ class Broker:
 
 
 class Trial:
-    """A courier, whether its node leads, and what became of its attempts."""
+    """A sender with a fake reactor and a switchable leadership flag."""
 
     def __init__(self, **more):
         self.reactor = MemoryReactorClock()
@@ -220,7 +220,7 @@ def test_nothing_is_written_by_a_node_that_ceased_to_lead_while_it_connected():
 def test_a_broker_that_hangs_is_left_in_time():
     trial = Trial()
     answers = trial.attempt()
-    trial.broker()  # which says nothing
+    trial.broker()  # never responds
     trial.reactor.advance(5)
     assert kinds(answers) == ["connect"]
     answers = trial.attempt()
@@ -310,7 +310,7 @@ def test_a_login_is_read_again_for_each_connection(tmp_path):
 
 
 def test_a_connection_is_used_for_a_minute_as_its_name_may_lead_elsewhere_by_then():
-    """And ends once what is under way there has its answer."""
+    """The host name may resolve differently by then. The old connection drains first."""
     trial = Trial()
     trial.attempt(b"1")
     old = trial.broker().open()
@@ -375,7 +375,7 @@ def test_what_is_too_long_or_no_text_for_a_property_has_room_all_the_same():
 
 
 def test_a_node_without_the_client_says_what_to_install(monkeypatch, tmp_path, capsys):
-    monkeypatch.setitem(sys.modules, "pika", None)  # as if there were none
+    monkeypatch.setitem(sys.modules, "pika", None)  # simulate a missing package
     lack = "found no pika for RabbitMQ; pip install 'crowd-door[amqp]'"
     with pytest.raises(ValueError, match=re.escape(lack)):
         Trial()

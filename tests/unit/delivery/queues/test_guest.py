@@ -1,4 +1,4 @@
-"""An asyncio loop within the reactor: its sockets, timers and threads have their turns."""
+"""The asyncio bridge: sockets, timers and threads of an asyncio loop inside the reactor."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from crowd.delivery.queues.guest import guest_of, run
 
 
 def outcome(reactor, coroutine, seconds=5):
-    """Run a coroutine in the reactor's guest; return its result, or raise its error."""
+    """Run a coroutine on the bridge; return its result or raise its exception."""
     found = []
     deferred = run(guest_of(reactor), coroutine)
     deferred.addBoth(found.append)
@@ -37,7 +37,7 @@ def test_sockets_timers_and_name_lookups_work(reactor):
 
         server = await asyncio.start_server(echo, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
-        reader, writer = await asyncio.open_connection("localhost", port)  # by a thread's lookup
+        reader, writer = await asyncio.open_connection("localhost", port)  # resolved in a thread
         writer.write(b"hello\n")
         line = await reader.readline()
         writer.close()
@@ -90,7 +90,7 @@ def test_cancelling_the_deferred_cancels_the_work(reactor):
 
 def test_a_guest_says_what_it_takes_of_the_reactors_time(reactor):
     async def work():
-        time.sleep(0.05)  # noqa: ASYNC251  as a large batch would
+        time.sleep(0.05)  # noqa: ASYNC251  simulates a large batch
 
     told = []
     guest_of(reactor).spent = told.append

@@ -1,4 +1,4 @@
-"""Attempts at Kafka's brokers: what each thing that can go wrong comes to."""
+"""The Kafka sender against a mock cluster: record encoding and failure classification."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def brokers():
 
 @pytest.fixture
 def courier(reactor, brokers):
-    """Return what makes couriers to the brokers, or to an address; they end with the test."""
+    """Return a factory of senders, which are aborted when the test ends."""
     made = []
 
     def make(address=None, *, options=(), may_send=lambda: True, scheme="kafka", **fields):
@@ -74,7 +74,7 @@ def until(reactor, condition, seconds=15):
 
 
 def attempt(reactor, courier, *bodies):
-    """Return what one attempt comes to, for each of `bodies` if there are any."""
+    """Run one attempt and return its result, or a list of results if `bodies` are given."""
     found = []
     if bodies:
         items = [
@@ -89,7 +89,7 @@ def attempt(reactor, courier, *bodies):
 
 
 def records(address, count, seconds=15):
-    """Return what is in the topic: so much, or what there is by then."""
+    """Read up to `count` records from the topic, waiting at most `seconds`."""
     consumer = Consumer({"bootstrap.servers": address, "group.id": "tests"})
     consumer.assign([TopicPartition("leads", part, OFFSET_BEGINNING) for part in range(3)])
     try:
@@ -125,7 +125,7 @@ def test_what_an_operator_has_delivered_again_says_so():
 
 
 def test_an_empty_body_is_an_empty_value_and_no_tombstone(reactor, brokers, courier):
-    """In a compacted topic a record without a value deletes all of its key."""
+    """In a compacted topic, a record without a value deletes its key."""
     assert attempt(reactor, courier(order="all"), b"") == [CONFIRMED]
     (record,) = records(brokers.address, 1)
     assert (record.value(), record.key()) == (b"", b"all")
@@ -146,14 +146,14 @@ def test_what_a_broker_says_no_with_decides_what_follows(reactor, brokers, couri
     answer = attempt(reactor, sent)
     assert answer.kind is kind
     assert answer.words.startswith("topic leads: ")
-    assert attempt(reactor, sent) is CONFIRMED  # the client has not kept it in mind
+    assert attempt(reactor, sent) is CONFIRMED  # the error is not sticky
 
 
 @pytest.mark.parametrize("error", [KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.INVALID_RECORD])
 def test_one_record_that_is_refused_takes_no_other_with_it(reactor, brokers, courier, error):
-    """A broker refuses all that came together; then each of them is sent alone."""
+    """The broker rejects the whole batch, and each record is then resent alone."""
     sent = courier()
-    assert attempt(reactor, sent) is CONFIRMED  # so that what follows is written at once
+    assert attempt(reactor, sent) is CONFIRMED  # connect first, so the next records share a batch
     brokers.refuse(error)
     bodies = [b"%d" % number for number in range(20)]
     assert attempt(reactor, sent, *bodies) == [CONFIRMED] * 20
@@ -192,7 +192,7 @@ def test_who_is_not_there_is_told_soon_and_tried_anew(reactor, brokers, courier)
 
 def test_one_of_several_addresses_is_enough(reactor, brokers, courier):
     with socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))  # and does not listen
+        nobody.bind(("127.0.0.1", 0))  # bound but not listening
         gone = f"127.0.0.1:{nobody.getsockname()[1]}"
         assert attempt(reactor, courier(f"{gone},{brokers.address}")) is CONFIRMED
 
@@ -231,14 +231,14 @@ def test_without_the_client_the_consumer_is_held_and_check_says_what_to_install(
     file = next(tmp_path.rglob("*.toml"))
     table = '\n[[consumer]]\nname = "k"\nurl = "kafka://k1"\nkafka = { topic = "leads" }\n'
     file.write_text(file.read_text() + table)
-    monkeypatch.setitem(sys.modules, "confluent_kafka", None)  # as if it were not installed
+    monkeypatch.setitem(sys.modules, "confluent_kafka", None)  # simulate a missing package
     words = "found no confluent_kafka for Kafka; pip install 'crowd-door[kafka]'"
     assert main(["check", str(file)]) == 0
     assert f"consumer k: {words}" in capfd.readouterr().err
     definition = read_consumer(
         {"name": "k", "url": "kafka://k1", "kafka": {"topic": "a"}}, "t", None
     )
-    with pytest.raises(ValueError, match=re.escape(words)):  # with which a lane stands
+    with pytest.raises(ValueError, match=re.escape(words)):  # this error halts the pipeline
         courier_to(reactor, definition, lambda: True, lambda _: None)
 
 
@@ -251,7 +251,7 @@ def test_aborting_ends_what_is_under_way(reactor, brokers, courier):
 
 @pytest.fixture
 def door(brokers):
-    """Return what puts a door before the broker, with TLS, a password or both."""
+    """Return a factory of TLS and SASL proxies in front of the broker."""
     made = []
 
     def make(**how):
@@ -266,7 +266,6 @@ def door(brokers):
 
 
 def test_a_password_that_is_refused_and_one_that_changes(reactor, courier, door, tmp_path):
-    """A new one is used with the next look at its file, without a restart."""
     secret = tmp_path / "password"
     secret.write_text("wrong\n")
     options = [("auth.user", '"alice"'), ("auth.password", f'"file:{secret}"')]
@@ -276,7 +275,7 @@ def test_a_password_that_is_refused_and_one_that_changes(reactor, courier, door,
     assert "authentication" in answer.words.lower()
     assert "wrong" not in answer.words
     secret.write_text("right\n")
-    sent._login._keyring._read_at_s = 0.0  # a minute later
+    sent._login._keyring._read_at_s = 0.0  # as if a minute had passed
     assert attempt(reactor, sent) is CONFIRMED
     secret.unlink()
     sent._login._keyring._read_at_s = 0.0
@@ -298,7 +297,7 @@ def test_a_login_by_scram_needs_the_right_password(reactor, courier, door, monke
 
 
 def test_a_client_is_used_for_a_while_only(reactor, brokers, courier, door, monkeypatch):
-    """Else it would know neither another certificate nor where a name leads now, as long as one broker answers it."""
+    """Otherwise it would miss new certificates and DNS changes while any broker responds."""
     monkeypatch.setattr("crowd.delivery.queues.kafka.AGE_S", 0.0)
     before = brokers.address
     sent = courier(door())
@@ -333,7 +332,7 @@ def test_who_ends_connections_without_a_word_may_want_more_or_less(
 
 
 def test_tls_with_the_right_authority_and_with_another(reactor, courier, door, tmp_path):
-    """Passwords go through it, too."""
+    """SASL authentication runs over the TLS connection."""
     authority, other = make_authority("inside"), make_authority("elsewhere")
     (tmp_path / "ca.pem").write_bytes(authority[0])
     (tmp_path / "other.pem").write_bytes(other[0])
@@ -360,7 +359,6 @@ def test_tls_with_the_right_authority_and_with_another(reactor, courier, door, t
 
 
 def test_one_of_three_brokers_that_is_away_holds_up_only_what_it_leads(reactor, courier):
-    """And for no longer than it is away: crowd hears of no failure."""
     brokers = Brokers(3)
     try:
         brokers.make("leads")

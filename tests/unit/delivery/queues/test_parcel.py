@@ -1,4 +1,4 @@
-"""What a queue or a table gets of a message."""
+"""Encoding a message as a record for a queue or a table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The courier to PostgreSQL through PgBouncer, which gives each transaction another of the server's connections."""
+"""The PostgreSQL sender through PgBouncer, which may switch server connections per transaction."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ def server(tmp_path_factory):
 
 @pytest.fixture
 def pooled(reactor, server, tmp_path, monkeypatch):
-    """Return a function that starts a pooler with these settings, and a desk before it."""
+    """Return a function that starts a pooler with given settings and returns a `Desk` for it."""
     monkeypatch.setenv("CROWD_TEST_POOLED", LOGIN[1])
-    reactor.getThreadPool().start()  # for names
+    reactor.getThreadPool().start()  # for name resolution
     desks = []
 
     def start(**settings):
@@ -53,7 +53,7 @@ def pooled(reactor, server, tmp_path, monkeypatch):
 
 
 def confirmed(desk, courier, count, first=1):
-    """Attempt so many messages at once, all of which have to be confirmed, and there."""
+    """Send `count` messages concurrently; assert that all are confirmed and stored."""
     under_way = [courier.attempt(*item) for item in desk.items(*[BODY] * count, first=first)]
     answers = {desk.wait(each) for each in under_way}
     assert answers == {CONFIRMED}
@@ -73,7 +73,7 @@ def test_messages_arrive_whatever_the_pooler_lends_connections_for(pooled, mode)
 
 
 def test_a_message_gets_to_no_table_of_another_process(pooled, monkeypatch):
-    """What one process prepared stays with the server's connections, under the names that the next one uses."""
+    """Prepared statements outlive a process, and the next process reuses their names."""
     desk = pooled(pool_mode="transaction")
     desk.server.query("DROP TABLE IF EXISTS orders")
     desk.server.query("CREATE TABLE orders (LIKE leads INCLUDING ALL)")
@@ -99,14 +99,14 @@ def test_a_login_or_a_database_that_the_pooler_refuses_holds_the_consumer(pooled
 
 
 def test_no_message_dies_while_the_pooler_lacks_its_server(pooled):
-    """Nothing reaches the server then, whether the pooler says so or has its clients wait."""
+    """Nothing reaches the server, whether the pooler returns an error or makes clients wait."""
     desk = pooled(pool_mode="transaction", query_wait_timeout=1, server_login_retry=0.2)
     server = desk.server.server
     courier = desk.courier(AUTH)
     assert desk.attempt(courier) is CONFIRMED
     server.interrupt()
     try:
-        desk.attempt(courier, first=2)  # perhaps on a connection that just ends
+        desk.attempt(courier, first=2)  # may use a connection that is closing
         answers = [desk.attempt(courier, first=number) for number in (2, 3)]
         assert {answer.kind for answer in answers} == {FailureKind.CONNECT}, answers
         desk.server.configure(query_wait_timeout=60)
@@ -122,7 +122,7 @@ def test_a_pooler_that_is_restarted_goes_on(pooled):
     courier = desk.courier(AUTH)
     confirmed(desk, courier, 10)
     desk.server.interrupt()
-    desk.attempt(courier, first=11)  # on a connection that has ended
+    desk.attempt(courier, first=11)  # uses a closed connection
     assert desk.attempt(courier, first=11) == Failed(FailureKind.CONNECT, "Connection refused")
     desk.server.start()
     confirmed(desk, courier, 10, first=11)

@@ -1,4 +1,4 @@
-"""What attempts at a table of PostgreSQL come to, at a real server."""
+"""The PostgreSQL sender against a real server."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def server(tmp_path_factory):
 @pytest.fixture
 def desk(reactor, server):
     made = Desk(reactor, server)
-    reactor.getThreadPool().start()  # for names
+    reactor.getThreadPool().start()  # for name resolution
     yield made
     for courier in made.couriers:
         courier.abort()
@@ -48,7 +48,7 @@ def desk(reactor, server):
     reactor.getThreadPool().stop()
 
 
-# --- What is there --------------------------------------------------------------------------------
+# --- Stored rows ---
 
 
 @pytest.mark.parametrize("kind", ["bytea", "text", "varchar(99)", "json", "jsonb"])
@@ -98,7 +98,7 @@ def test_a_second_copy_is_dropped_and_so_is_a_replay(desk):
 
 
 def test_what_a_standby_may_lack_is_not_confirmed(desk):
-    """The first attempt is cut off while its commit waits for the standby, and the row is there then."""
+    """The first attempt times out waiting for the standby, but leaves its row on the primary."""
     desk.make()
     courier = desk.courier('timeout = "500 ms"')
     try:
@@ -125,7 +125,7 @@ def test_commits_are_on_disk_also_where_the_server_would_not_wait_for_it(desk):
     assert desk.commits() == {"on"}
 
 
-# --- What an attempt comes to ---------------------------------------------------------------------
+# --- Failure classification ---
 
 
 @pytest.mark.parametrize(
@@ -216,7 +216,7 @@ def test_what_a_column_refused_it_takes_as_soon_as_its_type_is_right(desk):
 
 
 def test_a_connection_is_used_for_a_while_only(desk, monkeypatch):
-    """Else a column that was jsonb would have bodies without their spaces for good."""
+    """Otherwise a column that used to be jsonb would keep losing the bodies' whitespace."""
     monkeypatch.setattr(postgresql, "AGE_S", 0.5)
     desk.make("jsonb")
     courier = desk.courier()
@@ -276,12 +276,12 @@ def test_what_other_states_mean(state, kind):
     assert postgresql.failed(error) == Failed(kind, f"words ({state})")
 
 
-# --- Who it is, and where ---------------------------------------------------------------------------
+# --- Authentication, TLS and egress ---
 
 
 @pytest.fixture
 def guarded(desk, tmp_path):
-    """Return the file of a password that the server asks user ``asked`` for."""
+    """Require a password for user ``asked``; return the file that contains it."""
     desk.make()
     rules = Path(desk.server.data) / "pg_hba.conf"
     before = rules.read_text()
@@ -317,7 +317,6 @@ def test_a_login_is_refused_until_its_secret_is_right(desk, guarded, monkeypatch
 
 
 def test_nothing_is_read_that_the_client_would_look_for(desk, guarded, monkeypatch):
-    """Neither what stands in PG... variables nor a password file of the user's."""
     home = guarded.parent
     (home / ".pgpass").write_text("*:*:*:*:old\n")
     (home / ".pgpass").chmod(0o600)
@@ -342,7 +341,7 @@ def test_an_address_that_may_not_be_reached_is_not(desk):
 
 @pytest.fixture
 def secured(desk, tmp_path):
-    """Have the server speak TLS, as localhost; return the file of its authority."""
+    """Enable TLS on the server for localhost; return the CA file."""
     desk.make()
     authority = make_authority("inside")
     (tmp_path / "ca.pem").write_bytes(authority[0])
@@ -444,7 +443,7 @@ def test_a_server_that_hangs_is_given_up_in_time_and_leaves_nothing_behind(desk)
     for process in processes:
         os.kill(process, signal.SIGSTOP)
     try:
-        # On the connection that is there, and on a new one.
+        # First on the existing connection, then on a new one.
         for number, kind in ((2, FailureKind.TIMEOUT), (3, FailureKind.CONNECT)):
             began_s = time.monotonic()
             answer = desk.attempt(courier, first=number)
@@ -470,7 +469,7 @@ def test_connections_are_few_and_end_when_nothing_needs_them(desk, monkeypatch):
 
 
 def test_a_locked_table_gathers_no_connections(desk):
-    """The server would go on waiting for whoever has left, and soon have no connection for others."""
+    """The server would keep waiting for departed clients and run out of connections."""
     desk.make()
     courier = desk.courier('timeout = "500 ms"')
     lock = "DO $$ BEGIN LOCK TABLE leads; PERFORM pg_sleep(5); END $$"

@@ -1,4 +1,4 @@
-"""The courier to RabbitMQ, at a real one."""
+"""The RabbitMQ sender against a real broker."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.integration.destinations.rabbitmq import RabbitMQ
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    """A broker that does TLS, too, on the port behind."""
+    """Start a broker that also serves TLS on the next lower port."""
     if lack := RabbitMQ.lack():
         pytest.skip(lack)
     directory = tmp_path_factory.mktemp("rabbitmq")
@@ -41,7 +41,7 @@ def server(tmp_path_factory):
 
 
 class Trial:
-    """Attempts at the server, each by a courier of its own, unless one is named."""
+    """Runs attempts against the broker, each with a new sender unless one is passed."""
 
     def __init__(self, reactor, server):
         self.reactor, self.server = reactor, server
@@ -130,7 +130,7 @@ def test_a_full_queue_is_busy(trial, server):
     with server.channel() as channel:
         channel.queue_declare("full", durable=True, arguments=full)
     answers = []
-    for _ in range(20):  # a quorum queue notices a little late that it is full
+    for _ in range(20):  # a quorum queue enforces its limit with a delay
         answers.append(told(trial.answer('amqp.queue = "full"')))
         if answers[-1] != "ok":
             break

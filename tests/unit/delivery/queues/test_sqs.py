@@ -1,4 +1,4 @@
-"""What Amazon SQS gets, and what its answers mean."""
+"""The Amazon SQS sender: signing, request encoding and response classification."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.unit.delivery.test_courier_forms import Consumer
 
 ID = "0123abcd-0000000000000009"
 FIELDS = {"Host": "example.amazonaws.com"}
-SECRET = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY"  # AWS's own example
+SECRET = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY"  # from AWS's documentation
 AT_S = 1_440_938_160  # 2015-08-30T12:36:00Z
 
 
@@ -47,7 +47,7 @@ def secret(monkeypatch):
 
 
 def test_a_signature_is_that_of_awss_test_suite():
-    """Its case post-vanilla."""
+    """The test case is post-vanilla."""
     key = AccessKey(consumer_of(), None, Clock().seconds)
     signed = key.sign("us-east-1", "service", AT_S, "/", FIELDS, b"")
     assert signed["Authorization"] == (
@@ -182,7 +182,7 @@ def test_requests_hold_ten_messages_and_a_mebibyte():
     assert sizes(1, BYTES_MAX + 1, 1) == [[1], [BYTES_MAX + 1], [1]]
 
 
-# --- Answers --------------------------------------------------------------------------------------
+# --- Responses ---
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_a_failure_says_what_sqs_says_but_not_what_was_signed():
 
 @pytest.fixture
 def sqs(reactor):
-    """Return a service that keeps requests and answers as `answers` says."""
+    """Return a fake SQS that records requests and responds with `answers(body)`."""
     factory = Factory.forProtocol(Consumer)
     factory.noisy, factory.read = False, []
     factory.answers = lambda body: (200, taken(body))
@@ -236,7 +236,7 @@ def ids(body):
 
 
 def taken(body, *refused):
-    """Answer as SQS does where it takes all but those that are `refused`."""
+    """Return an SQS response that accepts every entry except those in `refused`."""
     failed = [
         {"Id": str(n), "SenderFault": True, "Code": code, "Message": "no"} for n, code in refused
     ]
@@ -254,7 +254,7 @@ def error(code):
 
 
 def send(reactor, sqs, *bodies, more="", may_send=lambda: True):
-    """Send messages in one attempt; return their answers."""
+    """Send messages in one attempt; return their results."""
     definition = consumer_of(f'timeout = "1 s"\nsqs.endpoint = "{sqs.url}"\n{more}')
     courier = courier_to(reactor, definition, may_send, lambda _: None)
     items = [
@@ -297,7 +297,7 @@ def test_many_messages_go_in_tens_and_each_has_its_own_answer(reactor, sqs):
 
 
 def test_what_is_refused_together_is_sent_alone(reactor, sqs):
-    """A queue may have a smaller limit than SQS, which a request as a whole has to keep."""
+    """A queue can have a lower size limit than SQS, which applies to the whole request."""
 
     def answers(body):
         return (

@@ -1,4 +1,4 @@
-"""HTTP is tested with what crowd does with it: a front door, and couriers."""
+"""Fixtures for the HTTP tests, which run against crowd's producer server and senders."""
 
 from tests.unit.delivery.conftest import reactor  # noqa: F401
 from tests.unit.producers.conftest import door, make_door, post  # noqa: F401

@@ -1,4 +1,4 @@
-"""An upstream in memory: connections that a test opens, answers and loses by hand."""
+"""In-memory upstream whose connections a test opens, responds on and closes manually."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from twisted.python.failure import Failure
 
 
 class UpstreamSide:
-    """One connection, seen from the upstream's side. `paused`: nothing that it says is read."""
+    """Upstream's side of one connection; `paused` means the client is not reading."""
 
     def __init__(self):
         self.protocol = None
@@ -26,7 +26,7 @@ class UpstreamSide:
     def abortConnection(self):  # noqa: N802
         self.aborted = True
 
-    loseConnection = abortConnection  # noqa: N815  for these tests an end is an end
+    loseConnection = abortConnection  # noqa: N815  the tests treat both alike
 
     def pauseProducing(self):  # noqa: N802
         self.paused = True
@@ -35,12 +35,12 @@ class UpstreamSide:
         self.paused = False
 
     def says(self, data):
-        """Have data arrive, as TCP would: not while nobody reads."""
+        """Deliver `data` to the client, which must not be paused."""
         assert not self.paused, "nobody reads"
         self.protocol.dataReceived(data)
 
     def taken(self):
-        """Return the requests that came since the last call."""
+        """Return the request bytes received since the last call."""
         written, self.written = self.written, b""
         return written
 
@@ -50,7 +50,7 @@ class UpstreamSide:
 
 
 class Endpoint:
-    """Connects when the test says."""
+    """Endpoint whose connection attempts the test completes manually."""
 
     authority = "api.example:8080"
 
@@ -67,7 +67,7 @@ class Endpoint:
         return connecting
 
     def succeed(self):
-        """Open the connection that was asked for first."""
+        """Complete the oldest pending connection attempt."""
         factory, connecting = self.asked.pop(0)
         side = UpstreamSide()
         side.protocol = factory.buildProtocol(None)

@@ -1,4 +1,4 @@
-"""Connections to a consumer, on in-memory transports and a clock that tests advance."""
+"""HTTP connection pool for deliveries, on in-memory transports and a fake clock."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Transport:
     def abortConnection(self):  # noqa: N802
         self.aborted = True
 
-    loseConnection = abortConnection  # noqa: N815  for these tests an end is an end
+    loseConnection = abortConnection  # noqa: N815  the tests treat both alike
 
     def answer(self, data):
         self.protocol.dataReceived(data)
@@ -50,7 +50,7 @@ class Transport:
 
 
 class Eager(Transport):
-    """A connection that can be written to at once; it takes as many bytes then as the test says."""
+    """Transport that supports direct writes and accepts at most `takes` bytes of each."""
 
     def __init__(self, takes):
         super().__init__()
@@ -69,7 +69,7 @@ class Eager(Transport):
 
 
 class Endpoint:
-    """Connects when the test says."""
+    """Endpoint whose connection attempts the test completes manually."""
 
     def __init__(self, make=Transport):
         self.make = make
@@ -100,7 +100,7 @@ class Endpoint:
 
 
 class Rig:
-    """A pool over an endpoint in memory."""
+    """A pool over an in-memory endpoint."""
 
     def __init__(
         self, *, timeout_s=15.0, may_send=lambda: True, secure=False, make=Transport, at_once_max=32
@@ -124,7 +124,7 @@ class Rig:
 
     @property
     def kinds(self):
-        """The statuses and kinds of failure so far."""
+        """The status code or failure kind of each result so far."""
         return [
             result.value.kind
             if isinstance(result, Failure) and isinstance(result.value, AttemptFailedError)
@@ -134,7 +134,7 @@ class Rig:
 
 
 def exchanged(rig):
-    """Have one exchange over a new connection, which is then idle."""
+    """Complete one exchange on a new connection and return its idle transport."""
     rig.request()
     transport = rig.endpoint.succeed()
     transport.answer(OK)
@@ -142,7 +142,6 @@ def exchanged(rig):
 
 
 def test_the_bytes_are_sent_as_they_are():
-    """What was prepared goes over the wire, and nothing else."""
     rig = Rig()
     transport = exchanged(rig)
     assert transport.written == WIRE
@@ -150,7 +149,7 @@ def test_the_bytes_are_sent_as_they_are():
 
 
 def test_an_old_connection_is_given_up_after_its_exchange():
-    """Under steady traffic no connection is ever idle for long, and its name may have moved."""
+    """Under steady traffic a connection never idles out, but its DNS record may change."""
     rig = Rig()
     transport = exchanged(rig)
     for _ in range(round(AGE_S) - 1):
@@ -169,7 +168,6 @@ def test_an_old_connection_is_given_up_after_its_exchange():
 
 
 def test_a_connection_is_used_again():
-    """Keep-alive: a second exchange opens no second connection."""
     rig = Rig()
     transport = exchanged(rig)
     rig.request()
@@ -180,7 +178,7 @@ def test_a_connection_is_used_again():
 
 
 def test_while_few_are_under_way_a_request_is_written_at_once():
-    """It does not wait for the reactor's next turn; with more under way those of a turn go together."""
+    """Beyond `AT_ONCE_MAX` in flight, writes are batched until the next reactor iteration."""
     rig = Rig(make=lambda: Eager(10_000))
     for _ in range(AT_ONCE_MAX + 2):
         rig.request()
@@ -196,7 +194,7 @@ def test_while_few_are_under_way_a_request_is_written_at_once():
 
 
 def test_a_request_whose_connection_ends_before_its_turn_goes_on_a_new_one():
-    """Once, and nothing is written to the old one."""
+    """The request is sent once, and nothing is written to the old connection."""
     rig = Rig(make=lambda: Eager(10_000))
     for _ in range(AT_ONCE_MAX + 1):
         rig.request()
@@ -216,7 +214,7 @@ def test_a_request_whose_connection_ends_before_its_turn_goes_on_a_new_one():
 
 
 def test_an_answer_that_comes_before_its_request_was_sent_is_none():
-    """Who speaks unasked is left, and the request goes on a new connection: no message is lost for it."""
+    """The connection is aborted and the request uses a new one, so no message is lost."""
     rig = Rig(make=lambda: Eager(10_000))
     for _ in range(AT_ONCE_MAX + 1):
         rig.request()
@@ -235,7 +233,7 @@ def test_an_answer_that_comes_before_its_request_was_sent_is_none():
 
 
 def test_a_request_that_waits_for_its_turn_is_not_sent_once_this_node_may_not_lead():
-    """The fence is asked right before the bytes are written."""
+    """The lease is checked immediately before the bytes are written."""
     may_send = [True]
     rig = Rig(make=lambda: Eager(10_000), may_send=lambda: may_send[0])
     for _ in range(AT_ONCE_MAX + 1):
@@ -253,7 +251,7 @@ def test_a_request_that_waits_for_its_turn_is_not_sent_once_this_node_may_not_le
 
 
 def test_an_answer_like_the_last_one_means_the_same():
-    """Also where it comes in pieces, on another connection, or with more behind it."""
+    """Also when it is fragmented, arrives on another connection or has trailing bytes."""
     rig = Rig()
     first = exchanged(rig)
     for pieces in ([OK], [OK[:20], OK[20:]], [OK]):
@@ -273,7 +271,7 @@ def test_an_answer_like_the_last_one_means_the_same():
 
 @pytest.mark.parametrize("takes", [0, 5, ConnectionDone()])
 def test_what_cannot_be_written_at_once_goes_through_the_buffer_in_its_order(takes):
-    """As does everything after it; an error is met again there, and reported."""
+    """Later writes use the buffer too; a write error recurs there and is reported."""
     rig = Rig(make=lambda: Eager(takes))
     transport = exchanged(rig)
     rig.request()
@@ -284,7 +282,7 @@ def test_what_cannot_be_written_at_once_goes_through_the_buffer_in_its_order(tak
 
 
 def test_exchanges_at_once_have_a_connection_each():
-    """Requests are not pipelined, so a slow answer holds up no other."""
+    """Requests are not pipelined, so a slow response delays no other."""
     rig = Rig()
     rig.request()
     rig.request()
@@ -306,7 +304,7 @@ def test_exchanges_at_once_have_a_connection_each():
     ],
 )
 def test_a_connection_that_cannot_be_trusted_is_not_used_again(answer):
-    """One exchange's leftovers never become another one's answer."""
+    """Leftover bytes of one exchange must never become another's response."""
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -318,7 +316,7 @@ def test_a_connection_that_cannot_be_trusted_is_not_used_again(answer):
 
 
 def test_a_request_can_be_its_connections_last():
-    """It says so, and is held to it whatever the consumer answers."""
+    """The connection closes regardless of the consumer's response."""
     rig = Rig()
     last = Delivery(b"POST / HTTP/1.1\r\nConnection: close\r\n\r\n", b"")
     rig.pool.request(b"POST", b"http://h/", None, last).addCallback(rig.results.append)
@@ -328,7 +326,6 @@ def test_a_request_can_be_its_connections_last():
 
 
 def test_bytes_that_nobody_asked_for_end_an_idle_connection():
-    """A consumer that speaks first is not listened to."""
     rig = Rig()
     transport = exchanged(rig)
     transport.answer(OK)
@@ -336,7 +333,6 @@ def test_bytes_that_nobody_asked_for_end_an_idle_connection():
 
 
 def test_interim_answers_are_passed_over():
-    """100 Continue and 103 Early Hints announce the answer; they are none."""
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -348,7 +344,7 @@ def test_interim_answers_are_passed_over():
 
 
 def test_an_interim_answers_length_is_not_the_answers():
-    """Without one of its own an answer ends with the connection."""
+    """A response without its own length ends when the connection closes."""
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -365,13 +361,12 @@ def test_an_interim_answers_length_is_not_the_answers():
     ],
 )
 def test_what_follows_an_answers_head_says_nothing_of_when(body):
-    """Neither its trailer (RFC 9110, 6.5.1) nor an answer too many."""
+    """Trailers (RFC 9110, 6.5.1) and a surplus response are ignored."""
     answer = told(Rig(), b"HTTP/1.1 503 No\r\nRetry-After: 7\r\n" + body)
     assert answer.headers.getRawHeaders(b"retry-after") == [b"7"]
 
 
 def test_an_answer_byte_by_byte():
-    """However an answer is cut into pieces, it is one answer."""
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -382,7 +377,6 @@ def test_an_answer_byte_by_byte():
 
 
 def test_a_body_that_ends_with_the_connection():
-    """An HTTP/1.0 consumer without a Content-Length is understood."""
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -403,7 +397,7 @@ def test_a_body_that_ends_with_the_connection():
     ],
 )
 def test_without_a_whole_head_there_is_no_answer(answer, error):
-    """What the status would have said with the rest of the head nobody knows."""
+    """The status alone is not used, because the missing headers could change its meaning."""
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -428,7 +422,6 @@ def test_without_a_whole_head_there_is_no_answer(answer, error):
     ],
 )
 def test_what_is_no_answer(answer):
-    """Another protocol, or a head without end, is no delivery, and ends the connection."""
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -443,14 +436,13 @@ CUT = [
     b"Transfer-Encoding: chunked\r\n\r\n4\r\nsome",
     b"\r\nsome",
 ]
-"""What follows a status line, and is no whole body."""
+"""Response bytes after the status line, each with an incomplete body."""
 
 
 @pytest.mark.parametrize("error", [ConnectionDone(), ConnectionLost()])
 @pytest.mark.parametrize("status", [200, 303, 404, 503])
 @pytest.mark.parametrize("rest", CUT)
 def test_an_answers_head_counts_however_its_body_ends(rest, status, error):
-    """What the consumer said of the message stands there: a 2xx is delivered, and a 404 is a 404."""
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -462,7 +454,6 @@ def test_an_answers_head_counts_however_its_body_ends(rest, status, error):
 
 
 def test_broken_framing_after_the_head():
-    """The status counts, and nothing more is read of such a connection."""
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -473,7 +464,7 @@ def test_broken_framing_after_the_head():
 
 @pytest.mark.parametrize("status", [200, 303])
 def test_a_body_that_trickles_is_waited_for_by_nobody(status):
-    """The message is delivered within a sweep; the rest is read on, as it may be work."""
+    """The result comes within one sweep; the body is drained, as the consumer may still work."""
     rig = Rig(timeout_s=10.0)
     rig.request()
     transport = rig.endpoint.succeed()
@@ -491,7 +482,7 @@ def test_a_body_that_trickles_is_waited_for_by_nobody(status):
 
 
 def test_a_tail_is_not_the_next_answer():
-    """Another exchange has another connection; once its body ended the first can be used again."""
+    """The next exchange uses another connection; the first is reused once its body ends."""
     rig = Rig()
     rig.request()
     first = rig.endpoint.succeed()
@@ -509,7 +500,7 @@ def test_a_tail_is_not_the_next_answer():
 
 
 def test_a_consumer_that_still_writes_is_busy():
-    """With `concurrency` 2 it never has a third request, and what waited goes when a tail ends."""
+    """With `concurrency` 2, a third request is queued until one response body ends."""
     rig = Rig(timeout_s=10.0, at_once_max=2)
     for _ in range(2):
         rig.request()
@@ -525,7 +516,7 @@ def test_a_consumer_that_still_writes_is_busy():
     first.answer(b"ok")
     assert first.written == WIRE * 2
     assert second.written == WIRE
-    rig.pass_s(9.5)  # the second one's deadline, and not yet that of what waited
+    rig.pass_s(9.5)  # past the second request's deadline, but not the queued request's
     assert second.aborted
     assert len(rig.kinds) == 3
     third = rig.endpoint.succeed()
@@ -535,7 +526,7 @@ def test_a_consumer_that_still_writes_is_busy():
 
 
 def test_what_waits_for_a_tail_ends_with_the_pool():
-    """A node that stops leaves nothing behind, and says of nothing that was answered that it was not."""
+    """No timer remains, and a request that already has a status keeps it."""
     rig = Rig(at_once_max=1)
     rig.request()
     rig.endpoint.succeed().answer(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n")
@@ -547,7 +538,7 @@ def test_what_waits_for_a_tail_ends_with_the_pool():
 
 
 def test_what_waits_for_a_tail_when_a_consumer_is_redefined():
-    """It is sent as it was begun."""
+    """Redefining a consumer closes its pool; queued requests use the old definition."""
     rig = Rig(at_once_max=1)
     rig.request()
     first = rig.endpoint.succeed()
@@ -561,7 +552,6 @@ def test_what_waits_for_a_tail_when_a_consumer_is_redefined():
 
 
 def test_stopping_right_after_a_head():
-    """What a consumer took is not unknown because this node stops."""
     rig = Rig()
     rig.request()
     rig.endpoint.succeed().answer(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n")
@@ -570,7 +560,7 @@ def test_stopping_right_after_a_head():
 
 
 def test_an_answer_that_comes_before_the_request_went_out():
-    """What has not gone yet still goes, and before any other request."""
+    """The unsent remainder is still written, before any other request."""
     rig = Rig(make=lambda: Eager(5))
     transport = exchanged(rig)
     rig.request()
@@ -586,7 +576,7 @@ WAITED_FOR = Delivery(REQUEST.head, REQUEST.body, 1_000, awaited=True)
 @pytest.mark.parametrize("rest", CUT)
 @pytest.mark.parametrize("end", ["lost", "silent"])
 def test_a_body_that_says_what_was_done_must_be_whole(rest, end):
-    """Of a bulk request half an answer tells nothing; but a 503 does, whatever its body."""
+    """A partial 200 body for a bulk request is unusable; a 503 counts regardless of its body."""
     rig = Rig(timeout_s=5.0)
     for status in (200, 503):
         rig.request(WANTED)
@@ -602,7 +592,7 @@ def test_a_body_that_says_what_was_done_must_be_whole(rest, end):
 
 @pytest.mark.parametrize("end", ["whole", "lost", "silent"])
 def test_who_waits_has_the_body_if_it_comes_in_time(end):
-    """And the status in any case."""
+    """The status is returned in every case."""
     rig = Rig(timeout_s=5.0)
     rig.request(WAITED_FOR)
     transport = rig.endpoint.succeed()
@@ -633,7 +623,7 @@ ODD = [
 @pytest.mark.parametrize("step", [1, 7, 1_000])
 @pytest.mark.parametrize("prepared", [REQUEST, WANTED, WAITED_FOR])
 def test_an_odd_head_is_a_head(answer, step, prepared):
-    """Everybody else reads it; its connection carries no other exchange."""
+    """Other HTTP clients accept these heads too."""
     rig = Rig()
     rig.request(prepared)
     transport = rig.endpoint.succeed()
@@ -646,7 +636,7 @@ def test_an_odd_head_is_a_head(answer, step, prepared):
 
 
 def test_an_endless_body_is_cut_off():
-    """I7: of an answer no more than 64 KiB is read; its status counts."""
+    """I7: at most 64 KiB of a response is read; its status still counts."""
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -657,7 +647,7 @@ def test_an_endless_body_is_cut_off():
 
 
 def told(rig, answer, body_max=0):
-    """Have one exchange with this answer; return what is kept of it."""
+    """Run one exchange with the given response bytes and return its result."""
     asked = Delivery(REQUEST.head, REQUEST.body, body_max)
     rig.pool.request(b"POST", b"http://h/", None, asked).addBoth(rig.results.append)
     transport = rig.endpoint.succeed()
@@ -667,7 +657,6 @@ def told(rig, answer, body_max=0):
 
 
 def test_of_a_good_answer_nothing_is_kept():
-    """A 2xx delivers the message, whatever else it says."""
     answer = told(Rig(), OK)
     assert (answer.body, answer.whole, answer.length) == (b"", False, 0)
 
@@ -685,7 +674,7 @@ def test_of_a_good_answer_nothing_is_kept():
 )
 @pytest.mark.parametrize("status", [b"302 Go", b"400 No", b"503 No"])
 def test_a_piece_of_a_bad_answer_is_kept(status, body, piece, whole):
-    """A dead letter can say what its consumer said, in its first 1 024 bytes."""
+    """A dead letter can show the first 1,024 bytes of the consumer's response."""
     answer = told(Rig(), b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 " + status + b"\r\n" + body)
     assert (answer.body, answer.whole) == (piece, whole)
     assert answer.length == len(piece)
@@ -693,7 +682,7 @@ def test_a_piece_of_a_bad_answer_is_kept(status, body, piece, whole):
 
 @pytest.mark.parametrize("size", [0, 5, 100_000, 1 << 20])
 def test_a_body_that_is_wanted_is_kept(size):
-    """Where an answer tells of each item, all of it is kept, whatever its status."""
+    """A response that reports on each item is needed in full, regardless of its status."""
     body = b"y" * size
     answer = told(Rig(), b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size + body, 1 << 20)
     assert (answer.code, answer.body, answer.whole) == (200, body, True)
@@ -701,14 +690,13 @@ def test_a_body_that_is_wanted_is_kept(size):
 
 @pytest.mark.parametrize("size", [(1 << 17) + 1, 1 << 20])
 def test_a_wanted_body_has_its_bound(size):
-    """I7: of more than `body_max` the beginning is kept, and it is said not to be whole."""
+    """I7: the first `body_max` bytes are kept, and the body is marked incomplete."""
     body = b"y" * size
     answer = told(Rig(), b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size + body, 1 << 17)
     assert (answer.code, answer.body, answer.whole) == (200, body[: 1 << 17], False)
 
 
 def test_what_is_kept_is_delivered_as_a_body():
-    """What stands above a pool can ask for a body as of any other answer."""
     answer = told(Rig(), b"HTTP/1.1 400 No\r\nContent-Length: 3\r\n\r\nwhy")
     read = []
     readBody(answer).addCallback(read.append)
@@ -716,7 +704,6 @@ def test_what_is_kept_is_delivered_as_a_body():
 
 
 def test_one_answers_body_is_not_in_the_next():
-    """Each exchange on a connection starts with nothing."""
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -728,7 +715,6 @@ def test_one_answers_body_is_not_in_the_next():
 
 
 def test_the_whole_attempt_has_one_deadline():
-    """Bytes that trickle in do not extend it."""
     rig = Rig(timeout_s=10.0)
     rig.request()
     transport = rig.endpoint.succeed()
@@ -743,7 +729,7 @@ def test_the_whole_attempt_has_one_deadline():
 
 
 def test_connecting_has_its_own_deadline():
-    """A host that does not answer holds an attempt for five seconds, not for its timeout."""
+    """An unresponsive host blocks an attempt for five seconds, not for its full timeout."""
     rig = Rig(timeout_s=60.0)
     rig.request()
     rig.pass_s(CONNECT_S + 1)
@@ -752,7 +738,6 @@ def test_connecting_has_its_own_deadline():
 
 
 def test_a_refused_connection():
-    """Nobody listens: the attempt fails at once."""
     rig = Rig()
     rig.request()
     rig.endpoint.fail()
@@ -760,7 +745,7 @@ def test_a_refused_connection():
 
 
 def test_an_idle_connection_is_closed_before_the_consumer_does():
-    """Idle connections are let go after four seconds."""
+    """The timeout is four seconds, so that crowd closes before the consumer does."""
     rig = Rig()
     transport = exchanged(rig)
     rig.pass_s(IDLE_S + 1)
@@ -771,7 +756,6 @@ def test_an_idle_connection_is_closed_before_the_consumer_does():
 
 
 def test_no_timer_runs_without_a_connection():
-    """A consumer with nothing to do costs nothing."""
     rig = Rig()
     exchanged(rig).lose()
     rig.pass_s(2)
@@ -779,7 +763,7 @@ def test_no_timer_runs_without_a_connection():
 
 
 def test_a_stale_connection_is_replaced_once():
-    """A consumer that closed an idle connection does not cost an attempt its backoff."""
+    """A consumer closing an idle connection must not cause a failed attempt and a backoff."""
     rig = Rig()
     first = exchanged(rig)
     rig.request()
@@ -792,7 +776,7 @@ def test_a_stale_connection_is_replaced_once():
 
 
 def test_a_connection_that_began_to_answer_is_not_replaced():
-    """What may have had its effect is attempted again by the plan, and counted."""
+    """The request may have taken effect, so the scheduler retries it and counts the attempt."""
     rig = Rig()
     first = exchanged(rig)
     rig.request()
@@ -803,7 +787,6 @@ def test_a_connection_that_began_to_answer_is_not_replaced():
 
 
 def test_fenced_while_connecting():
-    """A leader that lost its majority while it connected sends nothing."""
     rig = Rig(may_send=lambda: False)
     rig.request()
     transport = rig.endpoint.succeed()
@@ -813,7 +796,6 @@ def test_fenced_while_connecting():
 
 
 def test_tls_comes_before_the_request():
-    """Not a byte of a message goes to a consumer that has not proved who it is."""
     rig = Rig(secure=True)
     rig.request()
     transport = rig.endpoint.succeed()
@@ -826,7 +808,6 @@ def test_tls_comes_before_the_request():
 
 @pytest.mark.parametrize("end", ["lost", "silent"])
 def test_tls_that_does_not_come_about(end):
-    """A certificate that is not the consumer's is a failure of its own."""
     rig = Rig(secure=True)
     rig.request()
     transport = rig.endpoint.succeed()
@@ -839,7 +820,7 @@ def test_tls_that_does_not_come_about(end):
 
 
 def test_closing_lets_exchanges_end():
-    """A consumer that is redefined hears no broken connection."""
+    """A consumer that is redefined sees no broken connection."""
     rig = Rig()
     idle = exchanged(rig)
     rig.request()
@@ -857,7 +838,6 @@ def test_closing_lets_exchanges_end():
 
 
 def test_aborting_ends_everything():
-    """A node that stops leaves neither a connection nor a timer behind."""
     rig = Rig()
     rig.request()
     rig.request()
@@ -871,7 +851,6 @@ def test_aborting_ends_everything():
 
 @pytest.mark.parametrize("connected", [True, False])
 def test_cancelling_ends_the_exchange(connected):
-    """Nobody who gave up an attempt leaves it running."""
     rig = Rig()
     asked = rig.request()
     transport = rig.endpoint.succeed() if connected else None
@@ -884,7 +863,7 @@ def test_cancelling_ends_the_exchange(connected):
 
 
 def test_only_exchanges_are_carried():
-    """What treq would build itself is not what a producer sent."""
+    """A request built by treq would differ from the one that the producer sent."""
     with pytest.raises(TypeError, match="Exchange"):
         Rig().pool.request(b"GET", b"http://h/", None, None)
 
@@ -897,7 +876,6 @@ PIECES = st.sampled_from(
 
 @given(st.lists(st.binary(max_size=30) | PIECES, max_size=12), st.booleans())
 def test_any_bytes_are_an_answer_or_a_failure(pieces, lose):
-    """Whatever a consumer sends, an attempt ends once, and nothing is raised."""
     rig = Rig(timeout_s=2.0)
     rig.request()
     transport = rig.endpoint.succeed()

@@ -1,4 +1,4 @@
-"""Connections over real sockets and real TLS: to addresses that were judged, to proved hosts."""
+"""Outbound connections over real sockets and TLS: egress filtering and host verification."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ MESSAGE = Message(b"POST", b"/leads", (), b"", 1, b"192.0.2.1", b"http")
 NAMING = Naming("0123abcd-0000000000000009", Position(9), 1)
 HERE = "127.0.0.1"
 ELSEWHERE = "127.0.0.2"
-"""Loopback too, and so an address of this machine where nobody listens."""
+"""A second loopback address, on which nothing listens by default."""
 DENIED = Reach(deny=("127.9.0.0/16", "::1/128"))
-"""Of this machine as well: should one be connected to after all, nobody else hears of it."""
+"""Denies only local addresses, so a connection made by mistake never leaves this machine."""
 
 
 @implementer(IHostnameResolver)
 class NameServer:
-    """Knows names; each answer is the next one that the test laid down, the last one for good."""
+    """Fake resolver that returns each name's scripted results in order, repeating the last."""
 
     def __init__(self):
         self.known = {}
@@ -70,7 +70,7 @@ class NameServer:
 
 
 class Consumer(Protocol):
-    """Notes what it reads, what it was called and who called, and answers."""
+    """Consumer that records received bytes, SNI names and client certificates, and responds."""
 
     def dataReceived(self, data):  # noqa: N802
         self.factory.read += data
@@ -135,7 +135,6 @@ def attempt(reactor, url, **fields):
     ],
 )
 def test_an_address_in_figures_is_judged(reactor, host, named):
-    """A consumer whose url points at a denied network gets nothing, and it is told why."""
     answer = attempt(reactor, f"http://{host}:1", reach=DENIED)
     assert isinstance(answer, Failed)
     assert answer.kind is FailureKind.CONNECT
@@ -143,7 +142,7 @@ def test_an_address_in_figures_is_judged(reactor, host, named):
 
 
 def test_a_name_is_judged_by_its_addresses(reactor, names):
-    """A name that leads to a denied address is refused, with name, address and rule."""
+    """The error names the host, each address and the rule."""
     names.known["api.internal"] = [["127.9.1.1", "::1"]]
     answer = attempt(reactor, "http://api.internal:1", reach=DENIED)
     assert answer == Failed(
@@ -153,7 +152,6 @@ def test_a_name_is_judged_by_its_addresses(reactor, names):
 
 
 def test_a_name_with_many_denied_addresses(reactor, names):
-    """The words stay short, whatever a name server says."""
     names.known["api.internal"] = [[f"127.9.1.{n}" for n in range(200)]]
     answer = attempt(reactor, "http://api.internal:1", reach=DENIED)
     assert answer.words.endswith(" of reach.deny; and 196 more")
@@ -161,7 +159,6 @@ def test_a_name_with_many_denied_addresses(reactor, names):
 
 
 def test_only_what_allow_names(reactor, names, consumer):
-    """With `allow`, a name is reached inside its networks and nowhere else."""
     names.known["api.internal"] = [[HERE]]
     url = f"http://api.internal:{consumer.port}"
     assert attempt(reactor, url, reach=Reach(allow=("127.0.0.1/32",))) == Answered(200)
@@ -172,7 +169,7 @@ def test_only_what_allow_names(reactor, names, consumer):
 
 
 def test_a_name_that_changes_its_address_is_caught(reactor, names, consumer):
-    """DNS rebinding: what is connected to is what was judged; the name is not asked again."""
+    """The connection uses the checked address; the name is not resolved a second time."""
     names.known["api.internal"] = [[HERE], ["127.9.0.1"]]
     courier = courier_to(reactor, f"http://api.internal:{consumer.port}", reach=DENIED)
     assert attempts(reactor, courier) == [Answered(200)]
@@ -186,7 +183,7 @@ def test_a_name_that_changes_its_address_is_caught(reactor, names, consumer):
 
 @pytest.mark.parametrize("reads", [False, True])
 def test_a_name_that_moves_is_followed_under_steady_traffic(reactor, names, consumer, reads):
-    """Within a minute, though no connection is ever idle, and the old address answers as before."""
+    """It takes at most a minute, even if no connection idles and the old address still works."""
     moved = Factory.forProtocol(Consumer)
     moved.noisy, moved.read, moved.called, moved.shown = False, b"", [], []
     reactor.listenTCP(consumer.port, moved, interface=ELSEWHERE)
@@ -222,7 +219,7 @@ def test_a_name_that_moves_is_followed_under_steady_traffic(reactor, names, cons
 
 
 def test_denied_addresses_of_a_name_are_left_out(reactor, names, consumer):
-    """Of a name's addresses those are tried that may be reached, one after the other."""
+    """The permitted addresses are tried in turn."""
     names.known["api.internal"] = [["127.9.1.1", "::ffff:127.9.1.1", ELSEWHERE, HERE]]
     url = f"http://api.internal:{consumer.port}"
     assert attempt(reactor, url, reach=DENIED) == Answered(200)
@@ -230,13 +227,12 @@ def test_denied_addresses_of_a_name_are_left_out(reactor, names, consumer):
 
 @pytest.mark.parametrize("name", ["my_api", "api", "xn--bcher-kva.internal", "127.1"])
 def test_names_of_all_kinds(reactor, names, consumer, name):
-    """A name with an underscore, as in compose files, is one; so is a short form of figures."""
+    """Includes names with underscores, as in Compose files, and shorthand IPv4 notation."""
     names.known[name] = [[HERE]]
     assert attempt(reactor, f"http://{name}:{consumer.port}") == Answered(200)
 
 
 def test_an_ipv6_address(reactor, consumer):
-    """In brackets in the url, as everywhere."""
     try:
         port = reactor.listenTCP(0, consumer, interface="::1").getHost().port
     except CannotListenError:
@@ -246,13 +242,12 @@ def test_an_ipv6_address(reactor, consumer):
 
 
 def test_a_name_without_an_address(reactor, names):
-    """A name that nobody knows is said to be that."""
     answer = attempt(reactor, "http://nowhere.internal:1")
     assert answer == Failed(FailureKind.CONNECT, "nowhere.internal: no address for that name")
 
 
 def test_connections_share_a_lookup(reactor, names, consumer):
-    """A consumer whose name server is slow holds one thread, however many attempts wait."""
+    """A slow name server occupies one thread per consumer, however many attempts wait."""
     names.known["api.internal"] = [[HERE]]
     names.holding = []
     courier = courier_to(reactor, f"http://api.internal:{consumer.port}")
@@ -262,7 +257,6 @@ def test_connections_share_a_lookup(reactor, names, consumer):
 
 
 def test_who_gives_up_waiting_for_a_lookup_disturbs_nobody(reactor, names, consumer):
-    """An attempt that ends meanwhile takes nobody's addresses away."""
     names.known["api.internal"] = [[HERE]]
     names.holding = []
     endpoint = ReachingEndpoint(reactor, "api.internal", consumer.port, ReachNetworks(Reach()))
@@ -285,7 +279,7 @@ def test_who_gives_up_waiting_for_a_lookup_disturbs_nobody(reactor, names, consu
     [("api.internal", [HERE]), (HERE, [HERE]), ("127.9.0.1", None), ("bad.internal", None)],
 )
 def test_clients_that_connect_by_themselves_get_judged_addresses(reactor, names, host, found):
-    """None that may not be reached, and a failure where no other is left."""
+    """Clients that open their own connections use this; it fails if no address remains."""
     names.known = {"api.internal": [["127.9.1.1", HERE]], "bad.internal": [["127.9.1.1"]]}
     ended = []
     ReachingEndpoint(reactor, host, 1, ReachNetworks(DENIED)).addresses().addBoth(ended.append)
@@ -296,7 +290,6 @@ def test_clients_that_connect_by_themselves_get_judged_addresses(reactor, names,
 
 
 def test_only_names_are_looked_up(reactor, names, consumer):
-    """An address in figures needs no resolver, and so no thread."""
     assert attempt(reactor, f"http://{HERE}:{consumer.port}") == Answered(200)
     assert names.asked == []
 
@@ -310,7 +303,6 @@ def test_only_names_are_looked_up(reactor, names, consumer):
     ],
 )
 def test_what_makes_no_sense_is_told_at_once(reactor, url, reach):
-    """A name that no resolver would answer for, and a network that is none."""
     with pytest.raises(ValueError, match=r"label|network|DNS-ID"):
         courier_to(reactor, url, reach=reach)
 
@@ -319,7 +311,7 @@ def test_what_makes_no_sense_is_told_at_once(reactor, url, reach):
 
 
 class Files:
-    """An authority, another one, and certificates of theirs, in files."""
+    """A trusted and an untrusted certificate authority, with helpers to write PEM files."""
 
     def __init__(self, directory):
         self.directory = directory
@@ -356,7 +348,7 @@ def listen(reactor, consumer, options):
 
 
 def test_a_consumer_that_proves_its_name(reactor, names, files, consumer):
-    """The name of the url is called and proved, though the connection goes to an address."""
+    """SNI and verification use the URL's hostname, although the connection is to an address."""
     names.known["api.internal"] = [[HERE]]
     port = listen(reactor, consumer, files.server_options())
     url = f"https://api.internal:{port}"
@@ -366,7 +358,6 @@ def test_a_consumer_that_proves_its_name(reactor, names, files, consumer):
 
 
 def test_a_consumer_that_proves_its_address(reactor, files, consumer):
-    """An address in the url is proved by an address in the certificate; it is not called."""
     port = listen(reactor, consumer, files.server_options())
     assert attempt(reactor, f"https://{HERE}:{port}", proof=Proof(files.authority)) == Answered(200)
     assert consumer.called == [None]
@@ -387,7 +378,6 @@ LATER = datetime(2040, 1, 1, tzinfo=UTC)
     ],
 )
 def test_a_consumer_that_proves_nothing(reactor, names, files, consumer, host, options, words):
-    """A wrong name, a wrong time, another authority: not a byte of a message goes."""
     names.known["api.internal"] = [[HERE]]
     if "authority" in options:
         options = {"authority": files.theirs}
@@ -398,13 +388,13 @@ def test_a_consumer_that_proves_nothing(reactor, names, files, consumer, host, o
 
 
 def signed(files, *extensions):
-    """Return what shows a certificate for HERE by its common name alone, and of `extensions`."""
+    """Return TLS options for a certificate with common name `HERE` and `extensions`."""
     key = ec.generate_private_key(ec.SECP256R1())
     return make_options([certified(files, key, *extensions)], key)
 
 
 def certified(files, key, *extensions):
-    """Return a certificate of the believed authority."""
+    """Return a certificate signed by the trusted authority."""
     issuer = x509.load_pem_x509_certificate(files.ours[0])
     signer = serialization.load_pem_private_key(files.ours[1], None)
     now = datetime.now(UTC)
@@ -436,10 +426,9 @@ def certified(files, key, *extensions):
 def test_a_certificate_whose_names_prove_nothing(
     reactor, names, files, consumer, host, names_in_it
 ):
-    """Without a name that makes sense, a believed authority's certificate proves nobody.
+    """The common name is ignored (RFC 6125, 6.4.4).
 
-    The common name counts for nothing (RFC 6125, 6.4.4). A check that raises something
-    unforeseen refuses as well.
+    An unexpected exception during verification also rejects the certificate.
     """
     names.known["api.internal"] = [[HERE]]
     extensions = [x509.SubjectAlternativeName(names_in_it)] if names_in_it else []
@@ -453,7 +442,7 @@ def test_a_certificate_whose_names_prove_nothing(
 
 @pytest.mark.parametrize("name", ["api.shop.internal", "API.shop.internal", "api.shop.internal."])
 def test_a_wildcard(reactor, names, files, consumer, name):
-    """A star stands for one label, as everywhere; case and a final dot make no difference."""
+    """Case and a trailing dot are ignored."""
     names.known[name.lower()] = [[HERE]]
     star = x509.SubjectAlternativeName([x509.DNSName("*.shop.internal")])
     port = listen(reactor, consumer, signed(files, star))
@@ -462,17 +451,15 @@ def test_a_wildcard(reactor, names, files, consumer, name):
 
 
 def test_no_tls_at_that_port(reactor, consumer):
-    """An https url that points at a plain port is told as that."""
     answer = attempt(reactor, f"https://{HERE}:{consumer.port}")
     assert isinstance(answer, Failed)
     assert answer.kind is FailureKind.TLS
-    assert consumer.read.startswith(b"\x16\x03")  # a handshake, and nothing of a message
+    assert consumer.read.startswith(b"\x16\x03")  # a TLS handshake, no message bytes
     assert MESSAGE.target not in consumer.read
     assert answer.words in {"no TLS: wrong version number", "no TLS: packet length too long"}
 
 
 def test_without_an_authority_it_is_the_systems(reactor, files, consumer):
-    """An authority of one's own is not believed unless the definition names it."""
     port = listen(reactor, consumer, files.server_options())
     answer = attempt(reactor, f"https://{HERE}:{port}")
     assert isinstance(answer, Failed)
@@ -480,7 +467,7 @@ def test_without_an_authority_it_is_the_systems(reactor, files, consumer):
 
 
 def test_several_authorities(reactor, files, consumer):
-    """While one authority is being replaced by another, both are believed."""
+    """This allows one certificate authority to be replaced by another."""
     both = files.write("both.pem", files.theirs[0] + files.ours[0])
     for authority in (files.ours, files.theirs):
         port = listen(reactor, consumer, files.server_options(authority=authority))
@@ -488,7 +475,6 @@ def test_several_authorities(reactor, files, consumer):
 
 
 def test_our_certificate_is_shown(reactor, files, consumer):
-    """A consumer that asks for a certificate gets the configured one."""
     port = listen(reactor, consumer, files.server_options(asks=True))
     proof = files.client()
     assert attempt(reactor, f"https://{HERE}:{port}", proof=proof) == Answered(200)
@@ -497,10 +483,7 @@ def test_our_certificate_is_shown(reactor, files, consumer):
 
 @pytest.mark.parametrize("shown", ["none", "another authority's"])
 def test_a_consumer_that_refuses_us(reactor, files, consumer, shown):
-    """Without the certificate that it asks for nothing arrives, and TLS is what failed.
-
-    In TLS 1.3 the consumer says so only after the handshake, as far as crowd sees it.
-    """
+    """In TLS 1.3 the rejection arrives only after the client has completed its handshake."""
     port = listen(reactor, consumer, files.server_options(asks=True))
     proof = Proof(files.authority) if shown == "none" else files.client(files.theirs)
     answer = attempt(reactor, f"https://{HERE}:{port}", proof=proof)
@@ -513,7 +496,7 @@ def test_a_consumer_that_refuses_us(reactor, files, consumer, shown):
 @pytest.mark.parametrize("which", ["authority", "certificate", "private_key"])
 @pytest.mark.parametrize("flaw", ["missing", "garbage", "directory", "huge"])
 def test_a_file_of_no_use(reactor, files, consumer, which, flaw):
-    """The attempt fails in words that name key and file, and works once the file is there."""
+    """The error names the option and the file."""
     port = listen(reactor, consumer, files.server_options())
     proof = files.client()
     path = Path(getattr(proof, which))
@@ -535,7 +518,6 @@ def test_a_file_of_no_use(reactor, files, consumer, which, flaw):
 
 
 def test_a_key_of_another_certificate(reactor, files, consumer):
-    """What does not belong together is said before a consumer is asked."""
     proof = files.client()
     files.write("client.key", make_node(*files.ours, "ours", "other")[1])
     answer = attempt(reactor, f"https://{HERE}:1", proof=proof)
@@ -544,7 +526,6 @@ def test_a_key_of_another_certificate(reactor, files, consumer):
 
 
 def test_a_certificate_of_ours_that_openssl_refuses(reactor, files):
-    """It is told as the file's fault, like any other."""
     weak = rsa.generate_private_key(65537, 1024)
     own = certified(files, weak).public_bytes(serialization.Encoding.PEM)
     private = weak.private_bytes(
@@ -559,14 +540,14 @@ def test_a_certificate_of_ours_that_openssl_refuses(reactor, files):
 
 
 def test_a_renewed_certificate_is_shown(reactor, files, consumer):
-    """A new certificate is used by new connections within about a minute, without a word."""
+    """New connections use it automatically within about a minute."""
     passed = [0.0]
     reactor.seconds = lambda: time.monotonic() + passed[0]
     port = listen(reactor, consumer, files.server_options(asks=True))
     courier = courier_to(reactor, f"https://{HERE}:{port}", proof=files.client())
     assert attempts(reactor, courier) == [Answered(200)]
     files.client()  # the same paths, another certificate
-    passed[0] += LOOK_AGAIN_S + 1  # the idle connection is closed as well
+    passed[0] += LOOK_AGAIN_S + 1  # also expires the idle connection
     reactor.iterate(0.6)
     assert attempts(reactor, courier) == [Answered(200)]
     assert len(set(consumer.shown)) == 2

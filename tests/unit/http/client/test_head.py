@@ -1,4 +1,4 @@
-"""Heads of reads and of their answers, as they are passed on."""
+"""Header rewriting for proxied requests and their responses."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def passed_on(*headers, status=200, phrase=b"OK", asked_head=False):
 
 
 def test_a_read_reaches_the_upstream_as_it_came():
-    """In order and case, with what a delivery gets, too; and no length where there was none."""
+    """It gets the same forwarding headers as a delivery, and no Content-Length if it had none."""
     head = read(
         (b"Host", b"crowd.test"), (b"x-UPPER", b"1"), (b"Range", b"bytes=0-9"),
         (b"If-None-Match", b'"a"'), (b"x-UPPER", b"2"), (b"Via", b"1.1 edge"),
@@ -54,13 +54,13 @@ def test_a_read_reaches_the_upstream_as_it_came():
 
 
 def test_a_body_has_its_length():
-    """However it came framed."""
+    """The original framing does not matter."""
     assert b"\r\nContent-Length: 3\r\n" in read(body=b"abc")
     assert b"\r\ncontent-length: 0\r\n" in read((b"content-length", b"0"))
 
 
 def test_what_a_read_came_through_is_one_list():
-    """Several fields of one name are one list (RFC 9110, 5.3)."""
+    """Several headers with one name form one list (RFC 9110, 5.3)."""
     headers = [(b"crowd-THROUGH", b"a, b"), (b"X", b"y"), (b"Crowd-Through", b" c,,")]
     assert came_through(headers) == [b"a", b"b", b"c"]
 
@@ -82,7 +82,7 @@ def test_what_a_read_came_through_is_one_list():
     ],
 )
 def test_each_hop_takes_one_from_max_forwards(came, goes):
-    """RFC 9110, 7.6.2; what is no number is not ours to judge."""
+    """RFC 9110, 7.6.2. Non-numeric values are forwarded unchanged."""
     fields = ((b"A", b"1"), *((b"max-Forwards", value) for value in came), (b"B", b"2"))
     left = one_hop_less(fields)
     if goes is None:
@@ -92,7 +92,7 @@ def test_each_hop_takes_one_from_max_forwards(came, goes):
 
 
 def test_an_answers_fields_keep_their_order_and_case():
-    """Apart from Via, at whose end crowd stands."""
+    """The only change is that crowd appends itself to Via."""
     head = passed_on(
         (b"server", b"x"), (b"Set-Cookie", b"a=1"), (b"ETag", b'W/"1"'), (b"Set-Cookie", b"b=2"),
         (b"Date", b"then"), (b"Content-Length", b"7"), (b"Location", b"/elsewhere"),
@@ -119,7 +119,7 @@ def test_via_grows_at_its_end(came, goes):
 
 
 def test_what_is_for_this_hop_ends_here():
-    """Hop-by-hop fields, and those that Connection names."""
+    """This includes the headers that Connection names."""
     head = passed_on(
         (b"Connection", b"close, X-Hop"), (b"X-Hop", b"1"), (b"Keep-Alive", b"timeout=5"),
         (b"Transfer-Encoding", b"chunked"), (b"Trailer", b"X-T"), (b"Upgrade", b"h2c"),
@@ -141,12 +141,12 @@ def test_what_is_for_this_hop_ends_here():
     ],
 )
 def test_a_reason_phrase_is_text(came, goes):
-    """RFC 9112, 4: what is none is left out, as nothing depends on it."""
+    """RFC 9112, 4. Nothing depends on the phrase, so dropping it is safe."""
     assert passed_on(phrase=came).phrase == goes
 
 
 def test_no_length_in_a_204():
-    """RFC 9110, 8.6, forbids it there; in a 304 it tells of the other answer."""
+    """RFC 9110, 8.6 forbids it in a 204; in a 304 it describes the cached response."""
     none = passed_on((b"Content-Length", b"0"), status=204)
     assert (none.length, none.bodiless) == (None, True)
     assert passed_on((b"Content-Length", b"9"), status=304).length == 9
@@ -164,7 +164,6 @@ def test_no_length_in_a_204():
     ],
 )
 def test_what_cannot_be_passed_on(version, headers, kind):
-    """Two readings of one body, or a head without bound, go no further."""
     with pytest.raises(AttemptFailedError) as caught:
         answer_head(200, b"OK", version, headers, asked_head=False)
     assert caught.value.kind is kind
@@ -175,7 +174,6 @@ NAMES = st.sampled_from([b"Via", b"via", b"Connection", b"X-A", b"Date", b"TE", 
 
 @given(st.lists(st.tuples(NAMES, st.sampled_from([b"", b"x-a", b"close", b"1", b"x, via"]))))
 def test_what_is_passed_on_is_what_came_but_for_the_rules(headers):
-    """Everything else is there once more, as often, as it was, in its order."""
     named = {
         token.strip()
         for name, value in headers

@@ -1,4 +1,4 @@
-"""Heads that are no strict HTTP/1.1, read by llhttp once they are written anew."""
+"""Normalization of nonconforming response heads so that llhttp can parse them."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ PIECES = st.sampled_from(
 
 @given(st.lists(st.binary(max_size=10) | PIECES, max_size=20))
 def test_llhttp_takes_every_head_that_was_written_anew(pieces):
-    """Else a consumer that said 200 would go unheard after all."""
+    """Otherwise a consumer's 200 would be treated as a failure."""
 
     class Notes:
         def on_headers_complete(self):

@@ -1,4 +1,4 @@
-"""Which addresses a consumer may be at."""
+"""Egress filter: the addresses that crowd may connect to."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def refusal(bounds, text):
 @pytest.mark.parametrize(
     "address",
     [
-        "169.254.169.254",  # the clouds' metadata
+        "169.254.169.254",  # cloud metadata services
         "169.254.170.2",
         "100.100.100.200",
         "168.63.129.16",
@@ -36,12 +36,11 @@ def refusal(bounds, text):
         "::169.254.169.254",
         "64:ff9b::169.254.169.254",
         "2002:a9fe:a9fe::1",
-        "2001:0:a9fe:a9fe::1",  # Teredo, by its server
-        "2001:0:808:808:0:0:5601:5601",  # and by its client, which is written inverted
+        "2001:0:a9fe:a9fe::1",  # Teredo server address
+        "2001:0:808:808:0:0:5601:5601",  # Teredo client address, stored inverted
     ],
 )
 def test_by_default_no_machine_is_asked_about_itself(address):
-    """Link-local addresses and the clouds' metadata are refused, however they are written."""
     assert " of reach.deny" in refusal(DEFAULT, address)
 
 
@@ -51,13 +50,13 @@ def test_by_default_no_machine_is_asked_about_itself(address):
      "::ffff:10.0.0.1", "64:ff9b::8.8.8.8", "2002:808:808::1", "169.253.255.255", "169.255.0.0"],
 )  # fmt: skip
 def test_by_default_anything_else_is_allowed(address):
-    """Consumers mostly live in private networks."""
+    """Consumers usually run in private networks."""
     assert refusal(DEFAULT, address) is None
 
 
 @pytest.mark.parametrize("address", ["10.0.0.0", "10.255.255.255", "fd12::5", "::ffff:10.1.2.3"])
 def test_what_allow_names(address):
-    """With `allow`, its networks are open; a mapped IPv4 address is that IPv4 address."""
+    """An IPv4-mapped address is treated as that IPv4 address."""
     assert refusal(INSIDE, address) is None
 
 
@@ -67,12 +66,11 @@ def test_what_allow_names(address):
      "::ffff:11.0.0.1"],
 )  # fmt: skip
 def test_what_allow_does_not_name(address):
-    """And nothing else is, not by way of another network that would translate either."""
+    """This includes translated and tunnelled forms of an allowed address."""
     assert refusal(INSIDE, address) == f"{ip_address(address)} is in no network of reach.allow"
 
 
 def test_allow_decides_alone():
-    """Who names a network means it, though it is one that is denied by default."""
     bounds = ReachNetworks(Reach(allow=("169.254.7.0/24",)))
     assert refusal(bounds, "169.254.7.7") is None
     assert refusal(bounds, "169.254.8.8") is not None
@@ -80,18 +78,16 @@ def test_allow_decides_alone():
 
 @pytest.mark.parametrize("address", ["0.0.0.0", "::", "127.0.0.1", "::1", "::ffff:0.0.0.0"])
 def test_this_machine_has_other_names(address):
-    """Who denies loopback denies the unspecified address, which leads there too."""
+    """The unspecified address also connects to the local machine."""
     bounds = ReachNetworks(Reach(deny=("127.0.0.0/8", "::1/128")))
     assert refusal(bounds, address) is not None
 
 
 def test_without_any_rule():
-    """`deny = []` means that."""
     assert refusal(ReachNetworks(Reach(deny=())), "169.254.169.254") is None
 
 
 def test_the_words_name_address_and_rule():
-    """An operator sees which address it was, what it stands for, and which rule refused it."""
     assert refusal(DEFAULT, "169.254.0.9") == "169.254.0.9 is in 169.254.0.0/16 of reach.deny"
     words = refusal(DEFAULT, "64:ff9b::a9fe:9")
     assert words == "64:ff9b::a9fe:9 (as 169.254.0.9) is in 169.254.0.0/16 of reach.deny"
@@ -99,19 +95,18 @@ def test_the_words_name_address_and_rule():
 
 @pytest.mark.parametrize("host", ["localhost", "127.1", "0x7f000001", "2130706433", "1.2.3.4.", ""])
 def test_what_is_not_in_figures_is_a_name(host):
-    """Only a resolver knows what these mean; what it says is judged."""
+    """The resolver interprets these, and its result is filtered."""
     assert numeric(host) is None
 
 
 def test_networks_that_are_none():
-    """A definition that did not come from a checked file is refused whole."""
+    """A definition may not have come from a validated configuration file."""
     with pytest.raises(ValueError, match="network"):
         ReachNetworks(Reach(deny=("not-a-network",)))
 
 
 @given(st.integers(0, 2**32 - 1).map(IPv4Address), st.integers(0, 32))
 def test_an_ipv4_address_is_judged_alike_in_every_dress(address, length):
-    """Property: what is denied is denied mapped, translated and tunnelled as well."""
     network = ip_network((address, length), strict=False)
     denying, allowing = (
         ReachNetworks(Reach(deny=(str(network),))),
@@ -129,6 +124,5 @@ def test_an_ipv4_address_is_judged_alike_in_every_dress(address, length):
 
 @given(st.ip_addresses())
 def test_any_address_has_a_verdict(address):
-    """Property: allowed by default, or refused in words that name it."""
     words = DEFAULT.refusal(address)
     assert words is None or words.startswith(str(address))

@@ -1,4 +1,4 @@
-"""Connections to an upstream, on in-memory transports and a clock that tests advance."""
+"""Streaming exchanges with a proxied upstream, on in-memory transports and a fake clock."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
 class Taker:
-    """Takes a body."""
+    """Protocol that collects a response body."""
 
     def __init__(self):
         self.body = b""
@@ -45,7 +45,7 @@ class Taker:
 
 
 class Rig:
-    """A pool over an endpoint in memory."""
+    """A pool over an in-memory endpoint."""
 
     def __init__(self, *, timeout_s=60.0, secure=False):
         self.clock = Clock()
@@ -60,7 +60,7 @@ class Rig:
         return asked
 
     def asked(self, prepared=GET):
-        """Ask on a new connection; return the upstream's side of it."""
+        """Send a request on a new connection and return the upstream's side of it."""
         self.ask(prepared)
         return self.endpoint.succeed()
 
@@ -75,14 +75,13 @@ class Rig:
         ]
 
     def take(self):
-        """Take the last answer's body."""
+        """Start reading the last response's body and return its collector."""
         taker = Taker()
         self.results[-1].deliverBody(taker)
         return taker
 
 
 def test_an_answer_is_there_with_its_head_and_its_body_waits():
-    """Nothing more is read until somebody takes what came."""
     rig = Rig()
     upstream = rig.asked()
     assert upstream.written == GET.head
@@ -96,7 +95,7 @@ def test_an_answer_is_there_with_its_head_and_its_body_waits():
 
 
 def test_who_takes_a_body_can_pause_it():
-    """Back-pressure: the connection is not read, and nothing is due meanwhile."""
+    """Backpressure: while paused, the connection is not read and no timeout runs."""
     rig = Rig(timeout_s=5.0)
     upstream = rig.asked()
     upstream.says(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nabc")
@@ -116,7 +115,6 @@ def test_who_takes_a_body_can_pause_it():
 
 
 def test_a_whole_answer_lets_its_connection_go_before_it_is_taken():
-    """A small answer holds no connection while its reader's turn has not come."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(OK)
@@ -128,7 +126,6 @@ def test_a_whole_answer_lets_its_connection_go_before_it_is_taken():
 
 
 def test_reads_at_once_have_a_connection_each_and_no_more_than_reads():
-    """The pool is as large as reads are under way together."""
     rig = Rig()
     first, second = rig.asked(), rig.asked()
     second.says(OK)
@@ -154,7 +151,7 @@ def test_reads_at_once_have_a_connection_each_and_no_more_than_reads():
     ],
 )
 def test_an_answer_to_head_ends_with_its_head(answer, status):
-    """Whatever its length says (RFC 9110, 9.3.2); the connection carries the next read."""
+    """Content-Length is ignored (RFC 9110, 9.3.2), and the connection is reused."""
     rig = Rig()
     upstream = rig.asked(HEAD)
     upstream.says(answer)
@@ -177,7 +174,7 @@ def test_an_answer_to_head_ends_with_its_head(answer, status):
     ],
 )
 def test_a_body_in_an_answer_to_head_ends_the_connection(answer):
-    """One answer's leftovers never become another one's."""
+    """Leftover bytes of one response must never become part of another."""
     rig = Rig()
     upstream = rig.asked(HEAD)
     upstream.says(answer)
@@ -195,7 +192,6 @@ def test_a_body_in_an_answer_to_head_ends_the_connection(answer):
     ],
 )
 def test_answers_without_a_body(head):
-    """They are whole with their head, and the connection is used again."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(head)
@@ -205,7 +201,6 @@ def test_answers_without_a_body(head):
 
 
 def test_interim_answers_and_trailers_go_nowhere():
-    """1xx announce the answer; trailers would stand in no head."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(b"HTTP/1.1 100 Continue\r\nX: 1\r\nContent-Length: 0\r\n\r\n" + CHUNKED)
@@ -219,7 +214,7 @@ def test_interim_answers_and_trailers_go_nowhere():
 
 @pytest.mark.parametrize("size", [SENT_BYTES_MAX, SENT_BYTES_MAX + 1])
 def test_a_large_request_is_its_connections_last(size):
-    """An answer may come before all of it went out (413), and the next read would wait behind it."""
+    """An early response (413) would leave the next request waiting behind the unsent bytes."""
     rig = Rig()
     upstream = rig.asked(Read(GET.head, b"x" * (size - len(GET.head))))
     upstream.says(OK)
@@ -230,7 +225,6 @@ def test_a_large_request_is_its_connections_last(size):
 
 @pytest.mark.parametrize("tail", [b"garbage", OK])
 def test_more_than_an_answer_ends_the_connection(tail):
-    """What nobody asked for cannot be trusted."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(OK + tail)
@@ -252,7 +246,6 @@ def test_more_than_an_answer_ends_the_connection(tail):
     "tail", [b"!", b"HTTP/1.1 200 Evil\r\nContent-Length: 4\r\nX: y\r\n\r\nevil"]
 )
 def test_what_follows_an_answer_takes_nothing_from_it(head, body, tail):
-    """Its fields and its reason phrase are its own, and so is its body."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(b"HTTP/1.1 " + head + b"\r\n\r\n" + body + tail)
@@ -265,7 +258,6 @@ def test_what_follows_an_answer_takes_nothing_from_it(head, body, tail):
 
 
 def test_a_body_that_ends_with_the_connection():
-    """HTTP/1.0 without a length is understood."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(b"HTTP/1.0 200 OK\r\n\r\nsome")
@@ -284,7 +276,6 @@ def test_a_body_that_ends_with_the_connection():
     ],
 )
 def test_a_body_that_is_cut_short_is_said_to_be(answer, error):
-    """Half a body is not taken for a whole one."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(answer)
@@ -295,7 +286,6 @@ def test_a_body_that_is_cut_short_is_said_to_be(answer, error):
 
 @pytest.mark.parametrize("before", [b"", b"HTTP/1.1 200 OK\r\nContent-Le"])
 def test_no_answer_at_all(before):
-    """The connection ends before a head is whole."""
     rig = Rig()
     upstream = rig.asked()
     if before:
@@ -332,7 +322,6 @@ def test_no_answer_at_all(before):
     ],
 )
 def test_what_is_no_answer(answer, kind):
-    """It ends the connection, and is said to be none."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(answer)
@@ -341,7 +330,6 @@ def test_what_is_no_answer(answer, kind):
 
 
 def test_a_body_that_goes_wrong():
-    """Bad chunks within a body cut it short."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(CHUNKED + b"3\r\nabc\r\n")
@@ -351,7 +339,6 @@ def test_a_body_that_goes_wrong():
 
 
 def test_the_heads_deadline_is_absolute():
-    """Bytes that trickle in do not extend it."""
     rig = Rig(timeout_s=10.0)
     upstream = rig.asked()
     for byte in b"HTTP/1.1 200 OK\r\nX-Very: long head":
@@ -365,7 +352,6 @@ def test_the_heads_deadline_is_absolute():
 
 
 def test_framing_is_no_progress():
-    """An upstream that sends endless extensions of a chunk sends no body."""
     rig = Rig(timeout_s=5.0)
     upstream = rig.asked()
     upstream.says(CHUNKED)
@@ -382,7 +368,7 @@ def test_framing_is_no_progress():
     "before", [b"0\r\nX-Trailer: ", b"3;x=", b"0" * 15, b"0\r\n" + b"A: b\r\n" * 9]
 )
 def test_what_is_no_body_has_a_bound(before):
-    """I7: a trailer, or a chunk's extension, is not read without end."""
+    """I7: framing bytes are not read without limit."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(CHUNKED + b"5\r\nhello\r\n")
@@ -396,7 +382,6 @@ def test_what_is_no_body_has_a_bound(before):
 
 
 def test_a_body_in_small_pieces_has_no_bound():
-    """However much of it is framing: what counts is what comes between two pieces."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(CHUNKED)
@@ -410,7 +395,7 @@ def test_a_body_in_small_pieces_has_no_bound():
 
 
 def test_connecting_has_its_own_deadline():
-    """A host that does not answer holds a read for five seconds."""
+    """An unresponsive host blocks a request for five seconds."""
     rig = Rig()
     rig.ask()
     rig.pass_s(CONNECT_S + 1)
@@ -419,7 +404,6 @@ def test_connecting_has_its_own_deadline():
 
 
 def test_a_refused_connection():
-    """Nobody listens."""
     rig = Rig()
     rig.ask()
     rig.endpoint.fail()
@@ -427,7 +411,6 @@ def test_a_refused_connection():
 
 
 def test_a_handshake_that_does_not_end():
-    """TLS belongs to connecting."""
     rig = Rig(secure=True)
     upstream = rig.asked()
     assert upstream.written == b""
@@ -437,7 +420,6 @@ def test_a_handshake_that_does_not_end():
 
 
 def test_a_handshake_that_ends():
-    """The request is written once the upstream has proved who it is."""
     rig = Rig(secure=True)
     upstream = rig.asked()
     upstream.protocol.handshakeCompleted()
@@ -447,7 +429,7 @@ def test_a_handshake_that_ends():
 
 
 def test_a_stale_connection_is_replaced_once():
-    """A read may be repeated; the upstream closed the connection while it was idle."""
+    """The upstream closed the idle connection, and a read is safe to repeat."""
     rig = Rig()
     first = rig.asked()
     first.says(OK)
@@ -461,7 +443,7 @@ def test_a_stale_connection_is_replaced_once():
 
 
 def test_a_connection_that_began_to_answer_is_not_replaced():
-    """It may have cost the upstream much."""
+    """The request may have been expensive for the upstream."""
     rig = Rig()
     first = rig.asked()
     first.says(OK)
@@ -473,7 +455,6 @@ def test_a_connection_that_began_to_answer_is_not_replaced():
 
 
 def test_an_idle_connection_is_closed_and_no_timer_is_left():
-    """A pool with nothing to do costs nothing."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(OK)
@@ -492,7 +473,7 @@ def step_of(reader):
 
 
 def test_a_login_shares_its_connection_with_nobody():
-    """Its steps go over one connection, which nobody had before and nobody gets after."""
+    """All steps of the login use one connection, which is neither reused nor shared."""
     rig = Rig()
     shared = rig.asked()
     shared.says(OK)
@@ -511,7 +492,7 @@ def test_a_login_shares_its_connection_with_nobody():
 
 
 def test_a_login_that_does_not_go_on():
-    """Its connection is closed like any other that is idle; of many the oldest make room."""
+    """Beyond `LOGINS_MAX`, the oldest are closed first."""
     rig = Rig()
     begun = []
     for number in range(LOGINS_MAX + 1):
@@ -526,7 +507,6 @@ def test_a_login_that_does_not_go_on():
 
 
 def test_two_steps_at_once_of_one_reader():
-    """A login has one connection; the other step's is closed."""
     rig = Rig()
     sides = [rig.asked(step_of("a")) for _ in range(2)]
     for side in sides:
@@ -537,7 +517,7 @@ def test_two_steps_at_once_of_one_reader():
 
 
 def test_chunks_from_http_1_0_end_the_connection():
-    """Whatever stands behind them may be theirs."""
+    """Its framing is unreliable, so later bytes could belong to its body."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(
@@ -549,7 +529,6 @@ def test_chunks_from_http_1_0_end_the_connection():
 
 
 def test_an_upstream_that_speaks_unasked_is_not_listened_to():
-    """What it says cannot be an answer."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(OK)
@@ -560,7 +539,6 @@ def test_an_upstream_that_speaks_unasked_is_not_listened_to():
 
 @pytest.mark.parametrize("step", ["connecting", "asked", "taking"])
 def test_a_read_that_nobody_wants_any_more(step):
-    """Its connection ends, and is not used again."""
     rig = Rig()
     asked = rig.ask()
     if step == "connecting":
@@ -579,7 +557,6 @@ def test_a_read_that_nobody_wants_any_more(step):
 
 
 def test_the_end_of_a_node():
-    """Reads under way are told; nothing more is asked."""
     rig = Rig()
     first = rig.asked()
     first.says(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n")
@@ -605,7 +582,6 @@ ANSWERS = st.sampled_from([
 
 @given(ANSWERS, st.lists(st.integers(1, 9), max_size=80), st.data())
 def test_however_an_answer_is_cut_into_pieces_it_is_one_answer(answer, cuts, data):
-    """And whenever it is paused."""
     wire, body, end = answer
     rig = Rig()
     upstream = rig.asked()
@@ -628,7 +604,6 @@ def test_however_an_answer_is_cut_into_pieces_it_is_one_answer(answer, cuts, dat
 
 @given(st.binary(max_size=200), st.sampled_from([b"", b"HTTP/1.1 200 OK\r\n", CHUNKED, OK[:-2]]))
 def test_whatever_comes_is_an_answer_or_a_failure(junk, before):
-    """Nothing that an upstream sends raises."""
     rig = Rig()
     upstream = rig.asked()
     upstream.protocol.dataReceived(before + junk)

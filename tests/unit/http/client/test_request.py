@@ -1,4 +1,4 @@
-"""The request that a consumer gets (I9)."""
+"""Serialization of the request that a consumer receives (I9)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def head(stored, url="http://api.internal:8080", path=None):
 
 
 def test_the_seeds_example_byte_for_byte():
-    """What a consumer reads is the original, and then what crowd adds."""
+    """The original headers come first, followed by those that crowd adds."""
     stored = message(
         [
             (b"Host", b"leads.example:2104"),
@@ -57,7 +57,7 @@ def test_the_seeds_example_byte_for_byte():
 
 
 def test_a_replayed_message_says_so():
-    """Who had a message delivered again may want it treated in another way."""
+    """A consumer may need to handle replayed messages differently."""
     destination = parse_destination("http://api.internal:8080", None)
     naming = Naming("0123abcd-0000000000000007", Position(7), 1, replay=True)
     assert b"\r\nCrowd-Replay: 1\r\n" in request_head(message(), destination, naming)
@@ -65,7 +65,7 @@ def test_a_replayed_message_says_so():
 
 
 def test_a_consumer_may_see_the_host_that_was_asked_for():
-    """Its own where the producer, by HTTP/1.0, named none."""
+    """The consumer's host is used if an HTTP/1.0 producer sent none."""
     destination = parse_destination("http://api.internal:8080", None, keeps_host=True)
     asked = message([(b"X-A", b"1"), (b"host", b"shop-a.example")])
     for stored, host in ((asked, b"shop-a.example"), (message(), b"api.internal:8080")):
@@ -74,7 +74,6 @@ def test_a_consumer_may_see_the_host_that_was_asked_for():
 
 
 def test_lists_of_proxies_are_continued_where_they_stand():
-    """Behind another proxy crowd adds itself to the end of what that one wrote."""
     stored = message(
         [
             (b"x-forwarded-for", b"198.51.100.1"),
@@ -99,14 +98,14 @@ def test_lists_of_proxies_are_continued_where_they_stand():
 
 
 def test_an_ipv6_producer():
-    """RFC 7239 wants brackets and quotes; X-Forwarded-For, by custom, neither."""
+    """RFC 7239 requires brackets and quotes; X-Forwarded-For conventionally has neither."""
     text = head(message(client=b"2001:db8::1"))
     assert b"X-Forwarded-For: 2001:db8::1\r\n" in text
     assert b'Forwarded: for="[2001:db8::1]";proto=http\r\n' in text
 
 
 def test_framing_is_made_for_the_body_that_is_sent():
-    """No length or coding of the producer's connection can desynchronise the consumer's."""
+    """The producer's framing headers must not desynchronize the consumer's connection."""
     stored = message(
         [
             (b"Transfer-Encoding", b"chunked"),
@@ -122,7 +121,6 @@ def test_framing_is_made_for_the_body_that_is_sent():
 
 
 def test_an_empty_body_has_a_length():
-    """A POST without a body says so: Content-Length: 0."""
     assert b"\r\nContent-Length: 0\r\n" in head(message(body=b""))
 
 
@@ -144,7 +142,6 @@ def test_an_empty_body_has_a_length():
     ],
 )
 def test_targets(url, path, target, expected):
-    """The original path and query, whatever they hold, behind the consumer's own path."""
     assert target_at(parse_destination(url, path), target) == expected
 
 
@@ -158,7 +155,6 @@ def test_targets(url, path, target, expected):
     ],
 )
 def test_where_a_consumer_is(url, host, port, authority):
-    """Host says what the configuration says."""
     destination = parse_destination(url, None)
     assert (destination.host, destination.port, destination.authority) == (host, port, authority)
 
@@ -169,7 +165,6 @@ def test_where_a_consumer_is(url, host, port, authority):
      "http://h/a b", "http://h/a\r\nX: y", "http://h:port"],
 )  # fmt: skip
 def test_what_is_no_consumer(url):
-    """An address that cannot be delivered to says why."""
     with pytest.raises(ValueError, match=r"expected|[Pp]ort"):
         parse_destination(url, None)
 
@@ -184,7 +179,7 @@ LISTS = (b"x-forwarded-for", b"forwarded", b"via")
 
 @given(st.lists(st.tuples(NAMES, VALUES), max_size=20), st.binary(max_size=64))
 def test_every_header_arrives_in_its_order_and_case(headers, body):
-    """I9: a consumer's parser reads the original headers as an exact run of its own."""
+    """I9: the consumer's parser sees the original headers unchanged and contiguous."""
     headers = [h for h in headers if h[0].lower() not in (*OURS, *LISTS)]
     seen, bodies = [], []
 
@@ -201,7 +196,7 @@ def test_every_header_arrives_in_its_order_and_case(headers, body):
 
 
 def test_via_has_the_version_that_the_message_came_by():
-    """RFC 9110, 7.6.3. What crowd stores for itself reaches nobody."""
+    """RFC 9110, 7.6.3. The internal header that stores the version is not sent."""
     stored = message([(b"Via", b"1.1 edge"), CAME_BY_1_0])
     lines = head(stored).split(b"\r\n")
     assert b"Via: 1.1 edge, 1.0 crowd" in lines
@@ -212,6 +207,6 @@ def test_via_has_the_version_that_the_message_came_by():
     ("value", "is_last"), [(b"NTLM x", True), (b"Negotiate x", True), (b"Basic TlRMTQ==", False)]
 )
 def test_a_login_of_a_connection_is_its_last_message(value, is_last):
-    """Whatever came after it there would be that user's."""
+    """Later requests on that connection would be authenticated as the same user."""
     text = head(message([(b"authorization", value)]))
     assert (b"\r\nConnection: close\r\n" in text) is is_last

@@ -1,4 +1,4 @@
-"""Two opinions of which requests are in the same bytes: crowd's request parser's, and h11's."""
+"""Adapters that parse the same bytes with crowd's parser and with h11, for differential tests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LIMITS = WebLimits()
 
 
 class Seen(NamedTuple):
-    """What is compared of a request."""
+    """The parts of a request that are compared."""
 
     method: bytes
     target: bytes
@@ -22,7 +22,7 @@ class Seen(NamedTuple):
 
 
 class Parsed:
-    """Crowd's opinion: implements `crowd.http.server.request_parser.Receiver`."""
+    """Collects crowd's parse results; implements `crowd.http.server.request_parser.Receiver`."""
 
     def __init__(self) -> None:
         self.requests: list[Seen] = []
@@ -42,7 +42,7 @@ class Parsed:
 
 
 def crowds(pieces: list[bytes]) -> tuple[list[Seen], list[int]]:
-    """Return the requests that crowd finds, and the status with which it refuses the rest."""
+    """Return the requests that crowd parses, and the status with which it rejects the rest."""
     receiver = Parsed()
     request_parser = RequestParser(LIMITS, receiver)
     for piece in pieces:
@@ -53,14 +53,17 @@ def crowds(pieces: list[bytes]) -> tuple[list[Seen], list[int]]:
 
 
 def is_comparable(data: bytes) -> bool:
-    """Tell whether the two should agree: h11 takes no many zeros before a number, and no blank behind one."""
+    """Return whether the parsers should agree on `data`.
+
+    h11 rejects a number with many leading zeros, and whitespace before a chunk extension.
+    """
     return b"0" * 15 not in data and re.search(rb"[0-9A-Fa-f][ \t]+;", data) is None
 
 
 def h11s(data: bytes) -> tuple[list[Seen], bool]:
-    """Return the requests that h11 finds, and whether it rejects the rest.
+    """Return the requests that h11 parses, and whether it rejects the rest.
 
-    What is odd and harmless is made plain for it (docs/internals/decisions/0012-strict-requests.md).
+    Harmless irregularities are normalized first (docs/internals/decisions/0012-strict-requests.md).
     """
     found: list[Seen] = []
     while True:
@@ -77,7 +80,10 @@ _LINE = re.compile(rb"([^\s:/\"(),]+)[ \t]+([!-\xff]+)[ \t]+HTTP/1\.([0-9]{1,2})
 
 
 def _plain(data: bytes) -> tuple[tuple[bytes, bytes] | None, bytes]:
-    """Return method and target, and `data` with a plain first line, one Host and no control characters."""
+    """Return the method and target, and `data` normalized for h11.
+
+    The normalized head has a plain request line, one Host and no control characters.
+    """
     line = _LINE.match(data)
     if line is None:
         return None, data
@@ -89,7 +95,7 @@ def _plain(data: bytes) -> tuple[tuple[bytes, bytes] | None, bytes]:
 
 
 def _h11s_first(data: bytes) -> tuple[Seen | None, bytes, bool]:
-    """Return the first request in `data`, if there is one, what follows it, and whether to go on."""
+    """Return the first request in `data` or None, the remaining bytes, and whether to continue."""
     connection = h11.Connection(h11.SERVER, max_incomplete_event_size=1 << 20)
     connection.receive_data(data)
     method = target = body = version = b""
@@ -106,7 +112,7 @@ def _h11s_first(data: bytes) -> tuple[Seen | None, bytes, bool]:
             connection.send(h11.Response(status_code=404, headers=[("Content-Length", "0")]))
             connection.send(h11.EndOfMessage())
             goes_on = connection.our_state is h11.DONE and connection.their_state is h11.DONE
-            goes_on = goes_on or version == b"1.0"  # h11 does not know its keep-alive
+            goes_on = goes_on or version == b"1.0"  # h11 lacks HTTP/1.0 keep-alive
             return Seen(method, target, body), connection.trailing_data[0], goes_on
         else:
             return None, b"", True

@@ -1,4 +1,4 @@
-"""The PROXY protocol: what is a header, who may send one, and whose connection it is then."""
+"""PROXY protocol: header parsing, trusted senders and the resulting client address."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ V6 = bytes(range(32)) + (1).to_bytes(2) + (2).to_bytes(2)
     ],
 )
 def test_headers(data, header):
-    """However they are cut, and whatever follows."""
+    """Trailing bytes are ignored, and every incomplete prefix returns None."""
     assert read_header(data + POST) == header
     assert read_header(data) == header
     assert all(read_header(data[:size]) is None for size in range(len(data)))
@@ -95,7 +95,6 @@ def test_what_is_no_header(data):
     )
 )
 def test_any_bytes_are_a_header_or_its_error(data):
-    """A decoder: a value, or its one error, nothing else."""
     try:
         header = read_header(data)
     except MalformedHeaderError:
@@ -104,7 +103,7 @@ def test_any_bytes_are_a_header_or_its_error(data):
 
 
 class Balancer:
-    """A connection from a balancer, in memory."""
+    """An in-memory connection from a load balancer."""
 
     def __init__(self, door: Any, address: Any = None) -> None:
         self.factory = Balancers(
@@ -128,7 +127,6 @@ class Balancer:
 
 @pytest.mark.parametrize("size", [1, 5, 1000])
 def test_the_producer_is_whom_the_balancer_names(door, size):
-    """The message has the producer's address and scheme, not the balancer's."""
     balancer = Balancer(door)
     data = binary(more=TLS) + POST
     for at in range(0, len(data), size):
@@ -147,7 +145,6 @@ def test_a_balancers_own_connection_is_its_own(door):
 
 
 def test_whoever_sends_no_header_is_refused(door):
-    """And nothing of what he sent is looked at; nor may a header come from elsewhere, or late."""
     plain = Balancer(door)
     plain.protocol.dataReceived(POST)
     plain.protocol.dataReceived(LINE + POST)

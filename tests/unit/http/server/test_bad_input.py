@@ -1,4 +1,4 @@
-"""What is not a request that can be kept: a clear answer, the connection ends, crowd goes on."""
+"""Invalid requests get a clear error and a closed connection, and the server keeps running."""
 
 from __future__ import annotations
 
@@ -70,7 +70,6 @@ BAD = {
 
 @pytest.mark.parametrize("case", BAD)
 def test_bad_requests_are_refused(door, post, case):
-    """Each gets its problem, in an answer that ends the connection; nothing is stored."""
     data, status = BAD[case]
     producer = door.connect()
     producer.send(data)
@@ -95,7 +94,6 @@ def test_bad_requests_are_refused(door, post, case):
 
 @pytest.mark.parametrize("case", BAD)
 def test_bad_requests_cost_no_earlier_answer(door, post, case):
-    """What came before on the same connection is stored and answered, in its order."""
     data, status = BAD[case]
     producer = door.connect()
     producer.send(post(b"/leads", b"good") + data)
@@ -148,7 +146,7 @@ def test_requests_that_no_route_takes(door, line, status):
     ],
 )  # fmt: skip
 def test_a_refusal_of_head_has_no_body(door, data, status):
-    """RFC 9110 section 9.3.2: what follows its head would be taken for another answer."""
+    """RFC 9110, 9.3.2: the client would parse a body as the next response."""
     producer = door.connect()
     producer.send(data)
     door.turn()
@@ -203,10 +201,7 @@ REQUEST_PIECES = st.sampled_from(
 @example([HEAD, b"A: \x01b\r\n", b"C: d\r\n", b" e"], [1, 2], False)
 @example([HEAD, b"A: \x01b\r\n", b"C: d\r\n", b"\r\n"], [1, 3], True)
 def test_any_bytes_get_answers_or_an_end(make_door, pieces, cuts, ends):
-    """Fuzz: whatever comes, cut however, only well-formed answers leave, and nothing raises.
-
-    And the same bytes in one piece get the same answers: where TCP cuts says nothing.
-    """
+    """Fuzz: nothing raises, and TCP fragmentation does not change the responses."""
     data = b"".join(pieces)
     outcomes = []
     for sizes in ([len(data) or 1], cuts):
@@ -233,7 +228,6 @@ def test_any_bytes_get_answers_or_an_end(make_door, pieces, cuts, ends):
 @settings(max_examples=200, deadline=None)
 @given(data=st.binary(max_size=300))
 def test_any_tail_of_bytes(make_door, data):
-    """Fuzz: bytes without any structure, after a good request."""
     door = make_door()
     producer = door.connect()
     producer.send(HEAD + b"Content-Length: 2\r\n\r\nok" + data)

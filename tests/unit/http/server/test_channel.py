@@ -1,4 +1,4 @@
-"""What a producer sees on its connection."""
+"""Behaviour of a producer's HTTP connection: parsing, pipelining, timeouts and backpressure."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SEED = (
 
 
 def test_the_seeds_request_gets_the_seeds_answer(door):
-    """The answer of the first example, header by header, and not before it is accepted (I1)."""
+    """I1: the response is not sent before the message is accepted."""
     producer = door.connect()
     producer.send(SEED)
     door.turn()
@@ -56,7 +56,6 @@ def test_gzip_where_the_producer_accepts_it(door, post):
 
 
 def test_a_request_is_the_same_however_it_is_cut(door):
-    """Bytes that come one by one make the same message as all at once."""
     whole, dribbled = door.connect(), door.connect()
     whole.send(SEED)
     for place in range(len(SEED)):
@@ -68,7 +67,7 @@ def test_a_request_is_the_same_however_it_is_cut(door):
 
 
 def test_pipelined_requests_are_answered_in_order(door, post):
-    """However the answers become known, they leave in the order of the requests, in one write."""
+    """Responses that complete out of order are sent in request order, in one write."""
     producer = door.connect()
     producer.send(post(b"/leads", b"1") + post(b"/nowhere") + post(b"/leads", b"2"))
     door.message_log.answer(1)
@@ -94,7 +93,7 @@ def test_connection_close_is_kept(door, post):
 
 
 def test_http_1_0(door):
-    """One request a connection, unless it asks for more; no Host needed."""
+    """HTTP/1.0 requests need no Host header."""
     once, more = door.connect(), door.connect()
     once.send(b"POST /leads HTTP/1.0\r\nContent-Length: 1\r\n\r\nx")
     more.send(b"POST /leads HTTP/1.0\r\nConnection: keep-alive\r\nContent-Length: 1\r\n\r\nx")
@@ -105,7 +104,7 @@ def test_http_1_0(door):
 
 
 def test_the_authority_of_an_absolute_target_is_the_host(door):
-    """Where HTTP/1.0 has no Host, it becomes one: for `node.hosts`, and for consumers."""
+    """Without a Host header, the authority is used for `node.hosts` and sent to consumers."""
     producer = door.connect()
     door.producers.use(Router(door.producer_api.app, (b"a.test",)))
     producer.send(b"POST http://a.test/leads HTTP/1.0\r\nX-A: b\r\n\r\n")
@@ -117,7 +116,6 @@ def test_the_authority_of_an_absolute_target_is_the_host(door):
 
 
 def test_a_chunked_body_is_one_body(door):
-    """Extensions and trailers are framing: neither reaches a consumer."""
     producer = door.connect()
     producer.send(
         b"POST /leads HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nX-A: b\r\n\r\n"
@@ -132,7 +130,6 @@ def test_a_chunked_body_is_one_body(door):
 
 
 def test_100_continue(door):
-    """The body is asked for when it will be read, and not when the answer is certain already."""
     head = b"Host: a\r\nContent-Length: 3\r\nExpect: 100-Continue\r\n\r\n"
     producer = door.connect()
     producer.send(b"POST /leads HTTP/1.1\r\n" + head)
@@ -164,7 +161,7 @@ def test_100_continue_waits_for_earlier_answers(door, post):
 
 
 def test_an_offer_to_upgrade_is_ignored(door):
-    """Java's and curl's HTTP clients offer HTTP/2 with a first request, its body included."""
+    """Java's and curl's clients offer HTTP/2 on a first request, even one with a body."""
     producer = door.connect()
     upgrade = (
         b"POST /leads HTTP/1.1\r\nHost: a\r\nConnection: Upgrade, HTTP2-Settings\r\n"
@@ -185,7 +182,7 @@ def test_an_offer_to_upgrade_is_ignored(door):
 
 
 def test_a_producer_that_leaves_is_forgotten(door, post):
-    """What it posted is decided without it; nothing is written to nobody."""
+    """Its messages are still processed, and count toward the budget until then."""
     producer = door.connect()
     producer.send(post(b"/leads", b"x") + post(b"/leads", b"x"))
     assert door.producers.budget.used > 0
@@ -199,7 +196,7 @@ def test_a_producer_that_leaves_is_forgotten(door, post):
 
 
 def test_several_answers_to_a_half_closed_connection_end_it_once(door, post):
-    """They leave in one turn, which also finds that there is no more to come."""
+    """The responses are written in the same reactor iteration that detects the end of input."""
     for rest in (b"", b"POST /leads HTTP/1.1\r\n"):
         producer = door.connect()
         producer.send(post(b"/leads", b"x") + post(b"/leads", b"y") + rest)
@@ -223,7 +220,7 @@ def test_half_closed_connections_get_their_answers(door, post):
     assert producer.transport.disconnecting
 
 
-# --- Time ---------------------------------------------------------------------------------------
+# --- Timeouts -----------------------------------------------------------------------------------
 
 
 def test_an_idle_connection_is_closed(make_door, post):
@@ -241,7 +238,6 @@ def test_an_idle_connection_is_closed(make_door, post):
 
 
 def test_a_slow_head_is_refused_however_it_dribbles(make_door):
-    """The deadline is for the whole head: a byte now and then does not move it."""
     door = make_door(head_s=5.0)
     producer = door.connect()
     producer.send(b"POST /leads HTTP/1.1\r\n")
@@ -272,7 +268,7 @@ def test_a_slow_body_is_refused_however_it_dribbles(make_door):
 
 
 def test_a_body_that_flows_has_all_the_time_that_it_needs(make_door):
-    """At 500 bytes a second, whatever `body_s` is; once it hardly comes it is refused."""
+    """At 500 bytes per second or more, `body_s` does not apply; a slower body gets 408."""
     door = make_door(body_s=8.0)
     producer = door.connect()
     producer.send(b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 60000\r\n\r\n")
@@ -310,11 +306,11 @@ def test_the_date_moves_on(door, post):
     assert producer.answers[0].fields[b"date"] == b"Wed, 23 Jul 2025 00:01:00 GMT"
 
 
-# --- Back-pressure ------------------------------------------------------------------------------
+# --- Backpressure -------------------------------------------------------------------------------
 
 
 def test_a_deep_pipeline_is_not_read(make_door, post):
-    """I7: a connection with too many unanswered requests waits, and loses nothing."""
+    """I7: a connection with too many pending requests is paused and loses none of them."""
     door = make_door(pipeline_max=4)
     producer = door.connect()
     body = bytes(16 * 1024)
@@ -330,7 +326,6 @@ def test_a_deep_pipeline_is_not_read(make_door, post):
 
 
 def test_a_pipeline_ends_at_its_bound_within_what_came_at_once(make_door, post):
-    """However many small requests one packet has: the rest of it waits, in its order."""
     door = make_door(pipeline_max=4)
     producer = door.connect()
     producer.send(b"".join(post(b"/leads", b"%d" % number) for number in range(30)))
@@ -348,7 +343,7 @@ def test_a_pipeline_ends_at_its_bound_within_what_came_at_once(make_door, post):
 
 
 def test_requests_that_are_answered_at_once_fill_no_pipeline(make_door, post):
-    """They go on in the reactor's next turns, and others have theirs between."""
+    """Parsing resumes in later reactor iterations, so other connections are served in between."""
     door = make_door(pipeline_max=4)
     producer = door.connect()
     producer.send(post(b"/nowhere") * 10 + post(b"/leads", b"x") + b"POST /le")
@@ -365,7 +360,7 @@ def test_requests_that_are_answered_at_once_fill_no_pipeline(make_door, post):
 
 
 def test_a_pipeline_that_ends_beyond_its_bound_is_answered_whole(make_door, post):
-    """Half closed, or with a last request: what waited for its turn is not lost."""
+    """Covers both a half-close and Connection: close."""
     door = make_door(pipeline_max=4)
     closed, last = door.connect(), door.connect()
     closed.send(post(b"/leads", b"x") * 10)
@@ -381,7 +376,7 @@ def test_a_pipeline_that_ends_beyond_its_bound_is_answered_whole(make_door, post
 
 
 def test_bodies_in_flight_are_bounded_over_all_connections(make_door, post):
-    """I7: at `limits.in_flight` connections wait for others' answers, in their order."""
+    """I7: at `limits.in_flight`, connections pause and later resume in order."""
     door = make_door(in_flight_bytes_max=300_000)
     producers = [door.connect() for _ in range(5)]
     for producer in producers:
@@ -410,7 +405,6 @@ def test_a_request_that_waited_too_long_for_room_is_not_stored(make_door, post):
 
 
 def test_small_requests_over_the_bound_wait_too(make_door, post):
-    """A body that comes with its head is taken, and then its connection waits its turn."""
     door = make_door(in_flight_bytes_max=5_000)
     first, second = door.connect(), door.connect()
     first.send(post(b"/leads", bytes(3_000)))
@@ -437,11 +431,11 @@ def test_a_producer_that_does_not_read_is_not_read(door, post):
     assert len(door.message_log.offered) == 1
 
 
-# --- The end ------------------------------------------------------------------------------------
+# --- Shutdown -----------------------------------------------------------------------------------
 
 
 def test_draining_answers_what_is_in_flight(door, post):
-    """SIGTERM: connections close after their answer, idle ones soon; nobody new gets in."""
+    """On SIGTERM busy connections close after responding, idle ones soon; new ones are refused."""
     idle, late, busy, midway = (door.connect() for _ in range(4))
     busy.send(post(b"/leads", b"x"))
     whole = post(b"/leads", b"abc")

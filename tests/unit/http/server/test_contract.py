@@ -1,7 +1,7 @@
 # ruff: noqa: N802 - Twisted's names
-"""What producers hear, and what is stored of their requests, over real sockets: contract.txt.
+"""Golden test of responses and stored messages over real sockets, against contract.txt.
 
-``python -m tests.unit.http.server.test_contract`` writes down how it is now, to be read.
+``python -m tests.unit.http.server.test_contract`` regenerates that file for review.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 
 class ContractMessageLog:
-    """Answers a message in the reactor's next turn, as its body says."""
+    """Fake log that replies in the next reactor iteration, with an outcome chosen by the body."""
 
     ids = MessageIds("0123abcd")
     keys_have_owners = False
@@ -94,7 +94,7 @@ class ContractMessageLog:
 
 
 class Waits:
-    """Ends a wait in the reactor's next turn; of every second one nobody can tell."""
+    """Fake that ends each wait in the next reactor iteration, every second one with no result."""
 
     def __init__(self) -> None:
         self.late = False
@@ -111,11 +111,11 @@ class Waits:
         return ended
 
     def leave(self, *_: object) -> None:
-        """Nothing: every wait is over soon."""
+        """Do nothing, because every wait ends promptly."""
 
 
 class Standings:
-    """Knows two messages, and one that is gone."""
+    """Fake status lookup with two known messages; earlier positions are released."""
 
     ids = MessageIds("0123abcd")
 
@@ -130,7 +130,7 @@ class Standings:
 
 
 class Client(protocol.Protocol):
-    """Sends one request and collects until the other side closes."""
+    """Client that sends one request and collects bytes until the server closes."""
 
     def __init__(self, request: bytes) -> None:
         self.request = request
@@ -253,7 +253,7 @@ REQUESTS = {
 
 
 def _showing(certificate: bytes, key: bytes, authority: bytes | None = None) -> Any:
-    """Return the options of a side of TLS that shows this, and may ask for a certificate."""
+    """Return TLS options that present `certificate` and verify peers if given `authority`."""
     asked = None if authority is None else read_certificates(authority)
     return make_options(read_certificates(certificate), read_key(key), asked)
 
@@ -271,11 +271,11 @@ UPSTREAM = {
     b"nonsense": [b"it does not speak HTTP\r\n\r\n"],
     b"dies": [b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nabc", b""],
 }  # fmt: skip
-"""What the upstream says to each read, in pieces; nothing more after an empty one."""
+"""The upstream's response fragments for each target; an empty one closes the connection."""
 
 
 class Upstream(protocol.Protocol):
-    """Answers each read as `UPSTREAM` says, a piece in each turn."""
+    """Upstream that sends the fragments in `UPSTREAM`, one per reactor iteration."""
 
     came = b""
 
@@ -307,16 +307,16 @@ SHOWN_BYTES = 400
 
 
 def _body(body: bytes) -> str:
-    """Return a body to be read, or what tells it from others if it is long."""
+    """Return the body as readable text, or its length and hash if it is long."""
     if len(body) > SHOWN_BYTES:
         return f"{len(body)} bytes, {sha256(body).hexdigest()[:16]}"
     return repr(body)[1:]
 
 
 def _answer(data: bytes) -> list[str]:
-    """Return an answer's lines without its date and its reason phrase, which depends on the Python."""
+    """Return a response's lines without Date and the Python-dependent reason phrase."""
     head, _, body = data.partition(b"\r\n\r\n")
-    if b"Content-Encoding: gzip" in head:  # libraries differ in how well they compress
+    if b"Content-Encoding: gzip" in head:  # compressed size varies between libraries
         head = head.replace(b"Length: %d" % len(body), b"Length: as it is")
         body = gzip.decompress(body)
     status, *fields = head.decode().split("\r\n")
@@ -333,9 +333,9 @@ def _message(stored: bytes) -> list[str]:
 
 
 async def hear(later: Callable[..., object]) -> str:
-    """Send `REQUESTS` one after the other; return each answer, and the messages that it became.
+    """Send `REQUESTS` in order; return a transcript of responses and stored messages.
 
-    `later` is told what ends what this began.
+    `later` registers a cleanup function.
     """
     message_log = ContractMessageLog()
     routes = tuple(
@@ -380,7 +380,7 @@ async def hear(later: Callable[..., object]) -> str:
 
 
 class TestContract(TestCase):
-    """Requests get these answers, and become these messages."""
+    """Responses and stored messages match contract.txt."""
 
     def test_what_is_heard_and_stored(self):
         async def run() -> None:
@@ -391,7 +391,7 @@ class TestContract(TestCase):
 
 
 class TestReadsOverTLS(TestCase):
-    """A long answer through TLS on both sides, to a reader that stops now and then."""
+    """Proxying of a large response with TLS on both sides, to a client that pauses."""
 
     def test_a_long_answer_to_a_reader_that_stops(self):
         ours = make_authority("ours")
@@ -470,7 +470,7 @@ class TestListener(TestCase):
             failed = None
             try:
                 await listener.listening
-            except Exception as error:  # noqa: BLE001 - whichever it is, it must be told
+            except Exception as error:  # noqa: BLE001 - any error type must be reported
                 failed = error
             assert "listen" in str(failed).lower()
             await listener.stopService()
@@ -478,7 +478,7 @@ class TestListener(TestCase):
         return defer.Deferred.fromCoroutine(run())
 
     def test_https_with_a_client_that_would_like_http2(self):
-        """A client that offers several protocols gets HTTP/1.1; the message remembers https."""
+        """A client that offers HTTP/2 gets HTTP/1.1, and the message records the https scheme."""
 
         async def run() -> None:
             message_log = ContractMessageLog()
@@ -506,7 +506,7 @@ class TestListener(TestCase):
         return defer.Deferred.fromCoroutine(run())
 
     def test_a_certificate_says_who_posts(self):
-        """Of an authority that is trusted in the handshake; its names are looked at by the door."""
+        """The handshake verifies the authority; admission checks the certificate's names."""
 
         async def run(shown: str) -> bytes:
             message_log = ContractMessageLog()

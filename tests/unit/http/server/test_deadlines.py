@@ -1,4 +1,4 @@
-"""Two deadlines of one connection: for what its producer sends, and for what it takes."""
+"""A connection's two independent deadlines: receiving a request and sending a response."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ UNREAD_S = 30
 
 @pytest.fixture(params=HALVES)
 def half(request):
-    """Half a request, and how long its other half may take."""
+    """Return a partial request and the timeout for its remainder, in seconds."""
     return HALVES[request.param]
 
 
 def asked(door, data):
-    """Return a reader that sent `data`, and its upstream's side."""
+    """Send `data` on a new connection; return the client and the upstream's side."""
     reader = door.connect()
     reader.send(data)
     return reader, door.endpoint.succeed()
 
 
 def test_half_a_request_behind_an_answer_that_flows(door, half):
-    """Its other half is due as if it were alone; the answer ahead of it is not cut."""
+    """The request keeps its normal deadline, and the earlier response is not truncated."""
     rest, within_s = half
     reader, upstream = asked(door, GET + rest)
     upstream.says(ANSWER + b"a")
@@ -58,7 +58,6 @@ def test_half_a_request_behind_an_answer_that_comes_late(door, half):
 
 
 def test_half_a_request_of_a_reader_that_takes_its_answer_now_and_then(door):
-    """Pauses move only what is due of the answer."""
     rest, within_s = HALVES["head"]
     reader, upstream = asked(door, GET + rest)
     upstream.says(ANSWER + b"abc")
@@ -73,7 +72,7 @@ def test_half_a_request_of_a_reader_that_takes_its_answer_now_and_then(door):
 
 
 def test_a_reader_that_takes_nothing_is_let_go_whatever_it_sends(door, half):
-    """Neither half a request nor its refusal gives it more time."""
+    """Neither a partial request nor its rejection extends the write deadline."""
     rest, _ = half
     reader, upstream = asked(door, GET + rest)
     upstream.says(ANSWER + b"abc")
@@ -85,7 +84,7 @@ def test_a_reader_that_takes_nothing_is_let_go_whatever_it_sends(door, half):
 
 
 def test_half_a_request_that_came_before_its_reader_stopped_taking(door):
-    """The body has a minute; its reader has half of one."""
+    """The body deadline is 60 s, but the write deadline is 30 s."""
     reader, upstream = asked(door, GET)
     upstream.says(ANSWER + b"abc")
     reader.send(HALVES["body"][0])
@@ -96,7 +95,6 @@ def test_half_a_request_that_came_before_its_reader_stopped_taking(door):
 
 
 def test_a_long_answer_behind_which_a_request_goes_on(door):
-    """An answer ahead that is long under way costs a new request none of its time."""
     reader, upstream = asked(door, GET)
     upstream.says(ANSWER + b"a")
     for piece in (b"b", b"c"):
@@ -115,7 +113,6 @@ def test_a_long_answer_behind_which_a_request_goes_on(door):
 
 
 def test_half_closed_within_a_request_the_answer_has_its_time(door, post):
-    """What was begun is nobody's any more; what is whole is answered when that is known."""
     producer = door.connect()
     producer.send(post(b"/leads", b"x") + HALVES["head"][0])
     producer.channel.readConnectionLost()
@@ -127,7 +124,6 @@ def test_half_closed_within_a_request_the_answer_has_its_time(door, post):
 
 @pytest.mark.parametrize("rest", [rest for rest, _ in HALVES.values()])
 def test_who_waits_for_room_is_not_slow(make_door, post, rest):
-    """A connection that is not read for want of room hears so in the end, not 408."""
     door = make_door(in_flight_bytes_max=5_000, body_bytes_max=2_000)
     holder, waiter = door.connect(), door.connect()
     holder.send(post(b"/leads", bytes(1_500)))
@@ -143,7 +139,6 @@ def test_who_waits_for_room_is_not_slow(make_door, post, rest):
 
 
 def test_who_has_room_and_is_not_read_is_not_cut(make_door, post):
-    """Its time begins when it is read again."""
     door = make_door(in_flight_bytes_max=5_000, body_bytes_max=2_000)
     holder, waiter = door.connect(), door.connect()
     holder.send(post(b"/leads", bytes(1_500)))

@@ -1,4 +1,4 @@
-"""What h11 rejects as a request crowd does not accept, however the bytes are mutated or cut."""
+"""Differential test: crowd accepts no request that h11 rejects, however mutated or split."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.unit.http.server.opinions import crowds, h11s, is_comparable
 
 
 def agree(data: bytes, pieces: list[bytes]) -> None:
-    """Fail unless each request that crowd finds is one that h11 finds, too, in the same bytes."""
+    """Assert that h11 also parses every request that crowd parses from the same bytes."""
     if not is_comparable(data):
         return
     ours, _ = crowds(pieces)
@@ -45,7 +45,7 @@ def test_the_table_against_h11(theme):
 
 
 def test_h11_finds_requests():
-    """The second opinion is one: on plain input both find the same."""
+    """Checks that the h11 adapter is a meaningful oracle."""
     for case in THEMES["sequences"]:
         if case.name in {"two requests in one piece", "chunked, with a length, chunked"}:
             assert crowds([case.data])[0] == h11s(case.data)[0] != []

@@ -1,7 +1,7 @@
-"""The channel under mutated requests, random cuts, slow time and failing acceptance.
+"""Fuzz test of the channel with mutated requests, fragmentation, delays and failed proposals.
 
-The oracle: an answer or an end for whatever came, never a hang once the deadlines are over, and
-nothing stored that was not answered 2xx, while the producer stayed.
+Oracle: all input gets a response or a close, nothing hangs past the deadlines, and every stored
+message gets a 2xx if the producer stays connected.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def test_an_answer_or_an_end(make_door, data, sizes, steps, ends):
     outcomes: list[int] = []
 
     def settle(how: str) -> None:
-        """Decide the oldest message that is not decided yet, as the cluster might."""
+        """Resolve the oldest pending proposal with the outcome `how`."""
         if len(outcomes) < len(door.message_log.offered):
             accepted = door.message_log.offered[len(outcomes)][2]
             outcomes.append(200 if how == "accept" else 503)
@@ -44,7 +44,7 @@ def test_an_answer_or_an_end(make_door, data, sizes, steps, ends):
                 accepted.errback(ERRORS[how]("as told"))
 
     def feed() -> None:
-        # A transport that was paused or closed hands nothing on.
+        # A paused or closed transport delivers no data.
         if waiting and not producer.is_paused and not producer.transport.disconnecting:
             producer.channel.dataReceived(waiting.pop(0))
 
@@ -56,7 +56,7 @@ def test_an_answer_or_an_end(make_door, data, sizes, steps, ends):
         elif step == "wait":
             door.clock.advance(0.5)
         elif producer.transport.disconnecting and step in ("stall", "read"):
-            pass  # it has no producer any more
+            pass  # the transport has unregistered its producer
         elif step == "stall":
             producer.channel.pauseProducing()
         elif step == "read":

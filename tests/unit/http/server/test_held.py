@@ -1,4 +1,4 @@
-"""I7: a body is held until its request is answered, as it is counted until then, and no longer."""
+"""I7: a request body stays in memory only while it is counted, until its response is sent."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LAST = b"0\r\n\r\n"
 
 @pytest.fixture
 def traced():
-    """Return what tells how much more is held than at the beginning; no cycles are looked for."""
+    """Yield a function that returns the bytes allocated since setup, with the GC disabled."""
     gc.collect()
     gc.disable()
     tracemalloc.start()
@@ -33,7 +33,7 @@ def traced():
 
 
 def whole(kind):
-    """Return a whole request of one kind."""
+    """Return a complete request with the given framing."""
     body = bytes(BODY_BYTES)
     if kind == "length":
         return LENGTH + body
@@ -41,7 +41,7 @@ def whole(kind):
 
 
 class Taker:
-    """A receiver that forgets what it is told."""
+    """A receiver that discards everything."""
 
     def head(self, *_, **__):
         return None
@@ -82,7 +82,7 @@ def test_an_idle_connection_holds_no_body(door, traced, kind):
     ids=["whole", "length", "chunked"],
 )
 def test_a_connection_that_is_gone_holds_nothing(door, traced, data):
-    """Nor does it wait for a search for cycles, which are rare by design (`crowd.node.garbage`)."""
+    """Cycle collections are rare by design (`crowd.node.garbage`)."""
     producer = door.connect()
     producer.send(data)
     door.message_log.answer_all()
@@ -96,14 +96,14 @@ def test_a_connection_that_is_gone_holds_nothing(door, traced, data):
 
 
 def test_a_message_that_is_offered_is_held_once(door, traced):
-    """As it is stored, and not as it came as well."""
+    """Only the encoded message is retained, not the received bytes as well."""
     door.connect().send(whole("length"))
     assert len(door.message_log.offered) == 1
     assert traced() < BODY_BYTES * 1.5
 
 
 def test_a_read_holds_no_body_that_was_passed_on(door, traced):
-    """What is counted of it is given back with the answer's first piece."""
+    """Its budget is released when the first chunk of the response arrives."""
     reader = door.connect()
     reader.send(whole("length").replace(b"POST /leads", b"GET /api/a", 1))
     upstream = door.endpoint.succeed()
@@ -131,7 +131,6 @@ def test_a_read_that_is_over_is_in_no_cycle(door, traced, answer):
 
 
 def test_a_body_in_tiny_chunks_takes_what_is_counted(traced):
-    """Not what as many objects as it has chunks would take."""
     request_parser = RequestParser(WebLimits(), Taker())
     feed(request_parser, CHUNKED + b"2\r\nab\r\n" * 50_000)
     assert traced() < 200_000

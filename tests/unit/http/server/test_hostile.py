@@ -1,8 +1,8 @@
 # ruff: noqa: N802 - Twisted's names
-"""Malformed and hostile requests, over real sockets and in memory: what is refused is not stored.
+"""Malformed and hostile requests, over real sockets and in memory.
 
-Each case comes whole and byte by byte, with the same outcome. Whatever is stored was answered
-2xx, once: the message log's list and the answers are compared.
+Each case is sent in one write and byte by byte, with the same outcome. The message log is compared
+with the responses: every stored message got exactly one 2xx, and no rejected request is stored.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.unit.producers.conftest import Answers
 SENTINEL = NEXT.replace(b"next", b"last")
 AT_ONCE = 40
 BYTEWISE_MAX = 2_000
-"""Longer cases come in pieces of 97 bytes: they are about amounts."""
+"""Longer cases test size limits and are sent in 97-byte fragments instead."""
 
 CASES = [case for cases in THEMES.values() for case in cases]
 ROUTES = (
@@ -37,7 +37,7 @@ ROUTES = (
 
 
 def pieces(case: Case, *, whole: bool) -> list[bytes]:
-    """Return a case's bytes as they are sent, and what proves that the connection goes on."""
+    """Return a case's fragments, plus a sentinel request if the connection should stay open."""
     data = case.data
     if whole:
         cut = [data]
@@ -48,7 +48,7 @@ def pieces(case: Case, *, whole: bool) -> list[bytes]:
 
 
 def expected(case: Case) -> tuple[list[int], list[bytes]]:
-    """Return the statuses and the stored bodies, the sentinel's among them."""
+    """Return the expected statuses and stored bodies, including the sentinel's."""
     more = not (case.closes or case.waits)
     return [*case.answers, *([200] * more)], [*case.stored, *([b"last"] * more)]
 
@@ -63,7 +63,7 @@ def test_the_table_is_sound():
 @pytest.mark.parametrize("whole", [True, False], ids=["whole", "bytewise"])
 @pytest.mark.parametrize("theme", THEMES)
 def test_in_memory(make_door, theme, whole):
-    """The same cases against the channel alone, and nothing behind a refusal is looked at."""
+    """The cases run against the channel alone; bytes after a rejection are ignored."""
     for case in THEMES[theme]:
         door = make_door()
         producer = door.connect()
@@ -85,7 +85,7 @@ def test_in_memory(make_door, theme, whole):
 
 
 class HostileMessageLog:
-    """Accepts in the reactor's next turn, and keeps what it was offered."""
+    """Fake log that records each body and accepts it in the next reactor iteration."""
 
     ids = MessageIds("0123abcd")
     keys_have_owners = False
@@ -104,7 +104,7 @@ class HostileMessageLog:
 
 
 class Client(protocol.Protocol):
-    """Sends one piece in each turn of the reactor, and reads until the other side ends."""
+    """Client that sends one fragment per reactor iteration and reads until the server closes."""
 
     def __init__(self, sent: list[bytes], *, hangs_up: bool) -> None:
         self._pieces = deque(sent)
@@ -132,7 +132,7 @@ class Client(protocol.Protocol):
 
 
 class TestOverSockets(TestCase):
-    """Every case on a listening port of its own, many of them at a time."""
+    """Runs the cases concurrently, each on its own listening port."""
 
     async def _converse(self, case: Case, *, whole: bool) -> tuple[list[int], list[bytes]]:
         message_log = HostileMessageLog()

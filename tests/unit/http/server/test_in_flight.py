@@ -1,4 +1,4 @@
-"""I7: what `limits.in_flight` counts is what is held, and is given back whatever happens."""
+"""I7: the `limits.in_flight` budget matches buffered requests and is always released."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
 LIMITS = {"in_flight_bytes_max": 2_500, "body_bytes_max": 1_000, "request_bytes": 10}
-"""Room for two bodies, and half of one."""
+"""A budget of two and a half bodies."""
 
 CHUNKED = b"POST /leads HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
 LONG = b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 900\r\n\r\n"
@@ -34,7 +34,7 @@ STEPS = st.one_of(
 
 
 class Crowded:
-    """A door with little room, and four connections at it."""
+    """A server with a small memory budget and four connections."""
 
     def __init__(self, door):
         self.door = door
@@ -72,7 +72,7 @@ class Crowded:
 
 
 def test_what_came_with_a_body_over_the_bound_is_given_back(make_door):
-    """A connection that waits for nothing but room keeps what its next request took meanwhile."""
+    """A connection waiting for budget must still account for what its next request reserved."""
     door = make_door(**LIMITS)
     first, second, both = (door.connect() for _ in range(3))
     first.send(LONG)
@@ -101,7 +101,7 @@ def test_what_came_with_a_body_over_the_bound_is_given_back(make_door):
     ]
 )
 def test_nothing_is_held_for_connections_that_are_gone(make_door, steps):
-    """Whatever came on them, in whatever order it was answered."""
+    """This holds for any input and any order of responses."""
     door = make_door(**LIMITS)
     crowded = Crowded(door)
     budget = door.producers.budget

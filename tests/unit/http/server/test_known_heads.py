@@ -1,7 +1,7 @@
-"""A head that is like the one before is not read again: what is found in it is the same.
+"""Head cache: a head that repeats the previous one skips llhttp and gives the same result.
 
-The oracle is the same request parser, given one byte after the other: it never has a whole head at once, so
-that llhttp reads them all.
+The oracle is the same parser fed byte by byte. It never sees a complete head at once, so llhttp
+parses every head.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ LINES = st.sampled_from(
 
 @st.composite
 def keyed(draw):
-    """A request with a key, and perhaps more than one; mostly a good one."""
+    """Generate a mostly valid request with one or more idempotency keys."""
     key = b"%s:%s%s" % (draw(NAMES), draw(st.sampled_from([b" ", b"", b"\t "])), draw(KEYS))
     lines = [draw(LINES), b"Host: a.test", *draw(st.lists(FIELDS, max_size=2)), key]
     lines += draw(st.lists(FIELDS | st.just(key), max_size=1))
@@ -42,7 +42,7 @@ def keyed(draw):
 
 @st.composite
 def alike(draw):
-    """Some requests, each like the one before it."""
+    """Generate pipelined requests, each a small variation of the previous one."""
     request = draw(keyed() | keyed() | requests())
     found = [request]
     for _ in range(draw(st.integers(1, 4))):
@@ -65,7 +65,7 @@ def alike(draw):
 
 
 class Told:
-    """What a receiver was told, in its order. Refuses requests to `/no` at their heads."""
+    """Receiver that records its calls in order and rejects requests to `/no` at the head."""
 
     def __init__(self):
         self.told = []
@@ -84,7 +84,7 @@ class Told:
 
 
 def said(fields):
-    """Return all that fields say, and how they are stored; as it is now, since they are shared."""
+    """Return a copy of the parsed and packed headers, because requests share the object."""
     told = {name: getattr(fields, name) for name in fields.__struct_fields__ if name[:1] != "_"}
     told["kept"] = list(fields.kept)
     return told | {"packed": fields.packed(fields.kept)}
@@ -139,7 +139,7 @@ def test_the_bound_of_a_head_holds_for_one_that_is_known(data, length):
 
 @pytest.fixture
 def read(monkeypatch):
-    """The pieces that llhttp is given."""
+    """Return a list that records the bytes fed to llhttp."""
     pieces = []
 
     class Parser(httptools.HttpRequestParser):
@@ -159,7 +159,7 @@ def test_llhttp_reads_the_first_of_requests_that_are_alike(read, ahead):
 
 
 def test_llhttp_reads_long_heads_each_time(read):
-    """They are not held: a connection is to cost a bounded amount of memory."""
+    """This limits the memory used per connection."""
     told([keys(b"1", b"1", b"2", ahead=b"X-A: %s\r\n" % (b"x" * KNOWN_BYTES_MAX))])
     assert len(read) == 6
     read.clear()

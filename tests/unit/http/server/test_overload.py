@@ -1,4 +1,4 @@
-"""Slow producers in all three phases, and more of them than there is room for, over real sockets."""
+"""Overload: slow heads, slow bodies, slow readers and too many connections, over real sockets."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ POST = b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\nx"
 
 
 class SlowMessageLog:
-    """Accepts after `wait_s`."""
+    """Fake log that accepts each message after `wait_s`."""
 
     ids = MessageIds("0123abcd")
 
@@ -53,7 +53,7 @@ def read_all(connected: socket.socket) -> bytes:
 
 
 def dribble(port: int, head: bytes) -> tuple[bytes, float]:
-    """Send `head`, then a byte every now and then; return the answer, and after how long."""
+    """Send `head`, then one byte every 0.1 s; return the response and the elapsed seconds."""
     began = time.monotonic()
     with socket.create_connection(("127.0.0.1", port)) as slow:
         slow.sendall(head)
@@ -71,7 +71,7 @@ def dribble(port: int, head: bytes) -> tuple[bytes, float]:
 
 
 def never_read(port: int) -> None:
-    """Post on and on without reading an answer, until that ends."""
+    """Send requests without reading responses until the server closes the connection."""
     slow = socket.socket()
     slow.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     slow.connect(("127.0.0.1", port))
@@ -81,7 +81,7 @@ def never_read(port: int) -> None:
             try:
                 slow.sendall(POST * 200)
             except TimeoutError:
-                continue  # it is not read either: back-pressure
+                continue  # backpressure: the server has stopped reading
             except ConnectionError:
                 return
 
@@ -101,7 +101,7 @@ class TestOverload(TestCase):
         return found
 
     def test_a_slow_head_and_a_slow_body(self) -> defer.Deferred[None]:
-        """Both hear 408 when their time is over, however they dribble."""
+        """Both get 408 at their deadline, even while bytes trickle in."""
 
         async def run() -> None:
             port = await self._listen(head_s=0.5, body_s=1.0, linger_s=0.5)
@@ -120,7 +120,7 @@ class TestOverload(TestCase):
         return defer.ensureDeferred(run())
 
     def test_answers_that_nobody_reads(self) -> defer.Deferred[None]:
-        """The connection is not read on, and ends; others do not notice."""
+        """The server stops reading, closes the connection and releases its budget."""
 
         async def run() -> None:
             port = await self._listen(idle_s=1.0, answer_s=2.0, linger_s=0.5)
@@ -130,7 +130,7 @@ class TestOverload(TestCase):
         return defer.ensureDeferred(run())
 
     def test_more_connections_than_there_is_room_for_wait(self) -> defer.Deferred[None]:
-        """They are not accepted while the node is full, and served when it is not."""
+        """Connections are not accepted while the node is full, and are served afterwards."""
 
         def connect(port: int) -> socket.socket:
             return socket.create_connection(("127.0.0.1", port), 30)
@@ -167,7 +167,7 @@ class TestOverload(TestCase):
 
 
 def test_a_reactor_that_is_late_accepts_no_more(make_door, post):
-    """Until it comes in time again; what is there is served meanwhile."""
+    """Existing connections are still served."""
     door = make_door()
     changes: list[bool] = []
     door.producers.on_connection_limit = lambda: changes.append(
@@ -187,7 +187,6 @@ def test_a_reactor_that_is_late_accepts_no_more(make_door, post):
 
 
 def test_idle_connections_make_room(make_door, post):
-    """While others wait, who has nothing to say is let go early; who has is not."""
     door = make_door(connections_max=20)
     idle = [door.connect() for _ in range(19)]
     busy = door.connect()
@@ -199,7 +198,7 @@ def test_idle_connections_make_room(make_door, post):
 
 
 class FewDescriptors:
-    """Stands for a process that may have so many connections and no more."""
+    """Fake file descriptor monitor with a fixed limit."""
 
     def __init__(self, most):
         self.most = most
@@ -213,7 +212,7 @@ class FewDescriptors:
 
 
 def test_producers_wait_while_descriptors_are_short(make_door):
-    """Idle ones make room; it is told once, however often it comes to that."""
+    """Idle connections are closed early, and the condition is logged only once."""
     few = FewDescriptors(3)
     door = make_door()
     door.producers.descriptors = few
@@ -238,7 +237,7 @@ def test_producers_wait_while_descriptors_are_short(make_door):
 
 @given(st.integers(1, 500), st.lists(st.one_of(st.integers(0, 600), st.floats(0, 3)), max_size=40))
 def test_a_connection_limit_against_a_model(most, seen):
-    """Full from the mark on, until there are fewer by some; late for as long as it is late."""
+    """Accepting pauses from the limit until the count drops enough, and while the reactor lags."""
     connection_limit = ConnectionLimit(most)
     assert connection_limit.goes_on
     pauses = 0

@@ -1,4 +1,4 @@
-"""Who a producer is behind proxies that are trusted, and that nobody can say to be another."""
+"""Client address and scheme behind trusted proxies, and resistance to spoofing."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_list_is_believed_from_the_right_as_far_as_proxies_are(text, found):
 
 
 def test_a_trusted_proxy_may_be_a_neighbour_on_a_link():
-    """The zone in its address is this machine's name for the link."""
+    """The zone ID is only the local name of the interface."""
     near = Proxies(("fe80::/10",), "X-Forwarded-For")
     headers = [(b"X-Forwarded-For", b"203.0.113.5")]
     assert near.client(b"fe80::1%eth0", headers) == b"203.0.113.5"
@@ -82,7 +82,7 @@ def test_the_other_field_is_anybodys_to_write():
     ],
 )
 def test_forwarded(text, found):
-    """RFC 7239, with what is quoted in it."""
+    """RFC 7239, including quoted strings."""
     assert client(text, field="Forwarded") == found
 
 
@@ -97,7 +97,7 @@ def test_any_list_has_an_address(text, field):
 
 
 def test_who_comes_over_a_unix_socket_can_be_trusted_as_well():
-    """Such a peer has no address, and the socket's permissions say who it can be."""
+    """Such a peer has no address; the socket's permissions control who can connect."""
     headers = [(b"X-Forwarded-For", b"198.51.100.1, 203.0.113.5")]
     assert Proxies(("unix",), "X-Forwarded-For").client(b"", headers) == b"203.0.113.5"
     assert Proxies(("unix",), "X-Forwarded-For").client(b"", []) == b""
@@ -111,7 +111,7 @@ def test_who_comes_over_a_unix_socket_can_be_trusted_as_well():
         ("192.0.2.1", b"192.0.2.1"),
         ("::ffff:192.0.2.1", b"192.0.2.1"),
         ("::ffff:c000:201", b"192.0.2.1"),  # as Python 3.11 writes it
-        ("::ffff:0:c000:201", b"::ffff:0:c000:201"),  # RFC 2765's, another thing
+        ("::ffff:0:c000:201", b"::ffff:0:c000:201"),  # RFC 2765 translated, not mapped
         ("2001:db8::1", b"2001:db8::1"),
         ("fe80::1%eth0", b"fe80::1%eth0"),
         ("", b""),
@@ -151,6 +151,6 @@ def test_a_trusted_proxy_says_whether_it_ended_tls(peer, said, scheme):
     ],
 )
 def test_a_proxy_may_say_it_in_other_words(said, scheme):
-    """An API refuses a request that says http in one field and https in another."""
+    """An upstream API rejects a request with http in one header and https in another."""
     headers = [(name.encode(), value.encode()) for name, value in said.items()]
     assert Proxies(NETWORKS, "X-Forwarded-For").scheme(b"10.0.0.1", headers, b"came") == scheme

@@ -1,4 +1,4 @@
-"""Slow and large bodies: whose trouble they are. Half of the room here is 100 KiB, a body at most 100."""
+"""Memory budget under slow and large bodies: a 200 KiB budget and bodies of up to 100 KiB."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BODY = 100 * KIB
 LIMITS = {"in_flight_bytes_max": 2 * BODY, "body_bytes_max": BODY}
 CONNECTIONS = 60
 OVER = BODY + KIB + CONNECTIONS * (2 * SLICE_BYTES + KIB)
-"""What may be held over the bound: one body, and two slices for each connection."""
+"""Permitted excess over the budget: one body, plus two slices per connection."""
 
 
 def head(size, *more):
@@ -36,7 +36,7 @@ def door(make_door):
 
 
 def begin(door, count, came, size=BODY):
-    """Connect producers that send `came` bytes of their bodies."""
+    """Connect `count` producers that each send `came` bytes of a `size`-byte body."""
     producers = [door.connect() for _ in range(count)]
     for each in producers:
         each.send(head(size) + bytes(came))
@@ -44,20 +44,20 @@ def begin(door, count, came, size=BODY):
 
 
 def is_stored(door, producer):
-    """Answer what is offered; tell whether that was the producer's."""
+    """Accept all pending messages; return whether `producer` got a 200."""
     door.message_log.answer_all()
     door.turn()
     return producer.statuses == [200]
 
 
 def fill(door):
-    """Fill the room with bodies that stand: who came first has all that it announced."""
+    """Fill the budget with stalled uploads, the first of which reserves its declared length."""
     return begin(door, 30, SLICE_BYTES)
 
 
 @pytest.mark.parametrize("count", [3, 81, 1000])
 def test_what_is_announced_holds_no_room(door, count):
-    """However many say that they will send much, and send a byte: others do not notice."""
+    """Producers that declare large bodies but send one byte do not affect others."""
     slow = begin(door, count, 1)
     for size in (10, SLICE_BYTES, BODY):
         other = door.connect()
@@ -89,7 +89,7 @@ def test_a_small_body_never_waits(door, pieces):
 
 
 def test_bodies_that_stand_make_room_for_those_that_wait(door):
-    """They hear 503 and when to come again; who waited is stored."""
+    """Evicted producers get 503 with Retry-After."""
     standing = fill(door)
     other = door.connect()
     other.send(head(BODY) + bytes(BODY))
@@ -114,7 +114,7 @@ def test_nobody_is_refused_while_nobody_waits(door):
 
 @pytest.mark.parametrize("chunked", [False, True])
 def test_all_who_are_slow_and_honest_get_through(make_door, chunked):
-    """Sixty at once, 24 KiB a second each, six times the room: nobody is refused."""
+    """Sixty concurrent uploads at 24 KiB/s each total six times the budget."""
     door = make_door(in_flight_bytes_max=10 * BODY, body_bytes_max=BODY)
     producers = [door.connect() for _ in range(CONNECTIONS)]
     left = {}
@@ -137,7 +137,7 @@ def test_all_who_are_slow_and_honest_get_through(make_door, chunked):
 
 
 def test_a_slow_log_holds_no_more_than_the_bound(door):
-    """What is complete waits for the log, whoever is ahead; a producer that is gone still counts."""
+    """Complete requests count until the log replies, even if the producer has disconnected."""
     for _ in range(CONNECTIONS):
         other = door.connect()
         other.send(head(BODY) + bytes(BODY))
@@ -152,7 +152,6 @@ def test_a_slow_log_holds_no_more_than_the_bound(door):
 
 
 def test_a_pipeline_waits_for_its_own_answers(door):
-    """Over the bound, what one connection sends on is not read until it has its answers."""
     fill(door)
     other = door.connect()
     other.send(head(300) + bytes(300) + head(300))
@@ -166,7 +165,6 @@ def test_a_pipeline_waits_for_its_own_answers(door):
 
 
 def test_a_large_body_is_asked_for_when_there_is_room(door):
-    """`Expect: 100-continue` hears 100 only then."""
     standing = fill(door)
     other = door.connect()
     other.send(head(BODY, b"Expect: 100-continue"))
@@ -180,7 +178,6 @@ def test_a_large_body_is_asked_for_when_there_is_room(door):
 
 
 def test_who_goes_past_the_bound_makes_way_at_its_end(door):
-    """By whatever end: the next one goes on, and nothing stays taken."""
     standing = fill(door)
     budget = door.producers.budget
     seen = set()
@@ -196,7 +193,7 @@ def test_who_goes_past_the_bound_makes_way_at_its_end(door):
 
 
 def test_a_node_that_stood_still_blames_nobody():
-    """One look after a long time is one look; and a body that comes is not standing."""
+    """A paused node must not evict uploads, and a progressing upload is not stalled."""
     standstill = Standstill()
     for number in range(LOOKS):
         assert standstill.look({"stands": 5, "comes": number * SLICE_BYTES}) == []

@@ -1,7 +1,7 @@
-"""What a hostile case is: bytes, and what a strict server makes of them.
+"""Test case type for hostile requests: input bytes and a strict server's expected behaviour.
 
-The tables beside this one are written from RFC 9110, 9112 and 3986 and from what is published
-of request smuggling. ``test_hostile.py`` sends each case over a socket, whole and byte by byte.
+The tables in this package are based on RFC 9110, 9112 and 3986 and on published request smuggling
+techniques. ``test_hostile.py`` sends each case over a socket, in one write and byte by byte.
 """
 
 from __future__ import annotations
@@ -13,14 +13,15 @@ HEAD = LEADS + b"Host: a.test\r\n"
 LENGTH = HEAD + b"Content-Length: 3\r\n"
 CHUNKED = HEAD + b"Transfer-Encoding: chunked\r\n\r\n"
 NEXT = LEADS + b"Host: a.test\r\nContent-Length: 4\r\n\r\nnext"
-"""A request that follows, in plain sight or as what an attacker hides."""
+"""A follow-up request, either pipelined or smuggled."""
 
 
 class Case(NamedTuple):
-    """`answers` are all statuses in their order, `stored` the bodies of those accepted.
+    """Input bytes and their expected outcome.
 
-    `closes`: the connection ends with the last answer, and what follows is not looked at.
-    `waits`: there is more to come by right, so there is no answer to the rest yet.
+    `answers` lists the response statuses in order, and `stored` the accepted bodies. `closes`: the
+    connection closes after the last response, and later bytes are ignored. `waits`: the last
+    request is incomplete, so it has no response yet.
     """
 
     name: str
@@ -32,17 +33,17 @@ class Case(NamedTuple):
 
 
 def taken(name: str, data: bytes, *bodies: bytes, closes: bool = False) -> Case:
-    """Return a case of which every request is accepted."""
+    """Return a case in which every request is accepted."""
     return Case(name, data, (200,) * len(bodies), bodies, closes)
 
 
 def refused(name: str, data: bytes, status: int = 400, *before: bytes) -> Case:
-    """Return a case that ends the connection; `before` are bodies accepted ahead of it."""
+    """Return a case that closes the connection; `before` lists the bodies accepted earlier."""
     return Case(name, data, (200,) * len(before) + (status,), before, closes=True)
 
 
 def declined(name: str, data: bytes, status: int) -> Case:
-    """Return a case that is well framed and not for this server: the connection goes on."""
+    """Return a case that is well framed but rejected; the connection stays open."""
     return Case(name, data, (status,), (), closes=False)
 
 

@@ -1,4 +1,4 @@
-"""Chunks: sizes that overflow or are read otherwise elsewhere, extensions, trailers, line ends."""
+"""Hostile chunked bodies: overflowing or ambiguous sizes, extensions, trailers, line ends."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _CONNECT = CHUNKED.replace(LEADS, b"CONNECT a.test:80 HTTP/1.1\r\n")
 
 
 def _first(line: bytes) -> bytes:
-    """Return a body whose first chunk has `line` for its size."""
+    """Return a chunked request whose first chunk-size line is `line`."""
     return CHUNKED + line + b"\r\nabc\r\n" + _LAST
 
 

@@ -1,4 +1,4 @@
-"""Transfer-Encoding: CL.TE, TE.CL and TE.TE, in the disguises that tell two servers apart."""
+"""Hostile Transfer-Encoding headers: CL.TE, TE.CL and TE.TE, with their obfuscations."""
 
 from __future__ import annotations
 

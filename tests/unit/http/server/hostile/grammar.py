@@ -1,4 +1,4 @@
-"""Requests made by grammar and then mutated, for the fuzz tests: most are nearly right."""
+"""Hypothesis strategies that generate nearly valid requests from a grammar and mutate them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ HOSTED = st.sampled_from([b"Host: a.test\r\n"] * 8 + [b"", b"Host: a.test\r\nHos
 
 @st.composite
 def fields(draw: st.DrawFn) -> bytes:
-    """One header field, or something like it."""
+    """Generate a possibly malformed header line."""
     parts = [
         draw(NAMES),
         draw(st.sampled_from([b":"] * 10 + [b" :", b"", b"::"])),
@@ -51,7 +51,7 @@ def fields(draw: st.DrawFn) -> bytes:
 
 @st.composite
 def chunked(draw: st.DrawFn) -> bytes:
-    """A chunked body, or something like it."""
+    """Generate a possibly malformed chunked body."""
     chunks = draw(st.lists(st.tuples(SIZES, ENDS, ENDS), max_size=3))
     body = b"".join(size + end + b"abc" + after for size, end, after in chunks)
     last = draw(
@@ -65,7 +65,7 @@ def chunked(draw: st.DrawFn) -> bytes:
 
 @st.composite
 def requests(draw: st.DrawFn) -> bytes:
-    """One request, or something like it."""
+    """Generate a possibly malformed request."""
     line = (
         draw(METHODS) + draw(BETWEEN) + draw(TARGETS) + draw(BETWEEN) + draw(VERSIONS) + draw(ENDS)
     )
@@ -80,7 +80,7 @@ def requests(draw: st.DrawFn) -> bytes:
 
 @st.composite
 def mutated(draw: st.DrawFn) -> bytes:
-    """Bytes of a few requests, one after the other, with some octets changed, doubled, or lost."""
+    """Generate up to three pipelined requests with bytes inserted, changed, repeated or removed."""
     parts = draw(
         st.lists(st.one_of(requests(), requests(), st.sampled_from(SEEDS)), min_size=1, max_size=3)
     )
@@ -106,7 +106,7 @@ CUTS = st.lists(st.integers(1, 200), min_size=1, max_size=8)
 
 
 def cut(data: bytes, sizes: list[int]) -> list[bytes]:
-    """Return `data` in pieces of `sizes`, over and over."""
+    """Split `data` into fragments, cycling through `sizes`."""
     found, at, turn = [], 0, 0
     while at < len(data):
         size = sizes[turn % len(sizes)]

@@ -1,4 +1,4 @@
-"""Header fields: names, colons, values, folding, line ends, injections, and their number."""
+"""Hostile headers: names, colons, values, folding, line ends, injection and header count."""
 
 from __future__ import annotations
 

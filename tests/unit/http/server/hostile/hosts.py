@@ -1,4 +1,4 @@
-"""Host: whatever all servers read as the same one (RFC 9110 section 7.2, RFC 9112 section 3.2)."""
+"""Hostile Host headers: only unambiguous values are accepted (RFC 9110, 7.2; RFC 9112, 3.2)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Content-Length: what is a number, how many there may be, and what others would read instead."""
+"""Hostile Content-Length headers: invalid numbers, duplicates and ambiguous spellings."""
 
 from __future__ import annotations
 

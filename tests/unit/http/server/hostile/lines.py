@@ -1,4 +1,4 @@
-"""Request lines: methods, blanks, versions, other protocols, and what comes before them."""
+"""Hostile request lines: methods, whitespace, versions, other protocols and leading bytes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one connection is asked to do: Connection, Expect, Upgrade, and pipelined requests."""
+"""Hostile connection-level cases: Connection, Expect, Upgrade and pipelined requests."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _with(line: bytes, body: bytes = b"abc") -> bytes:
 
 
 def _keyed(*keys: bytes) -> bytes:
-    """Requests that differ in their keys alone, or seem to."""
+    """Return pipelined requests that differ only in their Idempotency-Key value."""
     return b"".join([_with(b"Idempotency-Key: " + key) for key in keys])
 
 

@@ -1,4 +1,4 @@
-"""Targets: their forms, dot segments in every dress, escapes, and what leaves its route.
+"""Hostile request targets: forms, encoded dot segments, escapes and path traversal.
 
 Routes: ``/leads`` and ``/any/<path:rest>``.
 """

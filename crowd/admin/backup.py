@@ -39,17 +39,17 @@ if TYPE_CHECKING:
 
 FORMAT: Final = 1
 PIECE_BYTES: Final = 256 << 10
-"""Read in one turn: about a millisecond."""
+"""Bytes read per reactor turn, which takes about a millisecond."""
 
 _pack = msgspec.msgpack.Encoder().encode
 _END: Final[Any] = object()
 
 
 LETTER_S: Final = 10.0
-"""So long a letter is waited for: a node that lacks one has it from a peer. Then the copy ends early."""
+"""How long to wait for a missing letter to be fetched from a peer before aborting the backup."""
 AGAIN_S: Final = 0.005
 IDLE_S: Final = 60.0
-"""Who reads nothing for so long holds the log no longer."""
+"""A client that reads nothing for this long is disconnected, so that compaction can resume."""
 CONFIRM_S: Final = 5.0
 """How long a node tries to prove that it is current: enough for an election."""
 ROUND_S: Final = 0.5
@@ -130,13 +130,13 @@ class BackupSource:
         self.term = term if goes_on else 0
 
     def close(self) -> None:
-        """Let the log be cut again."""
+        """Unpin the checkpoint, so that the log can be compacted again."""
         pinned, self._pinned = self._pinned, None
         if pinned is not None:
             self._engine.store.unpin(pinned)
 
     def pieces(self) -> Iterator[list[Any] | None]:
-        """Yield what is to be sent; None while a letter is awaited."""
+        """Yield the frames to send, or None while waiting for a letter's payload."""
         engine, ledger = self._engine, self._engine.ledger
         tag = ledger.tag
         yield [
@@ -161,7 +161,7 @@ class BackupSource:
                 if message is not None:
                     letters += 1
                     yield ["letter", number, message]
-        # Only now: whatever letters went meanwhile, an entry up to here says so.
+        # Read this after the letters, so that the entries cover any letter removed in the meantime.
         last_index = min(engine.raft.applied_index, engine.journal.durable_index)
         if ledger.tag != tag:
             raise NotHereError("the cluster's identity changed during the backup")
@@ -186,7 +186,7 @@ class BackupSource:
 
 @implementer(IPullProducer)
 class BackupAnswer:
-    """One copy on its way. Twisted asks for the next piece when the last one has left."""
+    """Streams one backup. Twisted pulls the next chunk when the previous one has been sent."""
 
     _log = Logger()
 
@@ -198,15 +198,15 @@ class BackupAnswer:
         self._idle: Timer | None = None
 
     def begin(self) -> None:
-        """Send the head; pieces follow."""
+        """Set the response headers and start streaming."""
         self._request.setHeader("Content-Type", "application/octet-stream")
         self._request.setHeader("Cache-Control", "no-store")
         self._request.registerProducer(self, False)
 
-    def resumeProducing(self) -> None:  # noqa: N802  Twisted's name
-        """Send some more."""
+    def resumeProducing(self) -> None:  # noqa: N802  Twisted interface
+        """Send the next chunk."""
         if self._request is None:
-            return  # it ended while a letter was awaited
+            return  # the response ended while waiting for a letter
         if self._idle is not None:
             self._idle.cancel()
         self._idle = self._clock.callLater(IDLE_S, self._cut, "nobody reads it")
@@ -225,7 +225,7 @@ class BackupAnswer:
                 sent += encode_frame(_pack(piece))
         except CrowdError as error:
             if isinstance(error, DamagedEntryError):
-                self._engine.damaged(error)  # it is mended from a peer, for who asks again
+                self._engine.damaged(error)  # repaired from a peer, so a retry can succeed
             self._cut(str(error))
             return
         except IndexError:
@@ -235,7 +235,7 @@ class BackupAnswer:
             self._request.write(bytes(sent))
 
     def _wait(self) -> None:
-        """Look again for a letter in a moment. Raises NotHereError if that goes on."""
+        """Poll for a letter again shortly. Raises NotHereError after `LETTER_S`."""
         now_s = self._clock.seconds()
         if self._waits_since_s is None:
             self._waits_since_s = now_s
@@ -246,7 +246,7 @@ class BackupAnswer:
         self._clock.callLater(AGAIN_S, self.resumeProducing)
 
     def _cut(self, why: str) -> None:
-        """End in the middle: who reads misses the end, and asks again."""
+        """Abort the response. The client detects the missing end frame and retries."""
         self._log.error("a backup ends early: {why}", why=why)
         request = self._request
         self.stopProducing()
@@ -258,8 +258,8 @@ class BackupAnswer:
         request.unregisterProducer()
         self.done.callback(None)
 
-    def stopProducing(self) -> None:  # noqa: N802  Twisted's name
-        """Let go: nobody reads any more."""
+    def stopProducing(self) -> None:  # noqa: N802  Twisted interface
+        """Release the backup's resources when the response ends or the client disconnects."""
         self._source.close()
         self._request = None
         if self._idle is not None and self._idle.active():

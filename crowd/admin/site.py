@@ -1,10 +1,9 @@
-"""The admin side, on its own port: health, metrics, state, dashboard.
+"""The admin port's HTTP server and routes: health checks, metrics, status, dashboard and API.
 
-Decides how a node's state is shown over HTTP. Leaves what the state is to `EngineView`, and
-serves few requests, so it stands on Twisted's own HTTP server. What changes something stands in
-``member_pages``, ``consumer_pages`` and ``dead_pages``; who may is decided in ``access_check``. Pages of others cannot read the answers: no CORS
-header is ever sent. And a name of theirs that resolves to loopback (DNS rebinding) does not
-help them: there, Host must be an address, or a name of this machine.
+It serves few requests, so it uses Twisted's own HTTP server. ``crowd.admin.access_check``
+authenticates them. No CORS header is ever sent, so foreign web pages cannot read responses. To
+prevent DNS rebinding, a request that arrives on loopback must have an IP address or one of this
+machine's names as its Host.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ if TYPE_CHECKING:
     from crowd.http.server.reply import Reply
 
 REQUEST_BYTES_MAX: Final = 16 * 1024
-"""Of a body: the largest ones that matter are a consumer's table and 1 024 letters' numbers."""
+"""Maximum request body. The largest valid ones are a consumer's table and 1,024 letter numbers."""
 
 _NEVER_CACHE: Final = (b"Cache-Control", b"no-store")
 _TEXT: Final = (b"Content-Type", b"text/plain;charset=UTF-8")
@@ -69,9 +68,9 @@ _METRICS: Final = (b"Content-Type", b"text/plain;version=0.0.4;charset=utf-8")
 
 
 class Operators(msgspec.Struct, frozen=True):
-    """Who carries out what operators ask for.
+    """The services behind the admin API.
 
-    ``heard`` fires once this node knows, as well as it can, how the leader's deliveries go.
+    ``heard`` returns a Deferred that fires once the leader's delivery progress is refreshed.
     """
 
     members: EngineMembers
@@ -87,7 +86,7 @@ class Operators(msgspec.Struct, frozen=True):
 
 
 class Admin:
-    """The admin pages of one node, as a Klein `app`."""
+    """One node's admin routes, as the Klein application `app`."""
 
     log = Logger()
 
@@ -132,7 +131,7 @@ class Admin:
         self._add_operators()
 
     def _add_operators(self) -> None:
-        """Add what operators change, and what needs the token to be read."""
+        """Register the routes of the operator API."""
         members, consumers, dead = self._members, self._consumers, self._dead
         self._serve("/api/members", POST=members.add)
         self._serve("/api/members/<name>", DELETE=members.remove)
@@ -165,7 +164,7 @@ class Admin:
         self._serve("/api/dead/orders/<int:order>", DELETE=dead.stop)
 
     def _serve(self, path: str, **pages: Callable[..., Reply | Deferred[Any]]) -> None:
-        """Have a path answered by a page for each method; HEAD goes with GET."""
+        """Register one handler per HTTP method for a path. The GET handler also serves HEAD."""
         if "GET" in pages:
             pages["HEAD"] = pages["GET"]
 
@@ -185,7 +184,7 @@ class Admin:
         self.app.route(path, endpoint=path)(self._change_log.noting(show))
 
     def _is_own_name(self, host: bytes) -> bool:
-        """Tell whether a request's Host can only mean this machine."""
+        """Return whether a Host is an IP address or one of this machine's names."""
         try:
             ipaddress.ip_address(host.decode("utf-8").strip("[]"))
         except ValueError:
@@ -220,7 +219,10 @@ class Admin:
 
 
 def _written(reply: Reply | None, request: Any) -> bytes | None:
-    """Give `request` the answer's head, unless all went out already; return the body, which Klein writes."""
+    """Set the status and headers, and return the body for Klein to write.
+
+    `reply` is None if the handler has already streamed its response.
+    """
     if reply is None:
         return None
     request.setResponseCode(reply.status)
@@ -236,22 +238,22 @@ def _is_loopback(address: Any) -> bool:
         there = ipaddress.ip_address(getattr(address, "host", ""))
     except ValueError:
         return False
-    return (getattr(there, "ipv4_mapped", None) or there).is_loopback  # a port for both families
+    return (getattr(there, "ipv4_mapped", None) or there).is_loopback  # dual-stack listener
 
 
 class _BoundedRequest(Request):
-    """A request whose body has a bound; Twisted's own would take any, onto the disk."""
+    """A request with a body size limit. Twisted's default spools any size to disk."""
 
     _refused = False
 
-    def gotLength(self, length: int | None) -> None:  # noqa: N802  Twisted's name
-        """Refuse a body that says that it is too large."""
+    def gotLength(self, length: int | None) -> None:  # noqa: N802  Twisted interface
+        """Reject a request whose Content-Length exceeds the limit."""
         super().gotLength(length)  # type: ignore[no-untyped-call]  # Twisted's
         if length is not None and length > REQUEST_BYTES_MAX:
             self._refuse()
 
-    def handleContentChunk(self, data: bytes) -> None:  # noqa: N802  Twisted's name
-        """Take a piece of a body; refuse one that became too large."""
+    def handleContentChunk(self, data: bytes) -> None:  # noqa: N802  Twisted interface
+        """Buffer a chunk of the body; reject the request if that would exceed the limit."""
         assert self.content is not None
         if self._refused:
             return
@@ -261,44 +263,45 @@ class _BoundedRequest(Request):
             super().handleContentChunk(data)  # type: ignore[no-untyped-call]  # Twisted's
 
     def process(self) -> None:
-        """Answer, unless that was done before the body was all there."""
+        """Handle the request, unless it was already rejected."""
         if not self._refused:
             super().process()  # type: ignore[no-untyped-call]  # Twisted's
 
     def _refuse(self) -> None:
         self._refused = True
         reply = problem_reply(BODY_TOO_LARGE, f"expected at most {REQUEST_BYTES_MAX} bytes")
-        channel: Any = self.channel  # Twisted's, without types
+        channel: Any = self.channel  # untyped in Twisted
         channel.write(reply.head + b"Connection: close\r\n\r\n" + reply.body)
         channel.loseConnection()
 
 
 class AdminSite(Site):
-    """Without an access log: probes ask every second, and say nothing new."""
+    """The admin port's site. It has no access log, which health probes would flood."""
 
     noisy = False
-    requestFactory = _BoundedRequest  # noqa: N815  Twisted's name
+    requestFactory = _BoundedRequest  # noqa: N815  Twisted interface
     access_check: AccessCheck
-    """Who may change something; its token may be renewed."""
+    """Exposed so that the token can be rotated."""
 
-    def buildProtocol(self, addr: Any) -> Any:  # noqa: N802  Twisted's name
-        """Return a connection's protocol, or None if files need the last descriptors."""
+    def buildProtocol(self, addr: Any) -> Any:  # noqa: N802  Twisted interface
+        """Return a protocol, or None to keep the last file descriptors for storage."""
         if are_short(FILES):
             return None
         return super().buildProtocol(addr)  # type: ignore[no-untyped-call]  # Twisted's
 
     def log(self, request: Any) -> None:
-        """Log nothing."""
+        """Suppress the access log."""
 
 
 def admin_site(
     view: EngineView, operators: Operators, token: str,
     away: Callable[..., Deferred[Any]] = maybeDeferred, name: str = "localhost",
 ) -> AdminSite:  # fmt: skip
-    """Return what listens on the admin port; who changes something must show the `token`.
+    """Return the admin port's site. Changes require `token`.
 
-    `away` calls what takes long in another thread, as the metrics of a thousand consumers do. `name` is where peers
-    find this node: on Debian a machine's own name leads to loopback.
+    `away` runs slow work, such as rendering metrics for a thousand consumers, in another thread.
+    `name` is this node's peer host name. It is accepted as a Host, because on Debian a machine's
+    own name resolves to loopback.
     """
     admin = Admin(view, operators, token, away, name)
     site = AdminSite(admin.app.resource())  # type: ignore[no-untyped-call]  # Twisted's

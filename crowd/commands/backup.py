@@ -1,4 +1,4 @@
-"""`crowd backup`: the command line."""
+"""`crowd backup`: take a full or incremental backup."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd backup` takes."""
+    """Add the arguments of `crowd backup`."""
     explain(
         command,
         "Back up a cluster into a folder: in full, or the changes since the last backup there.",

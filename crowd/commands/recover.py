@@ -1,4 +1,4 @@
-"""`crowd recover`: the command line."""
+"""`crowd recover`: create a new cluster from one surviving node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd recover` takes."""
+    """Add the arguments of `crowd recover`."""
     explain(
         command,
         "Create a new cluster from one surviving node, after a permanent loss of quorum.",

@@ -1,4 +1,4 @@
-"""`crowd restore`: the command line."""
+"""`crowd restore`: create the first node of a new cluster from a backup."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
-    """Add what `crowd restore` takes."""
+    """Add the arguments of `crowd restore`."""
     explain(
         command,
         "Create the first node of a new cluster from a backup.",

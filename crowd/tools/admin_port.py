@@ -1,8 +1,4 @@
-"""Nodes' admin ports, as a command line asks them.
-
-Decides where nodes are asked, which one of several, and how a refusal reads. Leaves what is
-asked to each command.
-"""
+"""Admin API client for the command line: node discovery, node selection and requests."""
 
 from __future__ import annotations
 
@@ -24,23 +20,20 @@ if TYPE_CHECKING:
     from http.client import HTTPResponse
 
 CLUSTER_DIRECTORY: Final = ".crowd"
-"""Where ``cluster/up`` keeps a local cluster, and commands look for one."""
+"""The directory of ``cluster/up``'s local cluster, and the default for commands."""
 
 LOOK_EVERY_S: Final = 0.25
-"""A change takes an election's time at most; nobody notices a quarter of a second."""
+"""Polling interval while waiting for a change, which takes at most about one election."""
 
 
 PIECE_BYTES: Final = 1 << 20
 
 SILENT_S: Final = 30.0
-"""A node that goes on says something each second, if it has the time."""
+"""Read timeout for streamed responses. A node normally sends something every second."""
 
 
 class AdminPort(msgspec.Struct, frozen=True):
-    """Where a node is asked, the file that has its token, if that is known, and whose certificates it may have.
-
-    That is a file with authorities, for https; None means those of the system.
-    """
+    """A node's admin URL, its token file if known, and a CA file (None: the system's CAs)."""
 
     admin: str
     token_file: Path | None
@@ -48,11 +41,11 @@ class AdminPort(msgspec.Struct, frozen=True):
 
 
 class NotChangedError(CrowdError):
-    """A change was refused, or not seen in time."""
+    """A request failed or was rejected, or its change did not take effect in time."""
 
 
 class AnsweredError(NotChangedError):
-    """A node answered with a problem. ``status`` is the answer's."""
+    """A node sent an error response, whose HTTP status is ``status``."""
 
     def __init__(self, words: str, *, status: int) -> None:
         super().__init__(words)
@@ -60,13 +53,13 @@ class AnsweredError(NotChangedError):
 
 
 def ports_of(directory: Path) -> list[AdminPort]:
-    """Return the nodes whose ``*.toml`` stand in a directory; raise ConfigurationError.
+    """Return the admin ports of the ``*.toml`` files in a directory. Raises ConfigurationError.
 
-    Where none does, and a node's token, it is the data of one node alone.
+    A directory with a token and no such files is treated as one node's data directory.
     """
     files = sorted(directory.glob("*.toml"))
     if not files and (directory / FILE_NAME).is_file():
-        beside = Path(f"{directory}.toml")  # as `crowd init` has it
+        beside = Path(f"{directory}.toml")  # the layout that `crowd init` creates
         return (
             _asked_of([beside]) if beside.is_file() else [AdminPort(ALONE, directory / FILE_NAME)]
         )
@@ -76,7 +69,8 @@ def ports_of(directory: Path) -> list[AdminPort]:
 
 
 def _asked_of(files: Sequence[Path], *, among_others: bool = False) -> list[AdminPort]:
-    # What a whole configuration means takes longer to load than all else that most commands do.
+    # Imported here because configuration parsing takes longer to load than most commands take to
+    # run.
     from crowd.tools.node_files import asked_of  # noqa: PLC0415
 
     return [AdminPort(*found) for found in asked_of(files, among_others=among_others).items()]
@@ -88,9 +82,10 @@ def find_ports(
     token_file: str | None,
     cacert: str | None = None,
 ) -> list[AdminPort]:
-    """Return the nodes that may be asked, as the options of a command name them.
+    """Return the admin ports that a command's options select.
 
-    Without any: as the environment does, or the local cluster here, or the nodes whose files stand here.
+    Without options, tries the environment, then a local cluster in `CLUSTER_DIRECTORY`, then the
+    configuration files in the working directory, and finally the default URL.
     """
     own_is_default = token_file is None
     token_file = token_file or os.environ.get("CROWD_TOKEN_FILE")
@@ -109,12 +104,12 @@ def find_ports(
     else:
         ports = ports_of(folder)
     if len(ports) > 1 and own_is_default:
-        return ports  # the environment's token is one node's, and each of these has its own
+        return ports  # ignore the environment's token: each node has its own
     return [AdminPort(port.admin, own or port.token_file) for port in ports]
 
 
 def status_of(ports: Sequence[AdminPort], *, at: int | None = None) -> dict[str, Any]:
-    """Return what all these nodes say of themselves, as `crowd.tools.status.gather` does."""
+    """Fetch the status of all these nodes, as `crowd.tools.status.gather` does."""
     cacerts = {port.admin: port.cacert for port in ports}
     return gather(
         [port.admin for port in ports], at=at, ask=lambda admin: ask(admin, cacerts[admin])
@@ -122,9 +117,9 @@ def status_of(ports: Sequence[AdminPort], *, at: int | None = None) -> dict[str,
 
 
 def best_port(ports: Sequence[AdminPort], *, upgraded: bool = True) -> AdminPort:
-    """Return where the leader is asked, or who is nearest to it; raise CrowdError.
+    """Return the leader's port, or else the most up-to-date node's. Raises CrowdError.
 
-    Nodes of the first version, which do not know all questions, come last; not so if `upgraded` is false.
+    If `upgraded`, nodes of release 0.1, which lack some endpoints, are a last resort.
     """
     if len(ports) == 1:
         return ports[0]
@@ -137,26 +132,26 @@ def best_port(ports: Sequence[AdminPort], *, upgraded: bool = True) -> AdminPort
 
 
 def token_of(port: AdminPort) -> str:
-    """Return a node's token; raise CrowdError where it is not known, or cannot be read."""
+    """Read a node's token; raise CrowdError if its file is unknown or unreadable."""
     if port.token_file is None:
         raise CrowdError("found no token; expected --token-file, or --directory to find it in")
     return read_token(port.token_file)
 
 
 def known_token(port: AdminPort) -> str | None:
-    """Return a node's token for a page that anybody may ask for, which shows more with it; None without."""
+    """Return a node's token, or None if unavailable. For endpoints where it is optional."""
     try:
         return token_of(port)
-    except CrowdError:  # another user's, say: who reads needs none
+    except CrowdError:  # for example, the file belongs to another user
         return None
 
 
 def send(
     port: AdminPort, method: str, path: str, value: Any = None, *, token: str | None = None
 ) -> dict[str, Any]:
-    """Ask a node, with `value` as the JSON body; return what it answers.
+    """Send a request with `value` as its JSON body; return the decoded response.
 
-    Raises AnsweredError for a problem, and NotChangedError if the node cannot be asked.
+    Raises AnsweredError for an error response, and NotChangedError if the node is unreachable.
     """
     connection = connection_to(port.admin, 2 * TIMEOUT_S, port.cacert)
     headers = credentials(port.admin, token)
@@ -182,14 +177,14 @@ def send(
 
 
 def download(port: AdminPort, path: str, *, token: str) -> Iterator[bytes]:
-    """Ask a node for bytes of any length, and yield them as they come. Raises as `send` does."""
+    """GET a response of any length and yield its chunks. Raises like `send`."""
     with _opened(port, path, token) as response:
         while piece := response.read1(PIECE_BYTES):
             yield piece
 
 
 def stream(port: AdminPort, path: str, *, token: str) -> Iterator[dict[str, Any]]:
-    """Ask a node for what it says line by line, and yield each as it comes. Raises as `send` does."""
+    """GET a newline-delimited JSON stream and yield each object. Raises like `send`."""
     with _opened(port, path, token) as response:
         while line := response.readline(ANSWER_BYTES_MAX):
             yield msgspec.json.decode(line, type=dict[str, Any])

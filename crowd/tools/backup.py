@@ -128,7 +128,7 @@ def take(
                 if result.current:
                     break
         for source in stale if result is None or not result.current else ():
-            with suppress(CrowdError):  # its first error says why
+            with suppress(CrowdError):  # its first error is already in `errors`
                 result = run.take_from(source, allow_stale=True)
         if result is None:
             raise CrowdError("\n".join(dict.fromkeys(errors)))
@@ -259,7 +259,7 @@ class _BackupRun:
                 raise CrowdError("the node ended the backup early; its log says why. Try again")
             file.write(encode_frame(sha256.digest()))
             file.flush()
-            os.fsync(file.fileno())  # the content before the name
+            os.fsync(file.fileno())  # make the content durable before the rename
         self._progress("verifying")
         if not is_intact(self._part):
             raise CrowdError(f"{self._part} differs from what was written; check the disk")
@@ -279,7 +279,7 @@ class _BackupRun:
                 return False
             digits += 1
         self._part.rename(path)
-        DiskFileSystem().sync_directory(str(folder.path))  # the new name before any deletion
+        DiskFileSystem().sync_directory(str(folder.path))  # durable before any pruning
         folder.add(open_file(path))
         return True
 

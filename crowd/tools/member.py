@@ -1,8 +1,7 @@
-"""`crowd member`: who belongs to a cluster, and changing that.
+"""`crowd member`: client for ``/api/members``.
 
-Decides which node is asked, and when a change is done: when the ledger of the node that was
-asked shows it, and a new member votes. Leaves what may change to the node (`/api/members`)
-and its log.
+A change counts as done once the ledger of the node that received the request reflects it and, for
+an addition, the new member is a voter.
 """
 
 from __future__ import annotations
@@ -30,29 +29,29 @@ if TYPE_CHECKING:
 
 
 class Change(msgspec.Struct, frozen=True):
-    """A change of members: ``address`` is None for a member that leaves."""
+    """A membership change. ``address`` is None for a removal."""
 
     name: str
     address: str | None
 
     @property
     def verb(self) -> str:
-        """What is asked for, in a word."""
+        """The name of the operation: "add" or "remove"."""
         return "remove" if self.address is None else "add"
 
     @property
     def words(self) -> str:
-        """The change, as it is asked for."""
+        """A description of the change."""
         if self.address is None:
             return f"remove {self.name}"
         return f"add {self.name} at {self.address}"
 
 
 def members(status: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the members as the leader knows them, or without one any node that answered.
+    """Return the members as the leader sees them, or else the most up-to-date node.
 
-    Each has ``name``, ``address``, ``role``, ``connected`` and ``match_index``; the last is
-    the highest entry known to be on the member's disk, or None. Raises CrowdError if no node answered.
+    Each has ``name``, ``address``, ``role``, ``connected`` and ``match_index``: the highest index
+    known to be on the member's disk, or None. Raises CrowdError if no node responded.
     """
     node = best_node(status)
     leads = node["role"] == "leader"
@@ -75,7 +74,7 @@ def members(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def member_lines(found: Sequence[dict[str, Any]]) -> list[str]:
-    """Return the members for a person."""
+    """Format the members, one per line."""
     if not found:
         return ["no members yet: the cluster is not born"]
     wide = max(len(member["name"]) for member in found)
@@ -92,15 +91,14 @@ def member_lines(found: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def change_members(ports: Sequence[AdminPort], change: Change, wait: ChangeWait) -> None:
-    """Ask for a change and wait until it is made.
+    """Request a membership change and wait until it takes effect.
 
-    The leader is asked where that is possible, but never the member that is to leave, if
-    there is another: it would not hear that it has left. Raises NotChangedError, CrowdError
-    if no node can be asked, DirectoryError if its token cannot be read, ValueError for an address
-    that is none.
+    Prefers the leader, but avoids the member being removed, which would never learn of its removal.
+    Raises NotChangedError, CrowdError if no node is reachable, DirectoryError if the token cannot
+    be read, or ValueError for an invalid address.
     """
     if change.address is not None:
-        from crowd.config.kinds import split_address  # noqa: PLC0415  it takes long to load
+        from crowd.config.kinds import split_address  # noqa: PLC0415  slow to import
 
         split_address(change.address)
     node, port = _asked(ports, change)
@@ -123,7 +121,7 @@ def change_members(ports: Sequence[AdminPort], change: Change, wait: ChangeWait)
 
 
 def _asked(ports: Sequence[AdminPort], change: Change) -> tuple[dict[str, Any], AdminPort]:
-    """Return the node to ask, and where."""
+    """Choose the node for the request; return its status and its admin port."""
     status = status_of(ports)
     nodes = [node for node in status["nodes"] if "error" not in node]
     is_member = [node for node in nodes if node.get("standing") not in {"unborn", "outsider"}]
@@ -134,7 +132,7 @@ def _asked(ports: Sequence[AdminPort], change: Change) -> tuple[dict[str, Any], 
 
 
 def _send(port: AdminPort, change: Change, token: str) -> None:
-    """Ask for the change; raise NotChangedError with what the node says against it."""
+    """Send the request; raise NotChangedError if the node rejects it."""
     if change.address is None:
         send(port, "DELETE", f"/api/members/{quote(change.name, '')}", token=token)
     else:
@@ -143,7 +141,7 @@ def _send(port: AdminPort, change: Change, token: str) -> None:
 
 
 def _state(node: dict[str, Any], change: Change) -> str | None:
-    """Return what is missing still, in words, or None once the change is made."""
+    """Describe what the change still waits for; return None once it is complete."""
     if "error" in node:
         return f"{node['admin']}: {node['error']}"
     member = node["members"].get(change.name)

@@ -1,4 +1,4 @@
-"""The ledger: the replicated state machine. Pure and deterministic; see ``ledger``."""
+"""The ledger: the pure, deterministic replicated state machine. See ``crowd.ledger.ledger``."""
 
 from __future__ import annotations
 

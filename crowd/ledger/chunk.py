@@ -1,11 +1,10 @@
-"""Chunks of rows: columns in the open, and sealed ones as bytes with a summary.
+"""Columnar storage and compression for one chunk of the position index.
 
-Decides how the columns of some thousand rows become bytes once, when they are sealed, and
-stay these bytes in memory, in a checkpoint and on the way to a peer. Leaves to ``rows`` when
-a chunk is sealed and what is looked for in it.
+A chunk holds a few thousand rows (see ``crowd.ledger.rows``). It is serialized once, when it is
+sealed. The same bytes are then kept in memory, written to checkpoints and sent to peers.
 
-A section, drawn in docs/internals/ledger.md, is a CBOR array of the summary's fields and,
-last, the columns: differences in little-endian order, compressed.
+A serialized chunk is a CBOR array of the summary fields followed by the columns, which are
+delta-encoded, little-endian and compressed. See docs/internals/ledger.md.
 """
 
 from __future__ import annotations
@@ -34,30 +33,31 @@ if TYPE_CHECKING:
     from crowd.ledger.head import RowsPart
 
 CHUNK_ROWS: Final = 4_096
-"""Rows in a chunk. Sealing or opening one takes under a millisecond, well inside a tick of
-5 ms, and 40 million rows are some ten thousand summaries, passed over in a millisecond."""
+"""Rows per chunk. Sealing or decompressing a chunk takes under 1 ms of a 5 ms tick, and the 10,000
+summaries of 40 million rows can be scanned in 1 ms.
+"""
 
 ROWS_MAX: Final = CHUNK_ROWS + MESSAGES_MAX
-"""Rows that a chunk can have: an entry's rows all go where its first one goes."""
+"""Maximum rows in a chunk, which exceeds `CHUNK_ROWS` because entries are never split."""
 
-_LEVEL: Final = 1  # the columns are nearly constant differences: more effort gains little
+_LEVEL: Final = 1  # the deltas are nearly constant, so higher levels gain little
 
 _FEW: Final = 4
-"""Routes up to which passing over all rows once for each is quicker than a loop over them."""
+"""Up to this many routes, one C-level scan per route is faster than one Python loop."""
 
 _ROW_BYTES: Final = 8 + 2 + 2 + 4 + 2
-"""A sealed row before it is compressed: step of the index, messages, route, bytes, gap."""
+"""Uncompressed size of a sealed row: index delta, message count, route, bytes, gap."""
 
 _Amount = Annotated[int, Meta(ge=0, le=INTEGER_MAX)]
 _Counted = Annotated[int, Meta(ge=1, le=INTEGER_MAX)]
 
 
 class Columns:
-    """Rows in the open. ``sizes`` are the bytes of each row's messages together.
+    """Uncompressed rows, stored as one array per field.
 
-    ``gaps`` count the messages of the entry that stand before a row and took no position: those
-    behind the row before it in that entry. ``through`` sums them up: the bytes of all rows up to each one, it included. It is made
-    of the others.
+    ``sizes`` is the total bytes of each row's messages, and ``through`` is its running sum,
+    including the row itself. ``gaps`` counts the deduplicated messages, which have no position,
+    between a row and the previous row of the same entry.
     """
 
     __slots__ = ("firsts", "gaps", "indexes", "routes", "sizes", "through")
@@ -71,15 +71,15 @@ class Columns:
         self.through = array("Q")
 
     def offset(self, row: int) -> int:
-        """Return the place in its batch, from 0, of this row's first message."""
+        """Return the zero-based offset of the row's first message in its batch."""
         start = bisect_left(self.indexes, self.indexes[row])
         return self.firsts[row] - self.firsts[start] + sum(self.gaps[start : row + 1])
 
     def amount(self, first: int, last: int, end: int, routes: int) -> tuple[int, int]:
-        """Return the messages within first-last whose route is in `routes`, and their bytes.
+        """Return the count and bytes of messages in first-last whose route is in `routes`.
 
-        The rows, of which there are some, end at `end`, and `last` is no higher. What of
-        first-last lies below them counts for nothing. A row that is cut counts as `part` says.
+        The columns must not be empty. `end` is their last position, and `last` must not exceed it.
+        Positions below the first row are ignored. Partial rows are prorated as in `part`.
         """
         firsts = self.firsts
         first = max(first, firsts[0])
@@ -98,9 +98,9 @@ class Columns:
         return count, size
 
     def part(self, row: int, position: int, end: int) -> int:
-        """Return the bytes of this row's messages up to `position`, which is in it or before it.
+        """Return the bytes of the row's messages up to `position`, which is in or before it.
 
-        They count as spread evenly, rounded down: so parts of a row add up to the whole.
+        The row's size is prorated and rounded down, so the parts of a row add up to its size.
         """
         start = self.firsts[row]
         behind = self.firsts[row + 1] if row + 1 < len(self.firsts) else end + 1
@@ -112,9 +112,9 @@ class Columns:
         return [_swapped(column).tobytes() for column in columns]
 
     def restore(self, part: RowsPart, last: int) -> None:
-        """Become, from empty, the columns whose state `part` holds; their rows end at `last`.
+        """Load empty columns from a snapshot in which the last row ends at position `last`.
 
-        Raises MalformedError if they cannot be: this object is of no use then.
+        Raises MalformedError, and leaves this object unusable, if the data is inconsistent.
         """
         given = (part.indexes, part.firsts, part.routes, part.sizes, part.gaps)
         columns = (self.indexes, self.firsts, self.routes, self.sizes, self.gaps)
@@ -138,12 +138,12 @@ class Columns:
 
 
 class Chunk(msgspec.Struct, frozen=True, gc=False):
-    """A sealed chunk: what a search must know of it, and the section that it is.
+    """A sealed chunk: its serialized ``section`` and a summary for searches.
 
-    Positions are ``first``-``last``, entries ``first_index``-``last_index``, ``routes`` a bit
-    mask; ``columns_at`` is where in the section the compressed columns begin. ``counts`` are
-    the messages of each route in the mask, rising, and ``sizes`` their bytes, so that a new
-    consumer's are counted without a look at every row: 12 bytes for each route of a chunk.
+    The chunk covers positions ``first``-``last`` and entries ``first_index``-``last_index``.
+    ``routes`` is a bit mask. ``columns_at`` is the offset of the compressed columns in the section.
+    ``counts`` and ``sizes`` are message and byte totals per route, in route id order. They cost 12
+    bytes per route and let a new consumer's backlog be counted without decompressing the chunk.
     """
 
     first: int
@@ -159,7 +159,7 @@ class Chunk(msgspec.Struct, frozen=True, gc=False):
     sizes: array[int]
 
     def amount(self, routes: int) -> tuple[int, int]:
-        """Return the messages whose route is in `routes`, a bit mask, and their bytes."""
+        """Return the count and bytes of the messages whose route is in the mask `routes`."""
         if not self.routes & ~routes:
             return self.last - self.first + 1, sum(self.sizes)
         left, count, size = self.routes & routes, 0, 0
@@ -172,7 +172,7 @@ class Chunk(msgspec.Struct, frozen=True, gc=False):
         return count, size
 
     def open(self) -> Columns:
-        """Return the columns that were sealed."""
+        """Decompress and return the columns."""
         steps, counts, routes, sizes, gaps = _inflated(self.section, self.columns_at, self.rows)
         columns = Columns()
         columns.routes, columns.sizes, columns.gaps = routes, sizes, gaps
@@ -183,7 +183,7 @@ class Chunk(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Section(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """A chunk's section. ``routes`` is the mask as big-endian bytes."""
+    """Serialized form of a chunk. ``routes`` is the bit mask as big-endian bytes."""
 
     first: _Counted
     last: _Counted
@@ -196,7 +196,7 @@ class _Section(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_un
 
 
 def seal(columns: Columns, last: int, routes: int, bytes_before: int) -> Chunk:
-    """Return the chunk of `columns`, which are not empty and end at position `last`."""
+    """Compress non-empty `columns`, which end at position `last`, into a chunk."""
     indexes, firsts = columns.indexes, columns.firsts
     steps = array("Q", (0, *map(sub, indexes[1:], indexes)))
     counts = array("H", (*map(sub, firsts[1:], firsts), last + 1 - firsts[-1]))
@@ -218,9 +218,9 @@ def seal(columns: Columns, last: int, routes: int, bytes_before: int) -> Chunk:
 
 
 def read_chunk(section: bytes) -> tuple[Chunk, int]:
-    """Return the chunk that `section` is, whoever it is from, and its messages' bytes.
+    """Parse an untrusted section and return the chunk and the total bytes of its messages.
 
-    Raises MalformedError if it is none. Takes about half a millisecond, as every row is read.
+    Raises MalformedError if it is invalid. Validating every row takes about 0.5 ms.
     """
     try:
         head = msgspec.convert(unpack(section), _Section)
@@ -247,9 +247,9 @@ def read_chunk(section: bytes) -> tuple[Chunk, int]:
 
 
 def _fit(indexes: Iterable[int], counts: Sequence[int], gaps: array[int]) -> bool:
-    """Return whether no entry has more places than a batch can, those left out among them."""
+    """Return whether every entry fits in a batch, counting its deduplicated messages."""
     if not any(gaps):
-        return True  # an entry's messages are bounded by whoever counted them
+        return True  # without gaps, the message counts were limited when they were made
     places: dict[int, int] = {}
     for index, count, gap in zip(indexes, counts, gaps, strict=True):
         places[index] = places.get(index, 0) + count + gap
@@ -259,10 +259,10 @@ def _fit(indexes: Iterable[int], counts: Sequence[int], gaps: array[int]) -> boo
 def _totals(
     counts: array[int], routes: array[int], sizes: array[int]
 ) -> tuple[array[int], array[int]]:
-    """Return the messages of each route, rising, and their bytes, of rows given by columns."""
+    """Return the message counts and byte totals per route, in route id order."""
     there = sorted(set(routes))
     chosen = [list(map(route.__eq__, routes)) for route in there] if len(there) <= _FEW else []
-    if chosen:  # without a loop of ours over the rows
+    if chosen:  # avoids a Python loop over the rows
         return (
             array("I", (sum(compress(counts, rows)) for rows in chosen)),
             array("Q", (sum(compress(sizes, rows)) for rows in chosen)),
@@ -277,7 +277,7 @@ def _totals(
 def _inflated(
     section: bytes, columns_at: int, rows: int
 ) -> tuple[array[int], array[int], array[int], array[int], array[int]]:
-    """Return steps, counts, routes, sizes and gaps. Inflates no more than the rows can take."""
+    """Decompress steps, counts, routes, sizes and gaps, with the output limited by `rows`."""
     whole = rows * _ROW_BYTES
     inflater = zlib.decompressobj()
     try:
@@ -297,7 +297,7 @@ def _inflated(
 
 
 def _swapped(column: array[int]) -> array[int]:
-    """Return `column`, or on a big-endian machine a copy, whose bytes are little-endian."""
+    """Return `column` in little-endian order, copying only on big-endian machines."""
     if sys.byteorder == "little":
         return column
     swapped = array(column.typecode, column)

@@ -1,20 +1,15 @@
-"""A consumer's progress: which messages are its own, and which of those are settled.
+"""Replicated delivery progress of one consumer: its watermark, settled ranges and backlog.
 
-Decides the watermark, what is pending and how much is left. Leaves to ``ledger`` when a
-consumer is defined, and to ``crowd/delivery`` when a pending message is attempted.
+Invariant: whether a message belongs to a consumer is fixed when the message is accepted. A change
+of routes affects only later messages. The backlog, in messages and in bytes, is therefore the
+consumer's total minus what it has settled.
 
-Invariant: whose a message is was decided when it was accepted and never changes. A consumer
-whose routes are changed takes the messages accepted from then on by its new routes; what it
-had before stays its own. So counting is arithmetic: own messages minus settled ones, and so
-are their bytes.
+Invariant: every position up to the watermark is settled or does not belong to this consumer. The
+next position is a pending message of this consumer, or does not exist yet.
 
-Invariant: every position up to the watermark is settled or not this consumer's; the position
-behind it is unsettled and this consumer's, or does not exist yet.
-
-Invariant: a settled range above the watermark begins right behind an unsettled message of
-this consumer, as positions that are not its own are taken into the range that follows them.
-So there are no more ranges than unsettled messages between settled ones, however the
-consumer's messages lie among others'.
+Invariant: every settled range above the watermark starts directly after a pending message of this
+consumer, because other consumers' positions are merged into the range that follows them. So there
+are no more ranges than pending messages, however the routes are interleaved.
 """
 
 from __future__ import annotations
@@ -41,26 +36,27 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId, RouteId
 
 ALL_ROUTES: Final = -1
-"""The bit mask of a consumer that takes every route, those to come included."""
+"""Route mask of a consumer that subscribes to every route, including future ones."""
 
 SPAN_MAX: Final = 16_384
-"""How far behind the first pending position others are looked for in one call. With entries
-of one message that is four chunks to open, about a millisecond."""
+"""Maximum distance past the first pending position that one `pending` call scans. With one message
+per entry this decompresses four chunks, in about 1 ms.
+"""
 
 
 class _Epoch(msgspec.Struct, frozen=True, gc=False):
-    """From behind `after` on, the consumer takes `routes` (a bit mask by route id)."""
+    """A subscription to `routes`, a bit mask by route id, for positions above `after`."""
 
     after: int
     routes: int
 
 
 class Consumer:
-    """One consumer, as the ledger knows it. Only the ledger changes it.
+    """Replicated state of one consumer. Only the ledger may modify it.
 
-    ``from_position`` is the last position before it began: it takes none up to there.
-    ``own`` counts its messages accepted so far, ``done`` those of them that are settled,
-    ``skipped`` those of the settled that nobody attempted any more.
+    The consumer receives only positions above ``from_position``. ``own`` counts its messages
+    accepted so far, ``done`` those that are settled, and ``skipped`` those that were settled
+    without being delivered.
     """
 
     def __init__(
@@ -82,53 +78,53 @@ class Consumer:
         self.done = 0
         self.skipped = 0
         self.backlog_bytes = 0
-        """Bytes of its own messages that are not settled.
+        """Bytes of this consumer's pending messages.
 
-        Exact for whole runs of one route in one entry; those of a run that is settled in part
-        count as spread evenly, and it adds up once all of it is settled.
+        Exact for whole rows (runs of one route in one entry). A partly settled row is prorated, and
+        the error disappears once the whole row is settled.
         """
         self.settled_bytes = 0
-        """Bytes of its own messages settled by this ledger. Not state: for how fast it drains."""
+        """Bytes settled on this ledger instance, for the drain rate. Not replicated."""
         self._passed: Passed | None = Passed()  # not state; None until `passed` is read again
         self.news = 0
-        """Counts what was applied that may concern it. Not state: for who delivers to it."""
+        """Counter of applied changes that may affect delivery. Not replicated."""
         self._epochs = [_Epoch(from_position, routes)]
-        # Not state: nothing of it is pending within this span. What is accepted later lies
-        # above, and settling or defining makes nothing pending that was not.
+        # Cache, not replicated: this span has no pending message. It stays valid because new
+        # messages get higher positions and no command makes an old position pending.
         self._clear = (0, 0)
 
     def begin(self, rows: Rows) -> None:
-        """Count what it begins with: its messages from ``from_position`` on to the last one."""
+        """Count the initial backlog: the existing messages after ``from_position``."""
         self.own, self.backlog_bytes = self._amount_own(self.from_position + 1, rows.last, rows)
         self.advance(rows)
 
     def redefine(self, definition: ConsumerDefinition) -> None:
-        """Be delivered to as `definition` says from here on."""
+        """Replace the consumer's definition."""
         self.definition = definition
         self.replay_of = options.REPLAY_OF.of(definition)
-        """The name of the consumer that it is a replay for, if it is one."""
+        """Name of the target consumer if this is a replay, otherwise None."""
         self.is_choosy = options.REPLAY_TEXT.of(definition) is not None
-        """Whether it settles messages that it is not to have: those that its filter does not mean."""
+        """Whether this is a replay with a text filter, which settles non-matching messages."""
         self._bytes_full = definition.backlog_bytes or INTEGER_MAX
         self._messages_full = definition.backlog_messages or INTEGER_MAX
         self._skips = definition.when_full == "skip"
 
     @property
     def is_full(self) -> bool:
-        """Whether its backlog is at its bound of bytes or of messages; a bound of 0 is none."""
+        """Whether the backlog has reached its byte or message limit. A limit of 0 is unlimited."""
         return self.backlog_bytes >= self._bytes_full or self.backlog >= self._messages_full
 
     @property
     def routes(self) -> int:
-        """The bit mask of the routes whose messages it takes now."""
+        """Bit mask of the currently subscribed routes."""
         return self._epochs[-1].routes
 
     def take(self, routes: int, after: Position) -> None:
-        """Take the messages of `routes` (a bit mask) that are accepted behind `after`."""
+        """Subscribe to `routes`, a bit mask, for positions above `after`."""
         if routes == self.routes:
             return
         ends = [following.after for following in self._epochs[1:]] + [after]
-        # An epoch that is empty, or ends at or below the watermark, decides nothing any more.
+        # Drop epochs that are empty or end at or below the watermark.
         self._epochs = [
             epoch
             for epoch, end in zip(self._epochs, ends, strict=True)
@@ -138,18 +134,18 @@ class Consumer:
 
     @property
     def routes_changed_after(self) -> Position:
-        """Behind which position it takes the routes that it takes now; 0 if it never took others."""
+        """Position after which the current routes apply; 0 if they never changed."""
         last = self._epochs[-1].after
         return Position(last if last > self.from_position else 0)
 
     @property
     def routes_known_after(self) -> Position:
-        """Behind which position `owns` is certain: up to there it may have taken other routes."""
+        """Position above which `owns` is exact. Earlier subscriptions are forgotten."""
         return Position(self._epochs[0].after)
 
     @property
     def last_settled(self) -> Position:
-        """The highest position that is settled, or its watermark: what lies behind is all to come."""
+        """Highest settled position, or the watermark if that is higher."""
         return Position(max(self.watermark, self.settled.previous_end(INTEGER_MAX) or 0))
 
     @property
@@ -165,16 +161,17 @@ class Consumer:
 
     @property
     def backlog(self) -> int:
-        """The number of its own messages that are not settled."""
+        """Number of this consumer's pending messages."""
         return self.own - self.done
 
     def accepted(
         self, amounts: Iterable[tuple[RouteId, int, int]], before: Position, rows: Rows
     ) -> None:
-        """Count a batch that followed position `before`: its routes' messages and their bytes.
+        """Add the batch accepted after position `before` to the backlog.
 
-        A full consumer that skips is given none of it: its own are settled at once. One that has none
-        of it costs next to nothing: there may be hundreds.
+        `amounts` is (route, messages, bytes) for each route in the batch. A full consumer with
+        ``when_full = "skip"`` settles the messages at once. A batch without a subscribed route
+        returns early, because there may be hundreds of consumers.
         """
         routes, own = self._epochs[-1].routes, 0
         is_skipped = self._skips and self.is_full
@@ -183,7 +180,7 @@ class Consumer:
                 own += messages
                 self.backlog_bytes += size
         if not (own or is_skipped):
-            if self.watermark == before:  # nothing is settled above it, or to be
+            if self.watermark == before:  # the backlog is empty
                 self.watermark = rows.last
             return
         self.own += own
@@ -194,7 +191,7 @@ class Consumer:
             self.skip(Position(before + 1), rows.last, rows)
 
     def pass_over(self, through: Position, rows: Rows) -> None:
-        """Skip all of its own up to `through` that are there, by an operator's order."""
+        """Skip all existing messages up to `through`, at an operator's request."""
         self._passed = None
         self.skip(Position(1), through, rows)
 
@@ -220,15 +217,15 @@ class Consumer:
                 self._passed = None
 
     def skip(self, first: Position, last: Position, rows: Rows) -> None:
-        """Settle what of its own is not settled within first-last, and count it as skipped."""
+        """Settle the pending messages in first-last and count them as skipped."""
         before = self.done
         self.settle([(first, last)], rows)
         self.skipped += self.done - before
 
     def settle(self, ranges: Iterable[tuple[Position, Position]], rows: Rows) -> None:
-        """Settle every message of its own in `ranges`; others in them are none of its own.
+        """Settle this consumer's messages in the inclusive `ranges`.
 
-        Positions that do not exist yet are ignored: none can have been delivered.
+        Positions that do not exist yet are ignored, since they cannot have been delivered.
         """
         self.news += 1
         for start, end in ranges:
@@ -244,9 +241,9 @@ class Consumer:
         self.advance(rows)
 
     def _behind_unsettled(self, first: int, rows: Rows) -> int:
-        """Return the position from which on all below `first` is settled or not its own."""
+        """Return the start of the run without pending messages that ends just below `first`."""
         below = max(self.watermark, self.settled.previous_end(first - 1) or 0)
-        if first - 1 in self.settled:  # the usual case: what follows would find the same
+        if first - 1 in self.settled:  # fast path for the usual case
             return first
         for epoch, until in reversed(self._spans(below + 1, first - 1)):
             if epoch.routes == ALL_ROUTES:
@@ -257,7 +254,7 @@ class Consumer:
         return below + 1
 
     def advance(self, rows: Rows) -> None:
-        """Raise the watermark as far as nothing of its own is unsettled below it."""
+        """Raise the watermark to just below the first pending message."""
         before = watermark = int(self.watermark)
         while True:
             end = self.settled.end_of_range(watermark + 1)
@@ -272,10 +269,10 @@ class Consumer:
             self.settled.discard_through(watermark)
 
     def pending(self, after: Position, limit: int, rows: Rows) -> list[Position]:
-        """Return the next own unsettled positions above `after`, rising, at most `limit`.
+        """Return up to `limit` pending positions above `after`, in ascending order.
 
-        None come back only if there are none. Fewer than `limit` may come back while there
-        are more: positions more than `SPAN_MAX` above the first found wait for the next call.
+        An empty result means that there are none. A short result does not mean that there are no
+        more: the scan stops `SPAN_MAX` positions after the first match.
         """
         first = max(after, self.watermark) + 1
         clear_from, clear_to = self._clear
@@ -295,7 +292,7 @@ class Consumer:
         return found
 
     def is_settled(self, position: Position, rows: Rows) -> bool:
-        """Return whether `position` needs no attempt: settled, or none of its own."""
+        """Return whether `position` is settled or does not belong to this consumer."""
         return (
             position <= self.watermark
             or position in self.settled
@@ -303,17 +300,17 @@ class Consumer:
         )
 
     def settled_of(self, positions: Collection[Position]) -> list[Position]:
-        """Return those of `positions`, at least one and all its own, that are settled."""
+        """Return the settled ones of `positions`, which are this consumer's and not empty."""
         first, last = min(positions), max(positions)
         if first > self.watermark and not self.settled.meets(first, last):
-            return []  # nearly always
+            return []  # the usual case
         return [position for position in positions if self.has_settled(position)]
 
     def owns(self, position: Position, rows: Rows) -> bool:
-        """Return whether the message at `position` is, or was, its own.
+        """Return whether the message at `position`, settled or not, belongs to this consumer.
 
-        Where it took other routes then, which is known above its watermark alone, the present
-        ones are gone by.
+        Past subscriptions are only kept above the watermark. For older positions the current routes
+        are used.
         """
         if not self.from_position < position <= rows.last:
             return False
@@ -322,11 +319,11 @@ class Consumer:
         return bool(self.routes >> rows.place(position).route & 1)
 
     def has_settled(self, position: Position) -> bool:
-        """Return whether `position` is settled, or not its own below a settled one."""
+        """Return whether `position` is in a settled range or at or below the watermark."""
         return position <= self.watermark or position in self.settled
 
     def _spans(self, first: int, last: int) -> list[tuple[_Epoch, int]]:
-        """Return the epochs that first-last meets, rising, each with its last position in it."""
+        """Return the epochs overlapping first-last, each with its last position in it."""
         if first > last:
             return []
         if len(self._epochs) == 1:
@@ -339,7 +336,7 @@ class Consumer:
         ]
 
     def _own(self, first: int, last: int, rows: Rows) -> Iterator[tuple[int, int]]:
-        """Yield the runs of own positions, settled or not, within first-last, rising."""
+        """Yield this consumer's runs of positions in first-last, settled or not, ascending."""
         for epoch, end in self._spans(first, last):
             start = max(first, epoch.after + 1)
             if epoch.routes == ALL_ROUTES:
@@ -349,9 +346,9 @@ class Consumer:
                 yield from rows.matches(start, end, epoch.routes)
 
     def _amount_own(self, first: int, last: int, rows: Rows) -> tuple[int, int]:
-        """Return how many positions within first-last are its own, and their bytes.
+        """Return the count and bytes of this consumer's messages in first-last.
 
-        All of them exist, and none was forgotten, as they lie above the watermark.
+        The range must exist and lie above the watermark, so that none of it has been forgotten.
         """
         count = size = 0
         for epoch, end in self._spans(first, last):
@@ -366,7 +363,7 @@ class Consumer:
         return count, size
 
     def state(self) -> list[Any]:
-        """Return the consumer as values that CBOR can say, the same on every node."""
+        """Return the replicated state as CBOR-encodable values."""
         return [
             self.id,
             plain_fields(self.definition),
@@ -382,9 +379,9 @@ class Consumer:
         ]
 
     def restore(self, part: ConsumerPart, head: Head) -> None:
-        """Become, from new, the consumer whose state `part` is, a part of `head`.
+        """Load a new consumer from `part` of the snapshot header `head`.
 
-        Raises MalformedError if it cannot be: this object is of no use then.
+        Raises MalformedError, and leaves this object unusable, if the data is inconsistent.
         """
         self.is_restored = True
         self.watermark, self.paused = part.watermark, part.paused

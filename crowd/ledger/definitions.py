@@ -1,12 +1,10 @@
-"""What configuration files have defined: routes and consumers, with ids that never change.
+"""Replicated route and consumer definitions, merged from all nodes' configuration files.
 
-Decides how one node's file changes what all nodes' files defined, where a new consumer
-begins, and what is left of one that was dismissed. Leaves progress to ``consumers``, and what
-a route or a consumer means to ``crowd/producers`` and ``crowd/delivery``.
+Also resolves a new consumer's start position and keeps tombstones of removed consumers.
 
-Invariant: ids are given from 1 in the order of definition and are never given again; a
-consumer that a file does not name is never removed by that, and a route only to make room for
-others, once no file names it (``named_routes``).
+Invariant: ids are assigned from 1 in order of definition and are never reused. Omitting a consumer
+from a file never removes it. A route is removed only to make room for others, and only when no file
+references it (``crowd.ledger.named_routes``).
 """
 
 from __future__ import annotations
@@ -42,19 +40,19 @@ if TYPE_CHECKING:
 
 
 def bounds(version: int) -> tuple[int, int]:
-    """Return how many routes and consumers there may be while the log's format is `version`."""
+    """Return the maximum numbers of routes and consumers in log format `version`."""
     return FIRST_FORMAT_MAX if version < 2 else (ROUTES_MAX, CONSUMERS_MAX)
 
 
 class Route(msgspec.Struct, frozen=True, gc=False):
-    """A route as the ledger knows it."""
+    """A route's id and definition."""
 
     id: RouteId
     definition: RouteDefinition
 
 
 class Starts(msgspec.Struct, frozen=True, gc=False):
-    """Where consumers may begin now: behind `beginning` and `horizon`, and times by `marks`."""
+    """Resolver of start positions, which are never below `beginning` or `horizon`."""
 
     beginning: Position
     log_time_us: int
@@ -62,10 +60,10 @@ class Starts(msgspec.Struct, frozen=True, gc=False):
     horizon: Position = Position(0)
 
     def resolve(self, text: str, tip: Position) -> Position:
-        """Return the last position before a consumer whose ``from`` is `text`; `tip` is now's.
+        """Return the last position before the start of a consumer whose ``from`` is `text`.
 
-        A time that is still to come is now; one that is past is the last mark before it, so
-        that no message from then on is left out, and some that came earlier may be taken.
+        `tip` is the newest position. A future time means now. A past time resolves to the last
+        sample before it, so no later message is missed, but some earlier ones may be included.
         """
         start = read_start(text)
         if start.at == "now" or (start.at == "time" and start.value > self.log_time_us):
@@ -75,10 +73,10 @@ class Starts(msgspec.Struct, frozen=True, gc=False):
 
 
 class Gone(msgspec.Struct, frozen=True, gc=False):
-    """What is left of a consumer that was dismissed, at ``index`` and ``log_time_us``.
+    """Tombstone of a consumer that was removed at ``index`` and ``log_time_us``.
 
-    ``dropped`` of its messages were not settled then, and are not delivered to it any more.
-    Its dead letters are kept for ``dead_for_us``, as they were.
+    ``dropped`` counts the messages that were still pending and will not be delivered. The
+    consumer's dead letters keep their retention period, ``dead_for_us``.
     """
 
     id: ConsumerId
@@ -94,32 +92,32 @@ class Definitions:
 
     def __init__(self) -> None:
         self.routes: dict[str, Route] = {}
-        """By path, in the order of their ids."""
+        """Routes by path, in id order."""
         self.accepted: dict[RouteId, int] = {}
-        """How many messages were ever accepted on each route."""
+        """Total messages accepted on each route."""
         self.consumers: dict[ConsumerId, Consumer] = {}
-        """In the order of their ids."""
+        """Consumers in id order."""
         self.consumer_ids: dict[str, ConsumerId] = {}
         self.last_consumer = 0
-        """The consumer id that was given last."""
+        """Highest consumer id assigned."""
         self.gone: dict[ConsumerId, Gone] = {}
-        """Consumers that were dismissed, in the order of that: the newest `GONE_MAX`."""
+        """Tombstones of the last `GONE_MAX` removed consumers, oldest first."""
         self.file_hashes: dict[str, bytes] = {}
         self._named = NamedRoutes()
 
     def define(
         self, file: Define, rows: Rows, starts: Starts, version: int, members: Collection[str]
     ) -> bool:
-        """Apply one node's file: add what is new, and replace what it changes.
+        """Merge one node's configuration file and return whether it was applied.
 
-        Nothing is removed, but for routes that `together` does not count, if there would be too many
-        with them. Returns whether it is applied. A consumer that is new begins where `starts` has it.
-        `version` is the log's format, by which the bounds go.
+        Definitions are added or replaced. Nothing is removed except unused routes, and only if the
+        route limit would be exceeded (see `together`). `starts` positions new consumers. `version`
+        is the log format, which determines the limits.
 
-        The same file again changes nothing, so a node that starts with an old file does not
-        undo what another one's brought. A file that would pass a bound changes nothing and
-        leaves no hash, which shows on its node as a file not applied. An operator's order
-        (`NO_FILE`) leaves none either; that it has its effect once is seen to by `heard`.
+        Applying a node's previous file again has no effect, so a node that restarts with an old
+        file does not undo another node's changes. A file that exceeds a limit changes nothing and
+        its hash is not recorded, so its node reports it as not applied. An operator's request
+        (`NO_FILE`) records no hash either; ``crowd.ledger.heard`` deduplicates it.
         """
         if self.file_hashes.get(file.node) == file.file_hash:
             return False
@@ -151,9 +149,9 @@ class Definitions:
         return True
 
     def _follow(self, rows: Rows) -> None:
-        """Have consumers take their routes' messages, and replays be as their consumers are defined.
+        """Recompute subscriptions, and copy each consumer's settings to its replays.
 
-        All of them, as a file may define a path that another's consumer waits for.
+        Covers all consumers, because one file may define a route that another file's consumer uses.
         """
         for consumer in self.consumers.values():
             if consumer.replay_of is None:
@@ -167,10 +165,10 @@ class Definitions:
     def together(
         self, file: Define, rows: Rows, beginning: Position, members: Collection[str]
     ) -> tuple[int, int]:
-        """Return how many routes and consumers there are with those of `file`.
+        """Return the numbers of routes and consumers that merging `file` would result in.
 
-        Where there are too many, routes that none of the `members` names any more do not count, once all of their messages
-        are released, which are those up to `beginning`.
+        If the route limit would be exceeded, a route is not counted when none of `members`
+        references it and all its messages are released, that is, at or below `beginning`.
         """
         paths = self._paths(file)
         names = {consumer.name for consumer in file.consumers} | self.consumer_ids.keys()
@@ -185,7 +183,7 @@ class Definitions:
         return {route.path for route in file.routes} | self.routes.keys()
 
     def _idle(self, rows: Rows, beginning: Position, members: Collection[str]) -> set[str]:
-        """Return the paths of routes that nobody needs."""
+        """Return the paths of routes that no member references and that have no messages."""
         named = self._named.mask(members)
         if named is None:
             return set()
@@ -193,14 +191,14 @@ class Definitions:
         return {path for path, route in self.routes.items() if not needed >> route.id & 1}
 
     def forget_node(self, node: str) -> None:
-        """Forget the file of a member that left."""
+        """Forget the configuration file of a removed member."""
         self.file_hashes.pop(node, None)
         self._named.forget(node)
 
     def _add_consumer(self, definition: ConsumerDefinition, rows: Rows, starts: Starts) -> None:
         of = options.REPLAY_OF.of(definition)
         if of is not None and of not in self.consumer_ids:
-            return  # a replay's consumer may go before the log has the order
+            return  # the replay's consumer was removed before this entry
         self.last_consumer += 1
         consumer = self.begun(ConsumerId(self.last_consumer), definition, rows, starts)
         consumer.paused = of is not None and self.consumers[self.consumer_ids[of]].paused
@@ -210,7 +208,7 @@ class Definitions:
     def begun(
         self, consumer_id: ConsumerId, definition: ConsumerDefinition, rows: Rows, starts: Starts
     ) -> Consumer:
-        """Return a consumer as it would begin now. A replay takes none behind its last message, ever."""
+        """Build a consumer as if it started now. A replay gets a fixed end position."""
         from_position = starts.resolve(definition.from_, rows.last)
         consumer = Consumer(consumer_id, definition, from_position, self.mask_of(definition.routes))
         if consumer.replay_of is not None:
@@ -220,7 +218,7 @@ class Definitions:
         return consumer
 
     def dismiss(self, consumer: Consumer, index: Index, log_time_us: int) -> None:
-        """Take a consumer away. Its name is free again, its id is not."""
+        """Remove a consumer. Its name can be reused, but its id cannot."""
         definition = consumer.definition
         del self.consumers[consumer.id], self.consumer_ids[definition.name]
         self.gone[consumer.id] = Gone(
@@ -229,14 +227,14 @@ class Definitions:
         )  # fmt: skip
 
     def mask_of(self, paths: Sequence[str]) -> int:
-        """Return the bit mask of the routes at `paths`; a path that no file defined has none."""
+        """Return the bit mask of `paths`, ignoring undefined ones. No paths means all routes."""
         if not paths:
             return ALL_ROUTES
         known = {self.routes[path].id for path in paths if path in self.routes}
         return sum(1 << route for route in known)
 
     def state(self) -> list[Any]:
-        """Return routes, consumers and file hashes as values that CBOR can say."""
+        """Return routes, consumers and file hashes as CBOR-encodable values."""
         return [
             [
                 [route.id, plain_fields(route.definition), self.accepted[route.id]]
@@ -252,9 +250,9 @@ class Definitions:
         ]
 
     def restore(self, head: Head) -> None:
-        """Become, from empty, what files had defined when `head` was captured.
+        """Load empty definitions from a snapshot header.
 
-        Raises MalformedError if that cannot be: this object is of no use then.
+        Raises MalformedError, and leaves this object unusable, if the data is inconsistent.
         """
         self._named.restore(head)
         last = 0
@@ -289,7 +287,8 @@ class Definitions:
                 part.id <= self.last_consumer,
                 part.id not in self.consumers,
                 part.id not in self.gone,
-                before <= part.index <= head.applied.index,  # replays go with their consumer
+                # replays are removed with their consumer
+                before <= part.index <= head.applied.index,
                 part.log_time_us <= head.applied.log_time_us,
                 part.dropped <= head.accepted.tip,
                 what="dismissed consumers",

@@ -1,17 +1,15 @@
-"""Which messages were erased, and where the log still has what they said.
+"""Tracking of erased messages, and of the log entries that this node must still overwrite.
 
-Decides what a node has to erase in its own log, and whether its ledger is as everybody's again. Leaves to
-``ledger`` what an erasure does to consumers and letters, and the log's files to ``crowd/raft/erasing``.
+``crowd.raft.erasing`` rewrites the log files. An erased message keeps its position, so counts are
+unaffected. Only erased positions that a new consumer could still start before are recorded.
 
-An erased message keeps its position: everything that counts positions goes on as it was. Only those that a new
-consumer may still begin with are remembered.
+A restarted or lagging node may apply entries whose messages were already replaced by tombstones.
+Its ledger then differs from the others (`is_whole` is false) until it reaches the `Erase` entry.
+That entry restarts the message hash chain and purges the letters, so all ledgers agree again.
 
-Entries that were erased in a node's log are applied again after a start, and by who lagged behind. They have blanks
-then, so a ledger differs from the others' until it comes to the `Erase` (`is_whole`). That one begins the chain of
-messages' hashes anew, and takes the letters away. So from there on all are the same again.
-
-A replay's search text is as private as the messages that it selects, so it is erased from the log when the replay
-ends. The same rule applies: a ledger that applies the erased definition differs until it reaches the `Dismiss`.
+A replay's search text is as private as the messages that it selects, so it is erased from the log
+when the replay ends. The same rule applies: a ledger that applies the erased definition differs
+until it reaches the `Dismiss`.
 """
 
 from __future__ import annotations
@@ -38,15 +36,15 @@ if TYPE_CHECKING:
     from crowd.model.command import Accept, Burial, Command, Index
 
 ERASED_MAX: Final = 65_536
-"""Stretches of erased messages that are remembered, a megabyte. Those that are released make room."""
+"""Maximum ranges of erased positions (1 MiB). Ranges are dropped when they are released."""
 
 
 class Erasure(msgspec.Struct, frozen=True):
-    """Messages that a node has to erase in its log, in the entries from ``first_index`` to ``last_index``.
+    """A task to erase messages in the local log, in entries ``first_index``-``last_index``.
 
-    ``places`` says of entries where in them (from 0) they stand; copies may be in others. Of messages that
-    have no row any more nobody knows the entry: all that stands below ``released_below`` goes then.
-    With ``is_of_texts`` no message is touched, only the search texts of replays that have ended.
+    ``places`` maps entry indexes to zero-based message offsets; other entries may contain copies.
+    If a message's row was dropped its entry is unknown, and everything below ``released_below`` is
+    erased. With ``is_of_texts``, only the search texts of finished replays are erased.
     """
 
     first_index: int
@@ -60,7 +58,8 @@ class Erasure(msgspec.Struct, frozen=True):
 def positions_in(first: Position, count: int, left_out: bytes) -> list[int]:
     """Return the position of each of the `count` messages of an accepted batch.
 
-    Of one that was left out it is that of the first under its key, or 0 if that was another request's.
+    A deduplicated message gets the position of the original, or 0 if the key was reused for a
+    different request.
     """
     spans = tuple(left_out_spans(left_out))
     positions = Grouped(first, count, spans).positions()
@@ -71,11 +70,12 @@ def positions_in(first: Position, count: int, left_out: bytes) -> list[int]:
 
 
 class Erasures:
-    """The erased messages behind the log's beginning."""
+    """Erased positions that are not yet released, and the queue of local erasure tasks."""
 
     def __init__(self) -> None:
         self._positions = RangeSet()
-        # Not state: whether the messages' hashes have blanks in them, which letters are blank, and what is to be done.
+        # Not replicated: whether the hash chain includes tombstones, which letters are tombstones,
+        # and the queued tasks.
         self._is_hashed = False
         self._letters: set[int] = set()
         self._due: list[Erasure] = []
@@ -89,20 +89,20 @@ class Erasures:
 
     @property
     def is_whole(self) -> bool:
-        """Whether no blank was applied before the entry that is to explain it."""
+        """Whether every tombstone applied so far is accounted for by an applied entry."""
         return not (self._is_hashed or self._letters or self._erased_texts)
 
     @property
     def has_room(self) -> bool:
-        """Whether more can be remembered."""
+        """Whether another erased range can be recorded."""
         return len(self._positions) < ERASED_MAX
 
-    # --- What commands do ---------------------------------------------------------------------------
+    # --- Changes ----------------------------------------------------------------------------------
 
     def erase(
         self, positions: Sequence[Position], index: Index, beginning: Position, rows: Rows
     ) -> None:
-        """Remember messages that the entry at `index` erases, and have this node do it."""
+        """Record the messages that the entry at `index` erases, and queue their local erasure."""
         places: dict[int, set[int]] = {}
         released_below = 0
         for position in positions:
@@ -117,19 +117,19 @@ class Erasures:
         self._due.append(
             Erasure(first_index, index, frozenset(positions), places, released_below)
         )  # fmt: skip
-        self._is_hashed = False  # the chain of hashes begins anew
+        self._is_hashed = False  # the hash chain restarts
         self._letters.difference_update(positions)
 
     def forget(self, through: Position) -> None:
-        """Forget those up to `through`: no consumer begins there any more."""
+        """Drop the positions up to `through`, where no new consumer can start."""
         self._positions.discard_through(through)
 
     def hashed_blanks(self) -> None:
-        """Note blanks among messages that count in the hash: they are there by an `Erase` that is still to come."""
+        """Record that the hash chain includes tombstones whose `Erase` is not yet applied."""
         self._is_hashed = True
 
     def repeated(self, index: Index, batch: Accept, session: Session) -> None:
-        """Have erased, in a batch that holds messages once more, what was erased before."""
+        """Queue the erasure of duplicates, in `batch`, of messages that are already erased."""
         first = session.accepted.get(batch.number)
         if first is None or not self._positions:
             return
@@ -142,7 +142,10 @@ class Erasures:
     def buried(
         self, index: Index, letters: Sequence[Burial], is_kept: Callable[[Position], bool]
     ) -> None:
-        """Have erased what was on its way to become a letter; note the blanks of letters that are kept."""
+        """Queue the erasure of copies of erased messages in a `Bury` entry.
+
+        Also records which of the stored letters are tombstones.
+        """
         erased = frozenset(each.position for each in letters if each.position in self._positions)
         if erased:
             self._due.append(Erasure(index, index, erased, {}))
@@ -200,7 +203,7 @@ class Erasures:
             self._due.append(Erasure(index, index, frozenset(), {index: places}))
 
     def again(self, index: Index, rows: Rows) -> None:
-        """Have all that is remembered erased once more up to an entry that came from a peer: it may not have done it."""
+        """Queue all recorded erasures up to `index` again: a peer's copy may not be erased."""
         places: dict[int, set[int]] = {}
         positions: set[int] = set()
         for first, last in self._positions:
@@ -212,23 +215,23 @@ class Erasures:
         if positions:
             self._due.append(Erasure(min(places), index, frozenset(positions), places))
 
-    # --- Asking -------------------------------------------------------------------------------------
+    # --- Queries ----------------------------------------------------------------------------------
 
     def ranges(self) -> RangeSet:
         """Return the erased positions."""
         return self._positions
 
     def take_due(self) -> list[Erasure]:
-        """Return what is to be erased since this was asked last."""
+        """Return and clear the queued erasure tasks."""
         due, self._due = self._due, []
         return due
 
     def state(self) -> bytes:
-        """Return it as bytes, none while there is none."""
+        """Return the serialized positions; empty if there are none."""
         return self._positions.to_bytes()
 
     def restore(self, state: bytes) -> None:
-        """Become, from empty, what `state` says. Raises MalformedError if it cannot be."""
+        """Load the positions from a snapshot. Raises MalformedError if they are invalid."""
         try:
             self._positions = RangeSet.from_bytes(state)
         except ValueError as error:

@@ -1,13 +1,13 @@
-"""The head of a captured ledger: the shape of everything but what has sections of its own.
+"""Schema and parser of a ledger snapshot's header.
 
-Decides which fields there are, their bounds, and how they are read from bytes that may be
-anyone's. Leaves what must hold within a part to the module that it is restored in, which
-checks its own invariants with `expect`, and the other sections to ``chunk``, ``keys``,
-``records`` and ``memories``.
+The header holds all state that has no section of its own. It is untrusted input: this module checks
+types and limits, and the module that restores each part checks its invariants with `expect`. The
+other sections are defined in ``crowd.ledger.chunk``, ``crowd.ledger.keys``,
+``crowd.ledger.records`` and ``crowd.ledger.memories``.
 
-The head is one CBOR array, drawn in docs/internals/ledger.md. What stands before ``rows`` is
-the state of which the digest is taken. Its shape goes by the ledger's format: a newer crowd
-writes the older shape until an entry has raised the format.
+The header is one CBOR array; see docs/internals/ledger.md. The state digest covers the fields
+before ``rows``. The layout depends on the ledger's format version: a newer release writes the old
+layout until a log entry raises the format.
 """
 
 from __future__ import annotations
@@ -33,25 +33,27 @@ from crowd.model.message import ConsumerId, Origin, Position, RouteId
 from crowd.model.value import INTEGER_MAX
 
 ORIGINS_MAX: Final = 256
-"""How often a cluster is founded anew from a copy: after the worst day of each year."""
+"""Maximum predecessor clusters recorded: enough for one disaster recovery a year."""
 
 GONE_MAX: Final = 1_024
-"""Dismissed consumers that are remembered. Of more, the oldest without letters is forgotten."""
+"""Maximum tombstones of removed consumers. The oldest one without letters is dropped first."""
 
 MARKS_MAX: Final = 4_096
-"""Marks of when the log had reached which position: 64 KiB, copied in microseconds."""
+"""Maximum samples in the time index: 64 KiB, copied in microseconds."""
 
 KEY_SEGMENTS_MAX: Final = 2_048
-"""Sealed segments of keys. Five million keys are 1 221 of them, and a few more by time."""
+"""Maximum sealed segments of idempotency keys. Five million keys fill 1,221, and a few more are
+sealed by age.
+"""
 
 KEY_SHARES_MAX: Final = 34
-"""Shares of keys: of those who have more than a thirty-second of all, and two for the others."""
+"""Maximum key partitions: one per producer with over 1/32 of the keys, plus two shared ones."""
 
 DIGEST_EVERY: Final = 4_096
-"""Entries between two digests that are remembered; a digest costs a few milliseconds."""
+"""Entries between recorded state digests. A digest takes a few milliseconds."""
 
 DIGESTS_KEPT: Final = 4
-"""Remembered digests. Nodes within 12 288 entries of one another have one in common."""
+"""Number of digests kept. Nodes within 12,288 entries of each other have one in common."""
 
 _FROM_0: Final = Meta(ge=0, le=INTEGER_MAX)
 _FROM_1: Final = Meta(ge=1, le=INTEGER_MAX)
@@ -63,22 +65,22 @@ _Target = Annotated[ConsumerId, _FROM_0]
 _Name = Annotated[str, Meta(min_length=1, max_length=255)]
 _Bytes16 = Annotated[bytes, Meta(min_length=16, max_length=16)]
 _Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
-# A bit for each route, those from 0 to ROUTE_IDS_MAX, in hexadecimal; "-1" is every route.
+# Hexadecimal bit mask of route ids 0 to ROUTE_IDS_MAX; "-1" means all routes.
 _Mask = Annotated[str, Meta(pattern="^(-1|[0-9a-f]+)$", max_length=ROUTE_IDS_MAX // 4 + 1)]
 
 
 def expect(*conditions: bool, what: str) -> None:
-    """Raise MalformedError, which says `what` is wrong, unless all `conditions` are true."""
+    """Raise a MalformedError that names the part `what` unless all `conditions` are true."""
     if not all(conditions):
         raise MalformedError(f"a captured ledger's {what} cannot be")
 
 
 class _Part(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """The shape of all below: in CBOR an array of the fields in their order."""
+    """Base of all header parts, which are encoded as CBOR arrays in field order."""
 
 
 class MemberPart(_Part, frozen=True):
-    """``journal_id`` is empty for a learner, else 16 bytes."""
+    """One member. ``journal_id`` is 16 bytes for a voter and empty for a learner."""
 
     name: _Name
     address: Annotated[str, Meta(max_length=255)]
@@ -87,14 +89,14 @@ class MemberPart(_Part, frozen=True):
 
 
 class MembersPart(_Part, frozen=True):
-    """``index`` is that of the last change of members."""
+    """The membership. ``index`` is that of the last membership change."""
 
     index: _Index
     members: Annotated[tuple[MemberPart, ...], Meta(max_length=MEMBERS_MAX)]
 
 
 class AppliedPart(_Part, frozen=True):
-    """The entry applied last."""
+    """The last applied entry."""
 
     index: _Index
     term: Annotated[Term, _FROM_0]
@@ -102,10 +104,11 @@ class AppliedPart(_Part, frozen=True):
 
 
 class AcceptedPart(_Part, frozen=True):
-    """What all accepted batches come to; which of their messages were erased (`RangeSet.to_bytes`).
+    """Totals over all accepted batches.
 
-    ``origins`` are the clusters before this one, if a copy of one was founded anew. ``rejected`` is
-    the state of `crowd.ledger.rejections.Rejections`, from format 3 on.
+    ``erased`` is a serialized `RangeSet`. ``origins`` lists the predecessor clusters if this one
+    was restored from a copy. ``rejected`` is the state of `crowd.ledger.rejections.Rejections`,
+    from format 3 on.
     """
 
     tip: _Position
@@ -127,7 +130,7 @@ class RelocationPart(_Part, frozen=True):
 
 
 class ReleasedPart(_Part, frozen=True):
-    """Which entries may leave the log, and the last position in them.
+    """The last entry that may be compacted, and the last position up to that entry.
 
     ``relocation`` is absent until the first `Relocate` entry, which needs format 3.
     """
@@ -138,10 +141,11 @@ class ReleasedPart(_Part, frozen=True):
 
 
 class SessionPart(_Part, frozen=True):
-    """``numbers`` alternate: a proposal's number, its batch's first position.
+    """One proposal session.
 
-    ``left_out`` has what `crowd.model.idempotency.pack_left_out` made, by number, of batches of which
-    something was left out.
+    ``numbers`` alternates proposal numbers and the first positions of their batches. ``left_out``
+    maps proposal numbers to deduplicated messages, as encoded by
+    `crowd.model.idempotency.pack_left_out`.
     """
 
     id: Annotated[SessionId, _FROM_1]
@@ -154,14 +158,14 @@ class SessionPart(_Part, frozen=True):
 
 
 class SessionsPart(_Part, frozen=True):
-    """Sessions by rising id, and each node's newest nonces in their order."""
+    """Sessions in id order, and each node's most recent nonces, oldest first."""
 
     sessions: Annotated[tuple[SessionPart, ...], Meta(max_length=2 * MEMBERS_MAX)]
     nonces: Annotated[tuple[tuple[_Name, tuple[_Bytes16, ...]], ...], Meta(max_length=MEMBERS_MAX)]
 
 
 class RoutePart(_Part, frozen=True):
-    """``accepted`` counts the messages ever accepted on this route."""
+    """One route. ``accepted`` is the total number of messages accepted on it."""
 
     id: Annotated[RouteId, _FROM_1]
     definition: RouteDefinition
@@ -169,7 +173,7 @@ class RoutePart(_Part, frozen=True):
 
 
 class ConsumerPart(_Part, frozen=True):
-    """``settled`` is `RangeSet.to_bytes`; ``epochs`` are pairs of `after` and a mask."""
+    """One consumer. ``settled`` is a serialized `RangeSet`; ``epochs`` are (after, mask) pairs."""
 
     id: _Id
     definition: ConsumerDefinition
@@ -185,7 +189,7 @@ class ConsumerPart(_Part, frozen=True):
 
 
 class GonePart(_Part, frozen=True):
-    """A consumer that was dismissed."""
+    """Tombstone of a removed consumer."""
 
     id: _Id
     name: _Name
@@ -196,7 +200,7 @@ class GonePart(_Part, frozen=True):
 
 
 class GoneRoutesPart(_Part, frozen=True):
-    """The route id given last, what was accepted on routes that are gone, and each file's routes."""
+    """The highest route id, the messages accepted on removed routes, and each node's routes."""
 
     last: Annotated[int, Meta(ge=0, le=ROUTE_IDS_MAX)]
     accepted: _Amount
@@ -204,9 +208,9 @@ class GoneRoutesPart(_Part, frozen=True):
 
 
 class GoneConsumersPart(_Part, frozen=True):
-    """``last_consumer`` is the consumer id that was given last; then those that are gone.
+    """The highest consumer id assigned, and the tombstones of removed consumers.
 
-    Format 1 of the log knows no ``routes``: it has nothing in their place.
+    ``routes`` is absent in log format 1.
     """
 
     last_consumer: _Amount
@@ -215,10 +219,10 @@ class GoneConsumersPart(_Part, frozen=True):
 
 
 class LettersPart(_Part, frozen=True):
-    """All letters but their records, of which ``digest`` is; those are in so many ``sections``.
+    """Letter state, except for the records, which fill ``sections`` sections hashed in ``digest``.
 
-    A tally is a consumer and its six counts, a set a consumer, the state of letters of its, the
-    target, and the letters' numbers as `RangeSet.to_bytes`.
+    A tally is a consumer id and its six counters. A set is a consumer id, a letter state, the
+    target consumer, and the letter numbers as a serialized `RangeSet`.
     """
 
     last: _Amount
@@ -229,7 +233,7 @@ class LettersPart(_Part, frozen=True):
 
 
 class KeyTallyPart(_Part, frozen=True):
-    """What keys came to."""
+    """Counters of idempotency key outcomes."""
 
     replays: _Amount
     mismatches: _Amount
@@ -238,7 +242,7 @@ class KeyTallyPart(_Part, frozen=True):
 
 
 class OpenKeysPart(_Part, frozen=True):
-    """The segment that is not sealed yet: records, and when the first and the last one came."""
+    """The unsealed key segment: the log times of its first and last keys, and its records."""
 
     since_us: _Amount
     last_us: _Amount
@@ -250,9 +254,9 @@ _Owner = Annotated[bytes, Meta(min_length=1, max_length=2)]
 
 
 class KeysPart(_Part, frozen=True):
-    """All idempotency keys but the sealed segments, of which it has the last time and the hash.
+    """Idempotency key state. Sealed segments appear only as their last log time and hash.
 
-    Format 1 of the log knows no ``shares``: it has nothing in their place.
+    ``shares`` is absent in log format 1.
     """
 
     bounds: KeyBounds
@@ -265,12 +269,12 @@ class KeysPart(_Part, frozen=True):
 
     @property
     def sections(self) -> int:
-        """How many sealed segments there are in all."""
+        """Number of sealed segments in all partitions."""
         return len(self.segments) + sum(len(segments) for _, segments, _ in self.shares)
 
 
 class RowsPart(_Part, frozen=True):
-    """``first`` is the lowest position that has a row; the columns are those still open."""
+    """The lowest position that has a row, and the columns of the unsealed chunk."""
 
     first: Annotated[Position, _FROM_1]
     indexes: bytes
@@ -282,7 +286,7 @@ class RowsPart(_Part, frozen=True):
 
 
 class Head(_Part, frozen=True):
-    """Everything but other sections. Strings, lists and numbers lie within their bounds."""
+    """A decoded snapshot header, whose strings, lists and numbers are within their limits."""
 
     format: _Amount
     cluster: _Name | None
@@ -306,15 +310,14 @@ class Head(_Part, frozen=True):
 
     @property
     def last_route(self) -> int:
-        """The route id that was given last."""
+        """Highest route id assigned."""
         return len(self.routes) if self.gone.routes is None else self.gone.routes.last
 
 
 def read_head(section: bytes) -> Head:
-    """Return the head that `section` holds, whoever it is from.
+    """Parse and validate an untrusted snapshot header.
 
-    Raises MalformedError if it holds none, and NeedsNewerCrowdError if the ledger that it is
-    of has a format that this version does not know.
+    Raises MalformedError if it is invalid, and NeedsNewerCrowdError if its format is too new.
     """
     fields = unpack(section)
     version = fields[0] if type(fields) is tuple and fields else None
@@ -333,7 +336,7 @@ def read_head(section: bytes) -> Head:
 
 
 def _check(head: Head) -> None:
-    """Raise MalformedError for what belongs to no one part."""
+    """Raise MalformedError if an invariant that spans several parts is violated."""
     index, released = head.applied.index, head.released
     born = head.tag is not None
     expect(born == (head.cluster is not None) == (head.format > 0), what="birth")

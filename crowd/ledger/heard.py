@@ -1,12 +1,10 @@
-"""Which orders of operators were heard: each has its effect once, however often it is offered.
+"""Deduplication of operator requests by request id.
 
-Decides how long an order is remembered. Leaves what it does to ``ledger``.
+A node proposes an operator's request until its ledger has applied it, so the log may contain it
+twice, with other requests in between. Without deduplication the second copy could re-create a
+consumer that was added and then removed, or pause one that was paused and then resumed.
 
-A node offers what an operator asks for until its ledger shows that it was heard, so the log may
-hold it twice, with other orders in between. Without this a consumer that was added and removed
-would come back by the second copy, and one that was paused and resumed would stand still.
-
-Invariant: the same order never has effect twice while it is among the `HEARD_MAX` newest.
+Invariant: a request never takes effect twice while it is among the last `HEARD_MAX`.
 """
 
 from __future__ import annotations
@@ -21,13 +19,14 @@ if TYPE_CHECKING:
 ORDER_BYTES: Final = 16
 
 HEARD_MAX: Final = 16_384
-"""Orders that are remembered: 256 KiB in a head, and some 2 MB of memory. A node offers one for a
-minute at most (`crowd.admin.operator_commands.PATIENCE_S`), and its 16 orders of letters at once ask for at most 160
-slices a second: 9 600 in that time."""
+"""Number of request ids kept: 256 KiB in a snapshot and about 2 MB in memory. A node retries a
+request for at most a minute (`crowd.admin.operator_commands.PATIENCE_S`). In that time its 16
+concurrent letter jobs make at most 9,600 requests, at 160 per second.
+"""
 
 
 class HeardOrders:
-    """The newest orders, in the order in which they were heard."""
+    """Ids of the most recently applied operator requests, oldest first."""
 
     def __init__(self) -> None:
         self._orders: dict[bytes, None] = {}
@@ -36,7 +35,7 @@ class HeardOrders:
         return order in self._orders
 
     def hear(self, once: Once) -> bool:
-        """Return whether an order is new, and is to have its effect; remember it."""
+        """Record a request's id and return whether it is new and should be applied."""
         if once.order in self._orders:
             return False
         self._orders[once.order] = None
@@ -45,13 +44,13 @@ class HeardOrders:
         return True
 
     def state(self) -> bytes:
-        """Return the orders one after the other, the newest last."""
+        """Return the concatenated ids, oldest first."""
         return b"".join(self._orders)
 
     def restore(self, state: bytes) -> None:
-        """Become, from empty, what `state` says. Raises MalformedError if it cannot be.
+        """Load the ids from a snapshot. Raises MalformedError if the last one is truncated.
 
-        What is there twice is found by the caller, who compares the head's bytes.
+        The caller detects duplicates by re-encoding the header and comparing the bytes.
         """
         if len(state) % ORDER_BYTES:
             raise MalformedError("orders that were heard: not whole")

@@ -1,16 +1,13 @@
-"""Where among the remembered idempotency keys one stands: found in microseconds, or not there.
+"""Compact hash index over the segments of idempotency keys.
 
-Decides how a key is looked up among half a million of them, in segments of thousands, without
-a search in each. Nothing of it is state: it is made anew from the segments, differs from
-process to process, and tells only where to look. Leaves the segments to ``keys``.
+Finds one of half a million keys in microseconds without searching each segment. The index is not
+replicated: it is rebuilt from the segments and differs between processes.
 
-Every key is in one of `PARTS` strings of eight bytes for each: four that tell it from the
-others there, the number of its segment, and its row. Which part, and which four bytes, comes
-from the interpreter's own hash of bytes, which is keyed anew in every process (SipHash): nobody
-can choose keys that share a part.
+There are `PARTS` buckets, each a byte string with eight bytes per key: a four-byte fingerprint, the
+segment number and the row. Bucket and fingerprint come from Python's `hash` (SipHash with a
+per-process seed), so a client cannot choose colliding keys.
 
-A part has its keys in the order in which they came, so those of an old segment, which go first,
-are found at its front.
+Buckets are in insertion order, so the keys that expire first are found at the front.
 """
 
 from __future__ import annotations
@@ -25,26 +22,26 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 RECORD_BYTES: Final = 2 * DIGEST_BYTES + 8
-"""A remembered key: its digest, its request's, and a position."""
+"""Size of a key record: the key's digest, the request's digest and a position."""
 
 PARTS: Final = 4_096
-"""Half a million keys are 122 in a part: a kilobyte, searched by `bytearray.find`."""
+"""Number of buckets. With half a million keys, a bucket is 122 keys or 1 KB to scan."""
 
 _PART_BITS: Final = 12
 _TELLING: Final = 0xFFFF_FFFF
-_ENTRY: Final = Struct("<IHH")  # what tells it, its segment's number, its row
+_ENTRY: Final = Struct("<IHH")  # fingerprint, segment number, row
 _PLACE: Final = Struct("<HH")
 _AHEAD_OF_PLACE: Final = 4
 _NAMES: Final = Struct(f"{NAME_BYTES}s{RECORD_BYTES - NAME_BYTES}x")
 
 NUMBERS: Final = 1 << 16
-"""Segments' numbers, counted on from 0 and over again: there are never so many at once."""
+"""Modulus of segment numbers, far above the number of segments that can exist at once."""
 
 
 class KeyIndex:
-    """All keys by their names. ``segments`` are the records of each segment, by number.
+    """Index from key name to record. ``segments`` maps segment numbers to their records.
 
-    A name is the part of a key's digest that tells it from others; see ``crowd/model/idempotency``.
+    A name is the identifying prefix of a key's digest; see ``crowd.model.idempotency``.
     """
 
     def __init__(self) -> None:
@@ -53,14 +50,14 @@ class KeyIndex:
         self._next = 0
 
     def begin(self, records: bytes | bytearray) -> int:
-        """Take a new segment's records, of which none is added yet; return its number."""
+        """Register a new segment without indexing its keys, and return its number."""
         while self._next in self.segments:
             self._next = (self._next + 1) % NUMBERS
         self.segments[self._next] = records
         return self._next
 
     def add(self, name: bytes, segment: int, row: int) -> None:
-        """Add the key of this row."""
+        """Index the key stored at `row` of `segment`."""
         if not self._parts:
             self._make_parts()
         hashed = hash(name)
@@ -68,7 +65,7 @@ class KeyIndex:
         part += _ENTRY.pack(hashed >> _PART_BITS & _TELLING, segment, row)
 
     def add_all(self, records: bytes | bytearray) -> int:
-        """Add a segment with its keys; return its number. Costs about a microsecond a key."""
+        """Register a segment, index its keys (about 1 µs each) and return its number."""
         segment = self.begin(records)
         if not self._parts:
             self._make_parts()
@@ -82,7 +79,7 @@ class KeyIndex:
         self._parts = [bytearray() for _ in range(PARTS)]
 
     def find(self, name: bytes) -> bytes | bytearray | None:
-        """Return the record of the key with this name, or None if it is not known."""
+        """Return the record of the key with this name, or None."""
         if not self._parts:
             return None
         hashed = hash(name)
@@ -99,12 +96,12 @@ class KeyIndex:
         return None
 
     def drop(self, segment: int) -> None:
-        """Drop a segment. Costs about a microsecond a key."""
+        """Remove a segment and its keys. Takes about 1 µs per key."""
         for row, name in enumerate(names_of(self.segments.pop(segment))):
             self.remove(name, segment, row)
 
     def remove(self, name: bytes, segment: int, row: int) -> None:
-        """Remove the key of this row."""
+        """Remove the key stored at `row` of `segment` from the index."""
         hashed = hash(name)
         part = self._parts[hashed % PARTS]
         entry = _ENTRY.pack(hashed >> _PART_BITS & _TELLING, segment, row)

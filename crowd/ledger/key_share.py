@@ -1,9 +1,9 @@
-"""A share of the idempotency keys: one producer's, or those of several, oldest first.
+"""One partition of the idempotency keys, belonging to one producer or shared by several.
 
-Decides how records are held: in segments by time, as the bytes that a capture takes. Leaves to
-``keys`` whose keys a share has, and when its oldest segment goes.
+Records are stored oldest first, in segments that are already in snapshot format.
+``crowd.ledger.keys`` assigns keys to partitions and decides when segments are dropped.
 
-Invariant: positions rise from record to record and from segment to segment; so do log times.
+Invariant: positions and log times ascend across records and segments.
 """
 
 from __future__ import annotations
@@ -29,14 +29,15 @@ if TYPE_CHECKING:
     from crowd.ledger.key_index import KeyIndex
 
 SEGMENT_KEYS_MAX: Final = 4_096
-"""Keys in a segment: 160 KiB, sealed in some hundred microseconds and dropped in a few
-milliseconds at most. So half a million keys are 123 segments."""
+"""Maximum keys per segment: 160 KiB, which takes a few hundred microseconds to seal and at most a
+few milliseconds to drop. Half a million keys fill 123 segments.
+"""
 
 _POSITIONS: Final = Struct(f">{DIGESTS_BYTES}xQ")
 
 
 class KeySegment(msgspec.Struct, frozen=True, gc=False):
-    """A sealed segment. Its newest key came at ``last_us``."""
+    """A sealed segment. ``last_us`` is the log time of its newest key."""
 
     number: int
     last_us: int
@@ -45,34 +46,34 @@ class KeySegment(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def count(self) -> int:
-        """How many keys it has."""
+        """Number of keys in the segment."""
         return len(self.section) // RECORD_BYTES
 
 
 class KeyShare:
-    """Keys that go together. ``index`` is that of all shares."""
+    """A partition: sealed segments and one open segment. All partitions share one ``index``."""
 
     def __init__(self, index: KeyIndex) -> None:
         self.sealed: deque[KeySegment] = deque()
         self.sealed_count = 0
         self._index = index
         self._open = bytearray()
-        self._number = 0  # of the open segment, once it has a key
-        self._since_us = 0  # of the open segment's first key
-        self._last_us = 0  # and of its newest
+        self._number = 0  # number of the open segment, valid once it has a key
+        self._since_us = 0  # log time of the open segment's first key
+        self._last_us = 0  # log time of its newest key
 
     @property
     def open_count(self) -> int:
-        """How many keys the open segment has."""
+        """Number of keys in the open segment."""
         return len(self._open) // RECORD_BYTES
 
     @property
     def held(self) -> int:
-        """How many keys there are."""
+        """Number of keys in the partition."""
         return self.sealed_count + self.open_count
 
     def remember(self, key: bytes, request: bytes, position: int, log_time_us: int) -> None:
-        """Add the newest key of all."""
+        """Append a key, which must be newer than all others."""
         opened = self._open
         if not opened:
             self._since_us = log_time_us
@@ -84,7 +85,7 @@ class KeyShare:
         opened += position.to_bytes(8, "big")
 
     def seal(self) -> None:
-        """Make the open segment's bytes immutable, and make room for the next one."""
+        """Seal the open segment and start an empty one."""
         self._put(self._number, self._last_us, bytes(self._open))
         self._open = bytearray()
         self._since_us = self._last_us = 0
@@ -130,15 +131,15 @@ class KeyShare:
         self._index.add(tombstone, segment, row)
 
     def seal_due_us(self, span_us: int) -> int:
-        """Return the log time from which on the open segment's keys are of more than `span_us`."""
+        """Return the log time at which the open segment is `span_us` old and must be sealed."""
         return self._since_us + span_us if self._open else INTEGER_MAX
 
     def drop_due_us(self, window_us: int) -> int:
-        """Return the log time from which on the oldest segment is past the window."""
+        """Return the log time at which the oldest sealed segment expires."""
         return self.sealed[0].last_us + window_us if self.sealed else INTEGER_MAX
 
     def past_through(self, since_us: int) -> int:
-        """Return the last position under a key that came by this log time; 0 if there is none."""
+        """Return the last position in the segments with no key newer than `since_us`, or 0."""
         through = 0
         for segment in self.sealed:
             if segment.last_us > since_us:
@@ -153,10 +154,10 @@ class KeyShare:
         yield from (segment.section for segment in self.sealed)
         yield self._open
 
-    # --- Captured and restored --------------------------------------------------------------------
+    # --- Snapshots --------------------------------------------------------------------------------
 
     def state(self) -> list[Any]:
-        """Return the sealed segments as times and hashes, and the open one."""
+        """Return the time and hash of each sealed segment, and the contents of the open one."""
         return [
             [[segment.last_us, segment.sha256] for segment in self.sealed],
             [self._since_us, self._last_us, bytes(self._open)],
@@ -166,10 +167,10 @@ class KeyShare:
         self, segments: Sequence[tuple[int, bytes]], opened: OpenKeysPart,
         sections: Iterator[bytes], known: set[bytes],
     ) -> tuple[int, int]:  # fmt: skip
-        """Become, from empty, the share of this state, with its segments from `sections`.
+        """Load an empty partition from a snapshot and return its last position and log time.
 
-        Adds the names of its keys to those `known`. Returns the last position and the last log time.
-        Raises MalformedError if it cannot be.
+        Reads the sealed segments from `sections` and adds the key names to `known`. Raises
+        MalformedError if the data is inconsistent.
         """
         before, before_us = 0, 0
         for last_us, _ in segments:
@@ -189,7 +190,7 @@ class KeyShare:
 
 
 def position_of(record: bytes | bytearray) -> int:
-    """Return the position of the first message under a record's key."""
+    """Return the position of the first message stored under the record's key."""
     return int.from_bytes(record[DIGESTS_BYTES:], "big")
 
 
@@ -205,9 +206,9 @@ def _row_of(records: bytes | bytearray, position: int) -> int | None:
 
 
 def _checked(records: bytes, before: int, known: set[bytes]) -> int:
-    """Return the last position of a segment, or `before`, and add its keys to those `known`.
+    """Validate a segment, add its keys to `known`, and return its last position or `before`.
 
-    Raises MalformedError if a key is known, or a position is not above the one before it.
+    Raises MalformedError if a key is a duplicate or the positions do not ascend from `before`.
     """
     count, rest = divmod(len(records), RECORD_BYTES)
     expect(rest == 0, count <= SEGMENT_KEYS_MAX, what="segment of keys")

@@ -1,24 +1,25 @@
-"""Idempotency keys: which ones are known, for which request, and what it became.
+"""Replicated idempotency key table, with expiry and fair eviction.
 
-Decides whether a message is the first under its key, for how long that is remembered, and whose keys
-go first where there is no room. Leaves how they are held to ``key_share``, where one is found to
-``key_index``, what a message without a position means to ``ledger``, and digests to the
-node that took the request (``crowd/producers/idempotency``).
+Maps each key to the digest of its request and the position of its first message. The receiving node
+computes the digests (``crowd.producers.idempotency``). Keys are stored by
+``crowd.ledger.key_share`` and looked up through ``crowd.ledger.key_index``.
 
-A key is remembered for the window at least, by the log's own time, and at most for a sixteenth
-of that longer, as a segment goes whole. There are at most so many: where there would be more, some
-segment goes early, which is counted. Segments go with entries that accept.
+A key is kept for at least the window, in log time, and up to 1/16 longer because segments expire as
+a whole. At the key limit, segments are evicted early and the evictions are counted. Segments are
+dropped while `Accept` entries are applied.
 
-From format 2 of the log on a key says whose it is. A producer with more than a thirty-second of all that there may be
-has a share of its own; those with fewer are together in one. Where there is no room the largest share of one
-producer loses its oldest keys, so nobody pushes out the few of another. Keys from before count as one producer's.
+From log format 2 on, a key identifies its producer. A producer with more than 1/32 of the limit
+gets its own partition, and the others share one. Eviction takes the oldest keys of the largest
+single-producer partition, so a busy producer cannot evict a quiet producer's keys. Keys from format
+1 count as one producer's. For example:
 
-    Of 32 000 keys A had 5, and B 1 000. B sends 40 000 more.
-    1. They are B's own share. When there are 32 000 in all, its oldest segment goes, again and again.
-    2. A's 5 keys, and B's first 1 000, are known until the window is over.
+    The limit is 32,000 keys. A has 5 and B has 1,000. B sends 40,000 more.
+    1. These go to B's own partition, whose oldest segment is evicted whenever the limit is hit.
+    2. A's 5 keys and B's first 1,000 are kept for the whole window.
 
-Invariant: a key is in one record.
-Invariant: what goes when is a function of the entries applied, bounds among them.
+Invariant: each key has exactly one record.
+
+Invariant: expiry and eviction depend only on the applied entries, which include the limits.
 """
 
 from __future__ import annotations
@@ -52,31 +53,32 @@ if TYPE_CHECKING:
     from crowd.ledger.head import Head
 
 WINDOW_PARTS: Final = 16
-"""A segment takes the keys of a sixteenth of the window at most, and before format 2 of the bound."""
+"""A segment spans at most 1/16 of the window and, in format 1, 1/16 of the key limit."""
 
 OWN_PARTS: Final = 32
-"""Who has more than such a part of the bound has a share of its own. A segment takes as many, so that one producer
-alone has the newest seven eighths of the bound for sure, as without shares."""
+"""A producer with over 1/32 of the key limit gets its own partition. A segment holds the same
+fraction, so a sole producer keeps at least 7/8 of the limit, as it would without partitions.
+"""
 
 DROPPED_MAX: Final = SEGMENT_KEYS_MAX
-"""Keys after which no more segments go with one entry, beside as many as came with it: a few
-milliseconds. What is due beyond them, after a silence or with a lower bound, goes with the next
-entries; until then it is known."""
+"""Budget of keys to drop per entry, on top of the number it adds: a few milliseconds of work. After
+an idle period or a lowered limit, the excess stays valid until later entries drop it.
+"""
 
 EARLIER: Final = b""
-"""The share of the keys that do not say whose they are. It is always there."""
+"""Partition of the format 1 keys, which do not identify a producer. It always exists."""
 
 TOGETHER: Final = b"*"
-"""The share of all producers that have few. A producer's own share has its two bytes for a name."""
+"""Partition shared by producers with few keys. The others are named by a two-byte producer tag."""
 
 _OWNERS: Final = Struct(f"{NAME_BYTES}x{DIGEST_BYTES - NAME_BYTES}s{RECORD_BYTES - DIGEST_BYTES}x")
 
 
 class KeyTally(msgspec.Struct, frozen=True, gc=False):
-    """What keys came to since the cluster began: the same on every node.
+    """Replicated counters of idempotency key outcomes since the cluster was created.
 
-    ``replays`` and ``mismatches`` are messages that were not stored. ``evicted`` keys went
-    before the window was over, the last ones at the log time ``evicted_us``, 0 for never.
+    ``replays`` and ``mismatches`` count messages that were not stored. ``evicted`` counts keys
+    dropped before the end of the window. ``evicted_us`` is the log time of the last eviction, or 0.
     """
 
     replays: int = 0
@@ -86,30 +88,30 @@ class KeyTally(msgspec.Struct, frozen=True, gc=False):
 
 
 class Keys:
-    """All keys that are known. Only the ledger changes them."""
+    """The idempotency key table. Only the ledger may modify it."""
 
     def __init__(self) -> None:
         self.bounds = KeyBounds()
         self.tally = KeyTally()
         self.due_us = INTEGER_MAX
-        """The log time from which on `tidy` has something to do."""
+        """Log time at which `tidy` next has work to do."""
         self._have_owners = False
         self._room = self._segment_keys()
         self._index = KeyIndex()
         self._shares = {EARLIER: KeyShare(self._index)}
-        self._few = Counter[bytes]()  # by owner, the keys that are together with others'
-        self._sealed_keys = self._open_keys = self._segments = 0  # of all shares
-        self._may_drop = 0  # keys that may still go with this entry; set where one begins
+        self._few = Counter[bytes]()  # keys in the shared partition, per producer
+        self._sealed_keys = self._open_keys = self._segments = 0  # over all partitions
+        self._may_drop = 0  # remaining drop budget of the current entry
 
     @property
     def held(self) -> int:
-        """How many keys are known."""
+        """Number of stored keys."""
         return self._sealed_keys + self._open_keys
 
-    # --- What entries do --------------------------------------------------------------------------
+    # --- Changes ----------------------------------------------------------------------------------
 
     def bound(self, bounds: KeyBounds, log_time_us: int) -> None:
-        """Hold to `bounds` from now on. What they leave no room for goes with the next entries."""
+        """Set new limits. Excess keys are dropped gradually by the following entries."""
         self.bounds = bounds
         self._room = self._segment_keys()
         self._may_drop = DROPPED_MAX
@@ -120,15 +122,15 @@ class Keys:
         self._look()
 
     def have_owners(self, log_time_us: int) -> None:
-        """Take it that keys say whose they are, from now on."""
+        """Enable per-producer partitions."""
         if not self._have_owners:
             self._have_owners = True
             self.bound(self.bounds, log_time_us)
 
     def tidy(self, log_time_us: int) -> None:
-        """Seal what is due to be sealed, and drop what is over: not all at once, if it is much.
+        """Seal segments that are due, and drop expired or excess ones within the drop budget.
 
-        To be called before a batch is accepted, when it is `due_us`.
+        Call this before accepting a batch once the log time has reached `due_us`.
         """
         self._may_drop = DROPPED_MAX
         for share in self._shares.values():
@@ -138,12 +140,11 @@ class Keys:
         self._look()
 
     def take(self, packed: bytes, first: int, log_time_us: int) -> bytes:
-        """Look at a batch's keys, and remember those that are new; return what is left out.
+        """Record a batch's new keys and return its deduplicated messages in packed form.
 
-        The batch's first message that is stored gets the position `first`, and those behind it
-        the next. A key that is of a group is known by its first message's position: the others
-        stand behind that, and a request of other messages has another digest. Costs a few
-        microseconds a key.
+        Stored messages get consecutive positions from `first`. A key that covers several messages
+        records only the first position: the others follow it, and a request with different messages
+        has a different digest. Takes a few microseconds per key.
         """
         if not self.bounds.count_max:
             return b""
@@ -176,10 +177,10 @@ class Keys:
             share.release(position)
 
     def known(self, packed: bytes, log_time_us: int) -> bytes:
-        """Return what a batch with such keys would be left out of, if all of them are known; else nothing.
+        """Return what `take` would return if all the keys exist, otherwise empty bytes.
 
-        As `take` says it, but nothing changes. A key that is past the window by this log time is
-        not known, though it is held until the next batch.
+        Changes nothing. A key that has expired by `log_time_us` counts as absent, even though it
+        stays stored until the next batch.
         """
         since_us = log_time_us - self.bounds.window_us
         past = max(share.past_through(since_us) for share in self._shares.values())
@@ -202,7 +203,7 @@ class Keys:
             self._drop(log_time_us)
 
     def _share_for(self, owner: bytes) -> KeyShare:
-        """Return the share that a new key of `owner` belongs to."""
+        """Return the partition for a new key of producer `owner`."""
         if not self._have_owners:
             return self._shares[EARLIER]
         own = self._shares.get(owner)
@@ -223,7 +224,7 @@ class Keys:
         share.seal()
 
     def _drop(self, log_time_us: int) -> None:
-        """Drop segments: past the window, or for lack of room."""
+        """Drop expired segments, then evict while over the limit, within the drop budget."""
         while self._may_drop > 0:
             owner = self._past(log_time_us)
             is_early = owner is None
@@ -240,7 +241,7 @@ class Keys:
                 )
 
     def _past(self, log_time_us: int) -> bytes | None:
-        """Return whose oldest segment is past the window, if any is."""
+        """Return the name of a partition whose oldest segment has expired, or None."""
         window_us = self.bounds.window_us
         for owner, share in self._shares.items():
             if share.drop_due_us(window_us) <= log_time_us:
@@ -248,7 +249,10 @@ class Keys:
         return None
 
     def _largest(self) -> bytes:
-        """Return who loses keys early: one with many, or else those who have few, if they are more."""
+        """Return the partition to evict from.
+
+        This is the largest unshared one, unless it is small and the shared one is larger.
+        """
         shares = self._shares
         owner = max((one for one in shares if one != TOGETHER), key=lambda one: shares[one].held)
         together, held = shares.get(TOGETHER), shares[owner].held
@@ -257,7 +261,7 @@ class Keys:
         return TOGETHER
 
     def _drop_oldest(self, owner: bytes) -> int:
-        """Drop a share's oldest segment, the open one if there is no other; return its keys' number."""
+        """Drop a partition's oldest segment, even if it is open, and return its key count."""
         share = self._shares[owner]
         if not share.sealed:
             self._seal(share)
@@ -274,12 +278,12 @@ class Keys:
         return oldest.count
 
     def _is_over(self) -> bool:
-        """Return whether there is no room for an open segment within the bounds."""
+        """Return whether the limits leave no room for a full open segment."""
         over = self._sealed_keys + max(self._room, self._open_keys) > self.bounds.count_max
         return over or self._segments >= KEY_SEGMENTS_MAX
 
     def _segment_keys(self) -> int:
-        """Return how many keys a segment takes."""
+        """Return the number of keys at which a segment is sealed."""
         parts = OWN_PARTS if self._have_owners else WINDOW_PARTS
         return max(1, min(SEGMENT_KEYS_MAX, self.bounds.count_max // parts))
 
@@ -292,7 +296,7 @@ class Keys:
         return max(1, self.bounds.window_us // WINDOW_PARTS)
 
     def _look(self) -> None:
-        """Find when `tidy` is due: at once, if more is over than could be dropped."""
+        """Recompute `due_us`, which is 0 while the table is still over its limit."""
         shares, span_us, window_us = self._shares.values(), self._span_us, self.bounds.window_us
         self.due_us = min(
             min(share.seal_due_us(span_us), share.drop_due_us(window_us)) for share in shares
@@ -300,24 +304,24 @@ class Keys:
         if self.held and self._is_over():
             self.due_us = 0
 
-    # --- Captured and restored --------------------------------------------------------------------
+    # --- Snapshots --------------------------------------------------------------------------------
 
     def sections(self) -> Iterator[bytes]:
-        """Yield each share's sealed segments, oldest first: bytes that were made when it was sealed."""
+        """Yield each partition's sealed segments, oldest first, without re-encoding them."""
         return (segment.section for share in self._shares.values() for segment in share.sealed)
 
     def state(self) -> list[Any]:
-        """Return all but the sealed segments as values that CBOR can say, and those as hashes."""
+        """Return the state as CBOR-encodable values, with sealed segments as hashes."""
         bounds, tally = msgspec.structs.astuple(self.bounds), msgspec.structs.astuple(self.tally)
         (_, earlier), *others = self._shares.items()
         named = [[owner, *share.state()] for owner, share in others]
         return [list(bounds), list(tally), *earlier.state(), *([named] if named else [])]
 
     def restore(self, head: Head, sections: Sequence[bytes]) -> None:
-        """Become, from empty, the keys whose state `head` holds and which `sections` are of.
+        """Load an empty table from a snapshot. Takes about 2 µs per key.
 
-        Raises MalformedError if they cannot be: this object is of no use then. That hashes are
-        the head's is for the caller to compare. Costs some two microseconds a key.
+        Raises MalformedError, and leaves this object unusable, if the data is inconsistent. The
+        caller must compare the segment hashes with the header.
         """
         part, known, left = head.keys, set[bytes](), iter(sections)
         self.bounds, self._have_owners = part.bounds, head.format >= OWNERS_SINCE
@@ -348,12 +352,12 @@ class Keys:
 
 
 def _owners_of(records: bytes | bytearray) -> Iterator[bytes]:
-    """Yield whose each record's key is."""
+    """Yield each record's producer tag."""
     return chain.from_iterable(_OWNERS.iter_unpack(records))
 
 
 def _first_of(record: bytes | bytearray, request: bytes) -> int:
-    """Return where the first message under a key stands, `MISMATCH` if that is another request."""
+    """Return the record's position, or `MISMATCH` if its key was used for another request."""
     if record[DIGEST_BYTES:DIGESTS_BYTES] == request:
         return position_of(record)
     return MISMATCH

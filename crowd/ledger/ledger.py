@@ -1,27 +1,22 @@
-"""The ledger: what the log's entries add up to, the same on every node (I5).
+"""The replicated state machine (Raft paper, section 2), identical on every node (I5).
 
-Decides what each command changes: who the members are, which proposals are accepted (I2)
-and at which positions, which routes and consumers there are, what is settled (I3), and which
-entries may leave the log.
-Leaves the messages in the journal: it holds positions, never bodies. Leaves what can be asked
-to ``questions``; the log, and when an entry is committed, to ``crowd/raft``; attempts to
-``crowd/delivery``.
+Applies committed commands to the membership, the accepted proposals (I2) and their positions, the
+routes and consumers, the settled messages (I3) and the compaction index. It stores positions only:
+message bodies stay in the journal. The read-only methods are in ``crowd.ledger.questions``.
 
-The model is the replicated state machine of the Raft paper, section 2.
+Invariant: the state depends only on the sequence of applied entries, never on clocks, randomness,
+hash order or queries. Caches are never part of `state`.
 
-Invariant: the state is a function of the entries applied, in their order, and of nothing
-else: no clock, no chance, no order of a hash table, no call of a method that asks. What is
-kept only for speed is never part of `state`.
+Invariant: `apply` either raises before changing anything, or applies the whole entry. A command
+without effect (a duplicate, one from a non-member, or one before bootstrap) only advances the
+index. A refused proposal is also counted.
 
-Invariant: `apply` either raises before it changed anything, or has applied the entry whole.
-A command without effect (a repeat, a stranger's, one before birth) moves the index only; a
-proposal that is refused is counted too.
+Invariant: positions are dense. An accepted batch of n messages takes the n positions after `tip`.
+Refused batches and messages with a known idempotency key take none.
 
-Invariant: positions are dense. An accepted batch of n messages takes the n positions behind
-`tip`; a refused one takes none, nor does a message whose idempotency key is known.
-
-Invariant: every position in the entries up to `released_index` is at or below `beginning`,
-and no consumer needs one of those entries, now or ever: what is pending there was relocated. Rows of later entries are never forgotten.
+Invariant: every position in the entries up to `released_index` is at or below `beginning`, and no
+present or future consumer needs those entries: their pending messages have been relocated. Rows of
+later entries are never dropped.
 """
 
 from __future__ import annotations
@@ -93,24 +88,23 @@ T = TypeVar("T")
 
 
 class Ledger(Questions):
-    """The state machine. Not for threads: the reactor applies and asks."""
+    """The replicated state machine. Not thread-safe: use it only from the reactor thread."""
 
     # --- Applying -------------------------------------------------------------------------------
 
     def apply(self, index: Index, term: Term, log_time_us: int, command: Command) -> None:
-        """Apply the entry at `index`, which must be the one behind `applied_index`.
+        """Apply the entry at `index`, which must directly follow `applied_index`.
 
-        Raises AssertionError if it is another one, or its term is lower than the last;
-        NeedsNewerCrowdError, which is fatal, if the command asks for a format that this
-        version does not know. Nothing has changed then. Costs a few microseconds and less
-        than one for each message; `Define` and, on an entry in `DIGEST_EVERY`, the digest
-        cost up to a few milliseconds.
+        Raises AssertionError if the index is out of sequence or the term decreases, and the fatal
+        NeedsNewerCrowdError if the command requires an unknown format. Either leaves the state
+        unchanged. Takes a few microseconds plus under 1 µs per message. `Define`, and the digest
+        every `DIGEST_EVERY` entries, take up to a few milliseconds.
         """
         self._expect(index, term)
         self._check_format(command)
         self.applied_index, self.applied_term = index, term
         self.log_time_us = max(self.log_time_us, log_time_us)
-        if isinstance(command, Accept):  # first: nearly every entry is one
+        if isinstance(command, Accept):  # checked first as the most common
             self._accept(command)
         elif isinstance(command, Settle):
             self._apply_to_one(command)
@@ -122,23 +116,22 @@ class Ledger(Questions):
             elif self.tag is not None and self._heard.hear(command):
                 self._apply_rare(command.command)
             self._erasures.applied(index, command, self._definitions.consumer_ids)
-            for consumer in self.consumers.values():  # whoever it concerns: it is seldom enough
+            for consumer in self.consumers.values():  # rare enough to notify every consumer
                 consumer.news += 1
         self._remember_digest()
 
     def skip(self, index: Index, term: Term) -> None:
-        """Pass the no-op entry at `index`, under the same conditions as `apply`."""
+        """Advance past the no-op entry at `index`. The preconditions of `apply` hold."""
         self._expect(index, term)
         self.applied_index, self.applied_term = index, term
         self._remember_digest()
 
     def forget(self, below: Index) -> None:
-        """Drop the rows of entries below `below`, which this node's log no longer holds.
+        """Drop the rows of entries below `below`, which the local log no longer contains.
 
-        Not part of the state: a node's log begins where that node cut it. Raises
-        AssertionError above ``released_index + 1``: what no entry has released is needed, by
-        a consumer that is there or by one to come. What is left of a chunk of rows that
-        `below` cuts through stays.
+        This is not replicated, since each node compacts its log independently. Raises
+        AssertionError above ``released_index + 1``, because a present or future consumer may need
+        unreleased entries. A chunk that straddles `below` is kept.
         """
         assert below <= self.released_index + 1, (below, self.released_index)
         self._rows.forget(below)
@@ -161,7 +154,7 @@ class Ledger(Questions):
             )
 
     def _apply_rare(self, command: Command) -> None:
-        """Apply what is neither accepted nor settled. Before birth, only birth has effect."""
+        """Apply an infrequent command. Before bootstrap, only `Birth` has an effect."""
         if isinstance(command, Birth):
             self._be_born(command)
         elif self.tag is None:
@@ -193,7 +186,7 @@ class Ledger(Questions):
             return
         if file.keys:
             self._keys.bound(file.keys, self.log_time_us)
-        for consumer in self.consumers.values():  # a new one may begin before them
+        for consumer in self.consumers.values():  # a new consumer may start before erased messages
             consumer.erase(self._erasures.ranges(), self._rows)
             if consumer.id > last_consumer:
                 consumer.settle(self._rejections.ranges_after(consumer.watermark), self._rows)
@@ -223,7 +216,7 @@ class Ledger(Questions):
     def _apply_to_one(
         self, command: Settle | Control | Bury | Replay | Remember | Dismiss | Skip
     ) -> None:
-        """Apply what is said of one consumer, if it is there."""
+        """Apply a command that addresses one consumer, if that consumer exists."""
         consumer = self.consumers.get(command.consumer)
         if isinstance(command, Bury):  # letters outlive their consumer
             self._bury(command, consumer)
@@ -255,7 +248,7 @@ class Ledger(Questions):
         )  # fmt: skip
 
     def _erase(self, positions: Sequence[Position]) -> None:
-        """Have every node erase what these messages say, and nobody wait for them."""
+        """Schedule the erasure of these messages, purge their letters and settle them."""
         if not (positions and self._erasures.has_room):
             return
         self._erasures.erase(positions, self.applied_index, self.beginning, self._rows)
@@ -275,7 +268,7 @@ class Ledger(Questions):
             self._letters.purge(command.letters)
 
     def _dismiss(self, consumer: Consumer, command: Dismiss) -> None:
-        """Have a consumer go, and its replays with it."""
+        """Remove a consumer and its replays."""
         if command.backlog == "refuse" and consumer.backlog:
             return
         name, gone = consumer.definition.name, self._definitions.gone
@@ -316,7 +309,7 @@ class Ledger(Questions):
             self._definitions.forget_node(command.name)
 
     def _refound(self, command: Refound) -> None:
-        """Become another cluster, which has what this one had up to here."""
+        """Give the state a new cluster identity and membership, keeping its data."""
         for name in self.members:
             self._sessions.close_all(name)
             self._definitions.forget_node(name)
@@ -331,10 +324,9 @@ class Ledger(Questions):
         self._members.be_born([command.founder], self.applied_index, command.learners)
 
     def _release(self, floor: Index) -> None:
-        """Let entries up to `floor` go, if all of them are applied and none is needed.
+        """Allow compaction up to `floor`, if those entries are applied and no longer needed.
 
-        Rows up to `released_index` may be forgotten, on some nodes and not on others; what is
-        asked here of the rows lies above.
+        Only rows above `released_index` are read, because some nodes may have dropped the others.
         """
         if not self.released_index < floor <= self.applied_index or not self.consumers:
             return
@@ -383,7 +375,7 @@ class Ledger(Questions):
                 messages = _without(messages, left_out_places(left_out))
         if messages and min(messages) < NO_MESSAGE:
             self._erasures.hashed_blanks()
-        # The messages themselves are in the chain, so that equal digests mean equal messages.
+        # Hash the messages too, so that equal digests imply equal messages.
         head = pack(
             [self.applied_index, batch.session, batch.number, batch.routes, sizes, left_out]
         )  # fmt: skip
@@ -399,9 +391,9 @@ class Ledger(Questions):
         counts: Mapping[RouteId, int],
         left_out: bytes,
     ) -> None:
-        """Give a batch's messages their positions, all but those that are left out.
+        """Assign positions to a batch's messages, except the deduplicated ones in `left_out`.
 
-        `counts` are the messages of each route, those that are left out among them.
+        `counts` is the number of messages per route, including the deduplicated ones.
         """
         before, without = self.tip, left_out_places(left_out)
         if len(without) == len(routes):
@@ -418,13 +410,13 @@ class Ledger(Questions):
         for consumer in self.consumers.values():
             consumer.accepted(amounts, before, self._rows)
 
-    # --- One history ---------------------------------------------------------------------------------
+    # --- State digest -----------------------------------------------------------------------------
 
     def state(self) -> list[Any]:
-        """Return the whole state but the rows as values that CBOR can say.
+        """Return the replicated state, except the rows, as canonical CBOR-encodable values.
 
-        The rows stand in it as a hash chain over every batch accepted: session, number,
-        routes, sizes and messages. Equal states are equal values, in any process.
+        The rows are represented by a hash chain over each accepted batch's session, number, routes,
+        sizes and messages. Equal states give equal values in any process.
         """
         return [
             self.format,
@@ -450,7 +442,7 @@ class Ledger(Questions):
         ]
 
     def _more_of_messages(self) -> list[Any]:
-        """Return what format 1 of the log has nothing of, as far as there is any."""
+        """Return the fields added after log format 1, omitting trailing empty ones."""
         origins = list(map(msgspec.structs.astuple, self.ids.origins))
         parts = [self._erasures.state(), origins, self._rejections.state()]
         while parts and not parts[-1]:
@@ -458,7 +450,7 @@ class Ledger(Questions):
         return parts
 
     def digest(self) -> bytes:
-        """Return the SHA-256 of the state now: nodes at the same index have the same (I5)."""
+        """Return the SHA-256 of the state, which is equal on nodes at the same index (I5)."""
         return hashlib.sha256(pack(self.state())).digest()
 
     def _remember_digest(self) -> None:
@@ -467,15 +459,14 @@ class Ledger(Questions):
             while len(self.digests) > DIGESTS_KEPT:
                 del self.digests[min(self.digests)]
 
-    # --- Captured and restored -----------------------------------------------------------------------
+    # --- Snapshots --------------------------------------------------------------------------------
 
     def capture(self) -> tuple[bytes, ...]:
-        """Return the whole state as sections: the head, then rows, keys, letters, memories.
+        """Return a snapshot as immutable sections: header, rows, keys, letters, retry states.
 
-        They are immutable, and all but the head were made before: a million entries of one
-        message, all letters that there may be, or half a million keys cost well below 5 ms,
-        measured by ``tests/unit/ledger/measure.py``. What a section holds is drawn in
-        docs/internals/ledger.md.
+        Only the header is encoded here. This takes well under 5 ms with a million single-message
+        entries, the maximum number of letters, or half a million keys (measured by
+        ``tests/unit/ledger/measure.py``). The format is described in docs/internals/ledger.md.
         """
         return (
             self._head(),
@@ -489,25 +480,23 @@ class Ledger(Questions):
         return pack([*self.state(), self._rows.state(), list(self.digests.items())])
 
     def restore(self, sections: Sequence[bytes]) -> None:
-        """Replace the whole state by the one that `sections` were captured of.
+        """Replace the whole state with an untrusted snapshot made by `capture`.
 
-        They may come from anyone. Raises MalformedError if they are not what `capture`
-        returns, and NeedsNewerCrowdError if their format is newer than this version knows;
-        nothing has changed then. What was asked for before (a `Consumer`, a `Mapping`) is of
-        the old state. Costs half a millisecond for each sealed chunk: every row is checked.
+        Raises MalformedError if it is invalid and NeedsNewerCrowdError if its format is too new.
+        Either leaves the state unchanged. Objects obtained earlier, such as a `Consumer` or a
+        `Mapping`, still refer to the old state. Validation takes 0.5 ms per sealed chunk.
         """
         if not sections:
             raise MalformedError("a captured ledger without a section")
         head = read_head(sections[0])
         ledger = Ledger(chunk_rows=self._chunk_rows)
         ledger._become(head, sections[1:])
-        # A head has one byte form, as a command has. This also finds what is there twice or
-        # out of order.
+        # The header has one canonical encoding, so this also detects duplicates and wrong order.
         expect(ledger._head() == sections[0], what="byte form")
         vars(self).update(vars(ledger))
 
     def _become(self, head: Head, sections: Sequence[bytes]) -> None:
-        """Take over what was captured; raise MalformedError where the parts do not fit."""
+        """Load a snapshot into this empty ledger. Raises MalformedError if it is inconsistent."""
         self.format, self.cluster, self.tag = head.format, head.cluster, head.tag
         self.applied_index, self.applied_term = head.applied.index, head.applied.term
         self.log_time_us = head.applied.log_time_us
@@ -534,7 +523,7 @@ class Ledger(Questions):
 
 
 def _without(values: Sequence[T], places: Sequence[int]) -> list[T]:
-    """Return `values` without those at `places`."""
+    """Return `values` without the items at the offsets `places`."""
     gone = set(places)
     return [value for place, value in enumerate(values) if place not in gone]
 
@@ -542,7 +531,7 @@ def _without(values: Sequence[T], places: Sequence[int]) -> list[T]:
 def _amounts(
     routes: Sequence[RouteId], sizes: Sequence[int], counts: Mapping[RouteId, int]
 ) -> list[tuple[RouteId, int, int]]:
-    """Return each route of a batch with its messages and their bytes."""
+    """Return (route, message count, bytes) for each route in a batch."""
     if len(counts) == 1:
         return [(routes[0], len(routes), sum(sizes))]
     held = dict.fromkeys(counts, 0)

@@ -1,22 +1,21 @@
-"""Letters: messages that left their consumer's backlog with their bytes.
+"""Replicated state of letters: messages copied out of the log and out of a consumer's backlog.
 
-Decides which letters there are, what became of each, and which of them wait to be delivered.
-Leaves their bytes to the node's letter store, which is told what came and what went
-(`take_changes`); when a message is buried, to ``crowd/delivery``; and how records are held,
-to ``records``.
+This module tracks each letter's state and metadata (``crowd.ledger.records``). The payloads are in
+each node's letter store, which follows additions and removals through `take_changes`.
 
-A letter's states:
+State transitions:
 
-    dead -> replay -> (concluded)        an operator has it delivered again, by any consumer
-    parked -> (concluded)                it is still tried, and would have pinned the log
-    parked, replay -> dead               it was given up; it is a new letter then
-    dead, parked, replay -> (purged)     an operator gave it up, or, of a dead one, its age
+    dead -> replay -> (concluded)        an operator redelivers it, to any consumer
+    parked -> (concluded)                still retried, but would have blocked compaction
+    parked, replay -> dead               delivery was given up; it gets a new number
+    dead, parked, replay -> (purged)     an operator deleted it, or a dead letter expired
 
-Which letters are in which state is kept apart from their records, as sets of numbers. So a
-replay of all dead letters, or the end of a consumer for which many wait, costs a few ranges.
+States are stored apart from the records, as range sets of letter numbers. Replaying all dead
+letters, or removing a consumer with many waiting letters, therefore touches only a few ranges.
 
-Invariant: a number is given once, rising with log time. Every letter is in exactly one set,
-and at most one letter is of one consumer's position, which is settled for that consumer.
+Invariant: numbers are never reused and ascend with log time. Every letter is in exactly one set.
+There is at most one letter per consumer and position, and that position is settled for the
+consumer.
 """
 
 from __future__ import annotations
@@ -45,15 +44,15 @@ if TYPE_CHECKING:
 State: TypeAlias = Literal["dead", "parked", "replay"]
 
 NOBODY: Final = ConsumerId(0)
-"""The target of a letter that waits for no consumer."""
+"""The ``target`` of a dead letter."""
 
 
 class Letter(msgspec.Struct, frozen=True, gc=False):
-    """A letter. Times are the log's, in microseconds since 1970; ``size`` is in bytes.
+    """A letter's metadata and state. Times are log times, in microseconds since 1970.
 
-    ``consumer`` is whose message at ``position`` it was, ``target`` who it waits for: `NOBODY`
-    if it is dead. ``size`` and ``sha256`` are of the message's stored bytes; the rest is as
-    `crowd.model.command.Burial` has it.
+    ``consumer`` and ``position`` identify the original delivery. ``target`` is the consumer to
+    deliver to, or `NOBODY` for a dead letter. ``size`` (bytes) and ``sha256`` describe the stored
+    message. See `crowd.model.command.Burial` for the other fields.
     """
 
     number: int
@@ -73,10 +72,11 @@ class Letter(msgspec.Struct, frozen=True, gc=False):
 
 
 class LetterTally(msgspec.Struct):
-    """What all letters of one consumer came to, since it began.
+    """Cumulative letter counters of one consumer.
 
-    ``dead`` and ``parked`` were buried so; ``again`` of them died after they had waited.
-    ``expired`` were purged for their age, ``purged`` by an operator.
+    ``dead`` and ``parked`` count letters by their initial state. ``again`` counts parked or
+    replayed letters that were then given up. ``concluded`` were delivered, ``expired`` were deleted
+    for their age, and ``purged`` by an operator.
     """
 
     dead: int = 0
@@ -88,12 +88,12 @@ class LetterTally(msgspec.Struct):
 
     @property
     def held(self) -> int:
-        """The letters that there are now."""
+        """Number of letters that currently exist."""
         return self.dead + self.parked - self.concluded - self.purged - self.expired
 
 
 class _ConsumerLetters:
-    """One consumer's letters: numbers by position, their bytes, and a set for each state."""
+    """One consumer's letters: numbers by position, total bytes, and a set per state and target."""
 
     __slots__ = ("numbers", "sets", "size", "tally")
 
@@ -111,11 +111,11 @@ class _ConsumerLetters:
         raise AssertionError(f"letter {number} is in no set")
 
     def put(self, number: int, state: State, target: ConsumerId) -> None:
-        """Put a letter that is in no set into this one."""
+        """Add a letter that is in no set to the set for this state and target."""
         self.sets.setdefault((state, target), RangeSet()).add(number, number)
 
     def take(self, number: int) -> None:
-        """Take a letter out of its set."""
+        """Remove a letter from its set."""
         standing = self.state_of(number)
         numbers = self.sets[standing]
         numbers.discard(number, number)
@@ -124,25 +124,25 @@ class _ConsumerLetters:
 
 
 class Letters(Mapping[int, Letter]):
-    """All letters by their numbers, rising. Only the ledger changes them."""
+    """All letters by number, in ascending order. Only the ledger may modify them."""
 
     def __init__(self) -> None:
         self.last = 0
-        """The number that was given last."""
+        """Highest letter number assigned."""
         self._records = Records()
         self._kept: dict[ConsumerId, _ConsumerLetters] = {}
-        # Not state: what the letter store was not told yet.
+        # Not replicated: changes that the letter store has not collected yet.
         self._came: list[tuple[int, bytes]] = []
         self._went: list[int] = []
 
-    # --- What commands do -------------------------------------------------------------------------
+    # --- Changes ----------------------------------------------------------------------------------
 
     def bury(self, command: Bury, consumer: Consumer | None, rows: Rows, log_time_us: int) -> None:
-        """Make letters of this consumer's messages that are not settled, and settle them.
+        """Turn a consumer's pending messages into letters, and settle them.
 
-        One that is a letter already, waits for the command's target, and is buried as dead, dies
-        under a new number; this alone also holds for a consumer that was dismissed, for which
-        `consumer` is None. Other burials are ignored, and so are those for which there is no room.
+        An existing letter that is waiting for the command's target and is buried as dead becomes a
+        dead letter with a new number. Only this case applies to a removed consumer (`consumer` is
+        None). All other burials, and those that exceed the limits, are ignored.
         """
         if consumer is None and command.consumer not in self._kept:
             return
@@ -196,10 +196,10 @@ class Letters(Mapping[int, Letter]):
         self._went.extend(numbers)
 
     def conclude(self, target: ConsumerId, numbers: Iterable[int]) -> None:
-        """Let go of letters that `target` was delivered: of those of `numbers` that wait for it.
+        """Remove the letters in `numbers` that are waiting for `target`, which received them.
 
-        One that was ordered elsewhere meanwhile stays. One that was ordered back goes: the
-        consumer that is to have it has had it.
+        A letter that was redirected to another consumer in the meantime stays. If it was then
+        redirected back it is removed, because its current target has received it.
         """
         gone = [record for record in self._found(numbers) if self._target_of(record) == target]
         self._remove(gone)
@@ -207,7 +207,7 @@ class Letters(Mapping[int, Letter]):
             self._kept[record.consumer].tally.concluded += 1
 
     def replay(self, target: ConsumerId, numbers: Iterable[int]) -> None:
-        """Have `target` wait for these, which are dead or wait to be replayed."""
+        """Queue dead or replaying letters for delivery to `target`. Parked ones are ignored."""
         for record in self._found(numbers):
             if self._state_of(record) != "parked":
                 kept = self._kept[record.consumer]
@@ -215,14 +215,14 @@ class Letters(Mapping[int, Letter]):
                 kept.put(record.number, "replay", target)
 
     def purge(self, numbers: Iterable[int]) -> None:
-        """Give letters up, whatever their state."""
+        """Delete letters in any state."""
         gone = list(self._found(numbers))
         self._remove(gone)
         for record in gone:
             self._kept[record.consumer].tally.purged += 1
 
     def purge_at(self, positions: Iterable[Position]) -> None:
-        """Give up all consumers' letters of these messages."""
+        """Delete every consumer's letters for the messages at `positions`."""
         found = {
             kept.numbers[position]
             for position in positions
@@ -232,9 +232,9 @@ class Letters(Mapping[int, Letter]):
         self.purge(sorted(found))
 
     def expire(self, numbers: Iterable[int], until_us: Callable[[ConsumerId], int]) -> None:
-        """Give up those of `numbers` that are dead and old enough.
+        """Delete the letters in `numbers` that are dead and past their retention period.
 
-        `until_us` says of a consumer up to which log time its letters were buried then.
+        `until_us` returns a consumer's cutoff: letters created up to that log time have expired.
         """
         gone = [
             record
@@ -246,17 +246,17 @@ class Letters(Mapping[int, Letter]):
             self._kept[record.consumer].tally.expired += 1
 
     def dismiss(self, consumer: ConsumerId) -> None:
-        """Nothing waits for this consumer any more: what did is dead."""
+        """Mark all letters that are waiting for a removed consumer as dead."""
         for kept in self._kept.values():
             for standing in [standing for standing in kept.sets if standing[1] == consumer]:
                 kept.sets.setdefault(("dead", NOBODY), RangeSet()).unite(kept.sets.pop(standing))
 
     def forget_consumer(self, consumer: ConsumerId) -> None:
-        """Forget the tally of a consumer without letters."""
+        """Drop the counters of a consumer that has no letters."""
         kept = self._kept.pop(consumer, None)
         assert kept is None or not kept.numbers
 
-    # --- Asking -----------------------------------------------------------------------------------
+    # --- Queries ----------------------------------------------------------------------------------
 
     def __len__(self) -> int:
         return self._records.count
@@ -268,7 +268,7 @@ class Letters(Mapping[int, Letter]):
         return isinstance(number, int) and number in self._records
 
     def __getitem__(self, number: int) -> Letter:
-        """Return a letter; KeyError if there is none. Costs some ten microseconds."""
+        """Return a letter, or raise KeyError. Takes about 10 µs."""
         record = self._records.get(number)
         if record is None:
             raise KeyError(number)
@@ -277,20 +277,20 @@ class Letters(Mapping[int, Letter]):
         return Letter(number, consumer, position, state, target, *rest)
 
     def has_room(self, count: int, words_bytes: int) -> bool:
-        """Return whether `count` more lie within the bounds, which have such words together."""
+        """Return whether `count` more letters, with `words_bytes` of error text in total, fit."""
         return self._records.has_room(count, words_bytes)
 
     def after(self, number: int, limit: int) -> list[int]:
-        """Return the next letters above `number`, rising, at most `limit`."""
+        """Return up to `limit` letter numbers above `number`, in ascending order."""
         return self._records.after(number, limit)
 
     def number_of(self, consumer: ConsumerId, position: Position) -> int | None:
-        """Return the number of the letter of this consumer's position, or None."""
+        """Return the number of the letter for this consumer and position, or None."""
         kept = self._kept.get(consumer)
         return None if kept is None else kept.numbers.get(position)
 
     def due(self, target: ConsumerId, after: int, limit: int) -> list[int]:
-        """Return the next letters that wait for `target`, above `after` and rising."""
+        """Return up to `limit` numbers above `after` of letters waiting for `target`, sorted."""
         found: list[int] = []
         for kept in self._kept.values():
             for (_, whom), numbers in kept.sets.items():
@@ -299,7 +299,7 @@ class Letters(Mapping[int, Letter]):
         return sorted(found)[:limit]
 
     def of(self, consumer: ConsumerId, after: int, limit: int) -> list[int]:
-        """Return the next letters of this consumer's messages, above `after` and rising."""
+        """Return up to `limit` numbers above `after` of this consumer's letters, sorted."""
         kept = self._kept.get(consumer)
         found: list[int] = []
         for numbers in () if kept is None else kept.sets.values():
@@ -307,20 +307,20 @@ class Letters(Mapping[int, Letter]):
         return sorted(found)[:limit]
 
     def in_order(self, consumers: Collection[ConsumerId]) -> list[int]:
-        """Return the letters of these consumers' messages, in the order of those."""
+        """Return the numbers of these consumers' letters, sorted by message position."""
         kept = [
             self._kept[consumer].numbers.items() for consumer in consumers if consumer in self._kept
         ]
         return [number for _, number in sorted(chain.from_iterable(kept))]
 
     def expired(self, until_us: Callable[[ConsumerId], int], limit: int) -> list[int]:
-        """Return dead letters that are old enough to go, rising, at most `limit`."""
+        """Return up to `limit` numbers of expired dead letters, in ascending order."""
         found: list[int] = []
         for consumer, kept in self._kept.items():
             dead = kept.sets.get(("dead", NOBODY))
             if dead is None:
                 continue
-            # Numbers rise with the time of burial: behind the first that is young all are.
+            # Numbers ascend with creation time, so stop at the first unexpired letter.
             for record in self._found(dead.values(0, limit)):
                 if record.buried_us > until_us(consumer):
                     break
@@ -328,17 +328,17 @@ class Letters(Mapping[int, Letter]):
         return sorted(found)[:limit]
 
     def size_of(self, consumer: ConsumerId) -> int:
-        """Return the bytes of this consumer's letters, whatever their state."""
+        """Return the total bytes of this consumer's letters in all states."""
         kept = self._kept.get(consumer)
         return 0 if kept is None else kept.size
 
     def tally_of(self, consumer: ConsumerId) -> LetterTally:
-        """Return what this consumer's letters came to."""
+        """Return a copy of this consumer's letter counters."""
         kept = self._kept.get(consumer)
         return LetterTally() if kept is None else msgspec.structs.replace(kept.tally)
 
     def counts_of(self, consumer: ConsumerId) -> dict[State, int]:
-        """Return how many letters of this consumer's there are in each state."""
+        """Return the number of this consumer's letters in each state."""
         counts: dict[State, int] = {"dead": 0, "parked": 0, "replay": 0}
         kept = self._kept.get(consumer)
         for (state, _), numbers in () if kept is None else kept.sets.items():
@@ -346,13 +346,13 @@ class Letters(Mapping[int, Letter]):
         return counts
 
     def take_changes(self) -> tuple[list[tuple[int, bytes]], list[int]]:
-        """Return what came, with its bytes, and what went, since this was asked last."""
+        """Return and clear the added letters, with payloads, and the removed letter numbers."""
         changes = self._came, self._went
         self._came, self._went = [], []
         return changes
 
     def _found(self, numbers: Iterable[int]) -> Iterator[Record]:
-        """Yield the records of those of `numbers` that are letters."""
+        """Yield the record of each letter in `numbers` that exists."""
         for number in numbers:
             record = self._records.get(number)
             if record is not None:
@@ -364,14 +364,14 @@ class Letters(Mapping[int, Letter]):
     def _target_of(self, record: Record) -> ConsumerId:
         return self._kept[record.consumer].state_of(record.number)[1]
 
-    # --- Captured and restored --------------------------------------------------------------------
+    # --- Snapshots --------------------------------------------------------------------------------
 
     def sections(self) -> list[bytes]:
-        """Return the records' sections, which were made before."""
+        """Return the already encoded sections of letter records."""
         return self._records.sections()
 
     def state(self) -> list[Any]:
-        """Return all but the records as values that CBOR can say, and those as a hash."""
+        """Return the state as CBOR-encodable values, with the records as a hash."""
         kept = sorted(self._kept.items())
         return [
             self.last,
@@ -393,10 +393,10 @@ class Letters(Mapping[int, Letter]):
         self, head: Head, sections: Sequence[bytes], consumers: Mapping[ConsumerId, Consumer],
         gone: Iterable[ConsumerId],
     ) -> None:  # fmt: skip
-        """Become, from empty, the letters whose state `head` holds and which `sections` are of.
+        """Load the letters from a snapshot into this empty object.
 
-        Raises MalformedError if they cannot be: this object is of no use then. What is said
-        here twice is compared with the head by the caller.
+        Raises MalformedError, and leaves this object unusable, if the data is inconsistent. The
+        caller must compare derived values, such as the digest, with the header.
         """
         self.last = head.letters.last
         known = {*consumers, *gone}
@@ -450,7 +450,7 @@ def _record(number: int, consumer: ConsumerId, burial: Burial, log_time_us: int)
 
 
 def _ranges(positions: Iterable[Position]) -> list[tuple[Position, Position]]:
-    """Return rising positions as inclusive ranges."""
+    """Merge ascending positions into inclusive ranges."""
     ranges: list[tuple[Position, Position]] = []
     for position in positions:
         if ranges and ranges[-1][1] == position - 1:

@@ -1,10 +1,7 @@
-"""Marks: which position the log had reached when, so that a consumer can begin at a time.
+"""Sparse index from log time to position, so that a consumer can start at a given time.
 
-Decides how many such pairs are kept and what a time resolves to. Leaves to ``definitions``
-what a consumer does with it.
-
-Invariant: a mark (t, p) says that every position up to p was accepted at or before t, and
-every one behind it at or after t. Times never fall, and positions rise.
+Invariant: a sample (t, p) means that every position up to p was accepted at or before t, and every
+later one at or after t. Times never decrease and positions increase.
 """
 
 from __future__ import annotations
@@ -22,27 +19,27 @@ if TYPE_CHECKING:
     from crowd.ledger.head import Head
 
 MARK_EVERY_US: Final = 60_000_000
-"""A quiet log is marked once a minute of log time, with the first message of each,"""
+"""Sampling interval for a quiet log: one minute of log time, sampled at the next message."""
 
 MARK_EVERY: Final = 4_096
-"""and a busy one after so many positions: less than a consumer takes in some seconds."""
+"""Sampling interval for a busy log, in positions: at most a few seconds of delivery."""
 
 
 class Marks:
-    """At most `MARKS_MAX` marks; the older, the farther apart they are."""
+    """Up to `MARKS_MAX` (time, position) samples. Older samples are sparser."""
 
     def __init__(self) -> None:
         self._times_us = array("Q")
         self._positions = array("Q")
         self.due_us = 0
-        """The next mark is due at this log time, or at the tip `due_position`."""
+        """Log time at which the next sample is due, unless `due_position` is reached first."""
         self.due_position = 0
 
     def note(self, log_time_us: int, tip: int) -> None:
-        """Mark that what comes behind `tip` is accepted at or after `log_time_us`.
+        """Record that positions above `tip` are accepted at or after `log_time_us`.
 
-        To be called when a mark is due, before a batch is accepted. At the bound every other
-        one of the older half goes: a mark less only lets a consumer begin earlier.
+        Call this before accepting a batch when a sample is due. At the limit, every second sample
+        of the older half is dropped, which can only make a consumer start earlier.
         """
         if len(self._positions) == MARKS_MAX:
             del self._times_us[1 : MARKS_MAX // 2 : 2]
@@ -52,15 +49,15 @@ class Marks:
         self._look()
 
     def before(self, time_us: int) -> Position:
-        """Return a position below which nothing was accepted at or after `time_us`.
+        """Return a position that precedes every message accepted at or after `time_us`.
 
-        Every message accepted at `time_us` or later lies behind it; 0 if no mark is older.
+        Returns 0 if no sample is older than `time_us`.
         """
         place = bisect_left(self._times_us, time_us)
         return Position(self._positions[place - 1] if place else 0)
 
     def forget(self, beginning: Position) -> None:
-        """Drop the marks up to `beginning`: no consumer begins there any more."""
+        """Drop the samples up to `beginning`, where no new consumer can start."""
         place = bisect_right(self._positions, beginning)
         del self._times_us[:place], self._positions[:place]
         self._look()
@@ -80,9 +77,9 @@ class Marks:
         return both.tobytes()
 
     def restore(self, head: Head) -> None:
-        """Become, from empty, the marks that `head` holds.
+        """Load an empty index from a snapshot header.
 
-        Raises MalformedError if they cannot be: this object is of no use then.
+        Raises MalformedError, and leaves this object unusable, if the data is inconsistent.
         """
         expect(len(head.marks) % 16 == 0, what="marks")
         both = array("Q", head.marks)

@@ -1,14 +1,13 @@
-"""The members: who belongs to the cluster, who of them votes, and where each is found.
+"""Replicated cluster membership: voters, learners and their addresses.
 
-Decides which changes of members have effect. Leaves who proposes one, and when it takes
-effect in elections, to ``crowd/raft``: one change at a time, as in section 4.1 of the Raft
-dissertation.
+Members change one at a time (Raft dissertation, section 4.1). ``crowd.raft`` proposes the changes
+and decides when they take effect in elections.
 
-Invariant: a change has effect only if its proposer saw the one before it. So of two that
-were proposed at once, one has effect, and who is a member is never more than one change
-away from what the proposer knew.
+Invariant: a change is applied only if it names the index of the previous change. Of two concurrent
+proposals only one succeeds, so the membership is never more than one change away from what the
+proposer saw.
 
-Invariant: once born, a cluster has at least one voter, and at most `MEMBERS_MAX` members.
+Invariant: after bootstrap there is at least one voter, and at most `MEMBERS_MAX` members.
 """
 
 from __future__ import annotations
@@ -28,23 +27,23 @@ if TYPE_CHECKING:
 
 
 ROSTER_BYTES_MAX: Final = 6 << 10
-"""All members, as each node keeps them beside its vote (crowd/raft/journal/memory.py)."""
+"""Maximum size of the membership, which ``crowd.raft.journal.memory`` stores with the vote."""
 
 MEMBER_BYTES: Final = 40
-"""What a member takes besides its name and address: a journal's id, an index, CBOR's heads."""
+"""Bytes per member besides name and address: journal id, index and CBOR overhead."""
 
 
 def roster_bytes(addresses: Mapping[str, str]) -> int:
-    """Return about how many bytes a node keeps of these members, names with addresses."""
+    """Estimate the stored size of a membership, given as addresses by member name."""
     texts = (len(text.encode()) for pair in addresses.items() for text in pair)
     return sum(texts) + MEMBER_BYTES * len(addresses)
 
 
 class MemberState(msgspec.Struct, frozen=True, gc=False):
-    """A member as the ledger knows it. ``journal_id`` is empty for a learner, else 16 bytes.
+    """One member. ``journal_id`` is 16 bytes for a voter and empty for a learner.
 
-    ``since`` is the index of the entry that it joined by: those that came later call those
-    that were there before, as they alone surely know each other's address.
+    ``since`` is the index of the entry that added it. Newer members dial older ones, because only
+    the newer member is certain to know the other's address.
     """
 
     address: str
@@ -53,12 +52,12 @@ class MemberState(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def votes(self) -> bool:
-        """Whether it is a voter; else it is a learner."""
+        """Whether the member is a voter rather than a learner."""
         return bool(self.journal_id)
 
 
 class Members:
-    """All members by their names, and the ``index`` of the last change: Birth's at first."""
+    """Members by name, and the ``index`` of the last change, initially the bootstrap entry."""
 
     def __init__(self) -> None:
         self.states: dict[str, MemberState] = {}
@@ -67,7 +66,7 @@ class Members:
     def be_born(
         self, voters: Iterable[Member], index: Index, learners: Iterable[tuple[str, str]] = ()
     ) -> None:
-        """Begin with these members, in place of any that were; of `learners` names and addresses."""
+        """Replace the membership with `voters` and `learners`, the latter as (name, address)."""
         self.states = {
             member.name: MemberState(member.address, member.journal_id, index) for member in voters
         }
@@ -76,7 +75,7 @@ class Members:
         self.index = index
 
     def change(self, command: Enroll | Promote | Demote | Expel, index: Index) -> bool:
-        """Apply the change that stands at `index`; return whether it had an effect."""
+        """Apply the membership change at `index` and return whether it had an effect."""
         if command.after != self.index:
             return False
         known = self.states.get(command.name)
@@ -95,7 +94,7 @@ class Members:
     def _changed(
         self, command: Enroll | Promote | Demote, known: MemberState | None, index: Index
     ) -> MemberState | None:
-        """Return what the member is after `command`, or None where that cannot be."""
+        """Return the member's state after `command`, or None if the change is not allowed."""
         replace = msgspec.structs.replace
         if isinstance(command, Enroll) and not self._has_room_for(command):
             return None
@@ -105,12 +104,12 @@ class Members:
             return replace(known, address=command.address)
         if isinstance(command, Promote):
             if known.votes:
-                return None  # with another journal that would be two changes in one
+                return None  # replacing a voter's journal would be two changes in one
             return replace(known, journal_id=command.journal_id)
         return None if self._is_last_voter(command.name) else replace(known, journal_id=b"")
 
     def _has_room_for(self, enroll: Enroll) -> bool:
-        """Tell whether there may be one more, and a node can keep all names and addresses."""
+        """Return whether the membership stays within its count and size limits."""
         addresses = {name: state.address for name, state in self.states.items()}
         addresses[enroll.name] = enroll.address
         return len(addresses) <= MEMBERS_MAX and roster_bytes(addresses) <= ROSTER_BYTES_MAX
@@ -119,7 +118,7 @@ class Members:
         return [n for n, state in self.states.items() if state.votes] == [name]
 
     def state(self) -> list[Any]:
-        """Return the members as values that CBOR can say, the same on every node."""
+        """Return the membership as canonical CBOR-encodable values."""
         members = sorted(self.states.items())
         return [
             self.index,
@@ -127,9 +126,9 @@ class Members:
         ]
 
     def restore(self, part: MembersPart, *, born: bool) -> None:
-        """Become the members whose state `part` is.
+        """Load the membership from a snapshot.
 
-        Raises MalformedError if they cannot be: this object is of no use then.
+        Raises MalformedError, and leaves this object unusable, if the data is inconsistent.
         """
         self.index = part.index
         self.states = {m.name: MemberState(m.address, m.journal_id, m.since) for m in part.members}

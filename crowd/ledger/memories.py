@@ -1,7 +1,6 @@
-"""What leaders remembered of each consumer's delivery, for the next one to go on with.
+"""Replicated retry state of each consumer, from which a new leader resumes delivery.
 
-Decides how much of that is kept, and keeps it as the bytes that a capture takes. Leaves what
-is worth remembering, and how often, to ``crowd/delivery``.
+The state is stored already encoded for snapshots. ``crowd.delivery`` decides what to save and when.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId
 
 MEMORIES_BYTES_MAX: Final = 64 << 20
-"""All of them together: over a million trials of some 40 bytes."""
+"""Size limit for all consumers: over a million per-message retry states of about 40 bytes."""
 
 
 class Memories:
-    """The newest `Remember` of each consumer, packed: at most `bytes_max` together."""
+    """The latest encoded `Remember` command of each consumer, up to `bytes_max` in total."""
 
     def __init__(self, *, bytes_max: int = MEMORIES_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
@@ -35,9 +34,10 @@ class Memories:
         self._bytes = 0
 
     def keep(self, command: Remember) -> None:
-        """Keep `command` in place of its consumer's older one.
+        """Replace the consumer's saved state with `command`.
 
-        Without its trials if all together would pass the bound: those messages begin anew.
+        If the size limit would be exceeded, the per-message retry states are omitted, and those
+        messages start their retries from scratch.
         """
         self.forget(command.consumer)
         packed = encode_command(command)
@@ -51,13 +51,13 @@ class Memories:
         self._bytes += len(packed)
 
     def forget(self, consumer: ConsumerId) -> None:
-        """Keep nothing of this consumer."""
+        """Drop the consumer's saved state."""
         if consumer in self._packed:
             self._bytes -= len(self._packed.pop(consumer))
             del self._hashes[consumer]
 
     def of(self, consumer: ConsumerId) -> Remember | None:
-        """Return what is kept of a consumer, or None. Costs some microseconds a trial."""
+        """Return the consumer's saved state or None. Takes a few microseconds per message."""
         packed = self._packed.get(consumer)
         if packed is None:
             return None
@@ -66,20 +66,20 @@ class Memories:
         return command
 
     def sections(self) -> list[bytes]:
-        """Return each one's bytes, by consumer; they were made when it came."""
+        """Return the already encoded states, in consumer id order."""
         return [self._packed[consumer] for consumer in sorted(self._packed)]
 
     def state(self) -> list[Any]:
-        """Return who is remembered, and the SHA-256 of what: values that CBOR can say."""
+        """Return each consumer's id and the SHA-256 of its state, as CBOR-encodable values."""
         return [[consumer, self._hashes[consumer]] for consumer in sorted(self._packed)]
 
     def restore(
         self, head: Head, sections: Sequence[bytes], consumers: Container[ConsumerId]
     ) -> None:
-        """Become, from empty, what `sections` hold, one for each that `head` names.
+        """Load this empty object from `sections`, one for each consumer listed in `head`.
 
-        Raises MalformedError if they cannot be: this object is of no use then. That hashes and
-        order are the head's is for the caller to compare.
+        Raises MalformedError, and leaves this object unusable, if the data is inconsistent. The
+        caller must compare the hashes and their order with the header.
         """
         for (consumer, _), section in zip(head.memories, sections, strict=True):
             command = decode_command(section)

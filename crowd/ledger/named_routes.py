@@ -1,9 +1,9 @@
-"""Which routes each member's file names, so that one that none names any more makes room.
+"""Tracking of the routes that each member's configuration file references.
 
-Decides when a route can go: no member's file names it, and no message of it is left that anybody
-may still want. Leaves to ``definitions`` when there is need for that: only where there would be too many.
+At the route limit, ``crowd.ledger.definitions`` removes routes that no member references and that
+have no retained messages.
 
-Invariant: ids are given from 1 in the order of definition and are never given again.
+Invariant: route ids are assigned from 1 in order of definition and are never reused.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ if TYPE_CHECKING:
 
 
 class NamedRoutes:
-    """Files' routes, as bit masks by route id. What format 1 of the log applied is not known."""
+    """Each node's routes as a bit mask by route id. Files applied in format 1 are not recorded."""
 
     def __init__(self) -> None:
         self.last = 0
-        """The route id that was given last."""
+        """Highest route id assigned."""
         self.accepted = 0
-        """How many messages were ever accepted on routes that are gone."""
+        """Total messages accepted on routes that have been removed."""
         self._by_node: dict[str, int] = {}
 
     def note(self, node: str, routes: Iterable[RouteId]) -> None:
-        """Take what a member's newest file names."""
+        """Record the routes in a member's latest configuration file."""
         self._by_node[node] = sum(1 << route for route in set(routes))
 
     def forget(self, node: str) -> None:
-        """Forget a member that left."""
+        """Forget a removed member."""
         self._by_node.pop(node, None)
 
     def mask(self, members: Collection[str]) -> int | None:
-        """Return the routes that some member's file names; None while that of a member is not known."""
+        """Return the mask of routes that any member references; None if a member's is unknown."""
         if not set(members) <= self._by_node.keys():
             return None
         routes = 0
@@ -47,14 +47,14 @@ class NamedRoutes:
         return routes
 
     def state(self, routes: int) -> list[Any]:
-        """Return it as values that CBOR can say, nothing while there are `routes` and that says it all."""
+        """Return CBOR-encodable values; empty if the route count `routes` implies the state."""
         if not self._by_node and self.last == routes:
             return []
         named = [[node, f"{mask:x}"] for node, mask in sorted(self._by_node.items())]
         return [[self.last, self.accepted, named]]
 
     def restore(self, head: Head) -> None:
-        """Become, from empty, what `head` has; raise MalformedError if that cannot be."""
+        """Load the state from a snapshot header. Raises MalformedError if it is inconsistent."""
         self.last = head.last_route
         part = head.gone.routes
         if part is not None:

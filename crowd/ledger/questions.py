@@ -1,9 +1,6 @@
-"""What a ledger can be asked: the state that entries add up to, and nothing that changes it.
+"""Read-only query interface of the ledger. ``crowd.ledger.ledger`` adds the write side.
 
-Decides how each question is answered, and what an answer costs. Leaves what entries change to
-``ledger``, which is asked through these methods.
-
-Invariant: no question changes the state. What is kept only for speed is never part of it.
+Invariant: no query changes the replicated state, and caches are never part of that state.
 """
 
 from __future__ import annotations
@@ -39,9 +36,9 @@ End: TypeAlias = Literal["delivered", "rejected", "dead", "settled"]
 
 
 class Questions:
-    """A ledger's state, and every question about it.
+    """The ledger's state and the queries on it.
 
-    `chunk_rows`, at most `CHUNK_ROWS`, is for tests that want many chunks of a short history.
+    Tests lower `chunk_rows` below `CHUNK_ROWS` to get many chunks from a short history.
     """
 
     def __init__(self, *, chunk_rows: int = CHUNK_ROWS) -> None:
@@ -49,22 +46,22 @@ class Questions:
         self.applied_index = Index(0)
         self.applied_term = Term(0)
         self.log_time_us = 0
-        """The newest log time applied, in microseconds since 1970. It never goes back."""
+        """Latest applied log time, in microseconds since 1970. It never decreases."""
         self.format = 0
-        """The version of this state's shape; 0 before birth."""
+        """Format version of the state; 0 before bootstrap."""
         self.cluster: str | None = None
         self.tag: str | None = None
-        """What is in the ids of new messages."""
+        """Cluster tag that is embedded in the ids of new messages."""
         self.ids = MessageIds()
-        """How messages are called: new ones, and those of clusters before this one."""
+        """Mapping between positions and message ids, including those of predecessor clusters."""
         self.refused = 0
-        """Proposals refused so far: repeats, and those of closed sessions."""
+        """Number of refused proposals, such as duplicates and those of closed sessions."""
         self.released_index = Index(0)
-        """Entries up to here, inclusive, may leave every node's log."""
+        """Entries up to and including this index may be compacted on every node."""
         self.beginning = Position(0)
-        """The last position in those entries: the first that is kept stands behind it."""
+        """Last position in the released entries. Retained messages start after it."""
         self.digests: dict[Index, bytes] = {}
-        """The newest `DIGESTS_KEPT` digests at multiples of `DIGEST_EVERY`, rising."""
+        """The last `DIGESTS_KEPT` state digests, by index, taken every `DIGEST_EVERY` entries."""
         self._members = Members()
         self._definitions = Definitions()
         self._sessions = Sessions()
@@ -77,23 +74,23 @@ class Questions:
         self._erasures = Erasures()
         self._rejections = Rejections()
         self._history = bytes(32)  # a hash chain over every accepted batch
-        self._bytes_below = (Position(0), 0)  # not state: a watermark and the bytes up to it
+        self._bytes_below = (Position(0), 0)  # cache: a watermark and the bytes up to it
 
-    # --- Asking: who, and which proposals ----------------------------------------------------------
+    # --- Members and proposals --------------------------------------------------------------------
 
     @property
     def members(self) -> Mapping[str, MemberState]:
-        """Every member, voters and learners, by its name."""
+        """All voters and learners, by name."""
         return self._members.states
 
     @property
     def members_index(self) -> Index:
-        """The index of the last change of members that had an effect; Birth's is the first."""
+        """Index of the last effective membership change, initially the bootstrap entry."""
         return self._members.index
 
     @property
     def tip(self) -> Position:
-        """The position of the message accepted last; 0 if there is none."""
+        """Position of the last accepted message, or 0."""
         return self._rows.last
 
     def session_of(self, node: str, nonce: bytes) -> SessionId | None:
@@ -111,12 +108,12 @@ class Questions:
         return known is not None and known.is_open
 
     def node_of(self, session: SessionId) -> str | None:
-        """Return whose session it is, or was; None once that node has opened two later ones, or left."""
+        """Return the session's node; None once it has opened two newer sessions or has left."""
         known = self._sessions.get(session)
         return None if known is None else known.node
 
     def next_proposal(self, node: str) -> tuple[SessionId, int] | None:
-        """Return a node's open session, and the number behind all that were accepted in it; None if it has none."""
+        """Return a node's open session and next unused proposal number, or None."""
         session = self._sessions.newest_of(node)
         if session is None:
             return None
@@ -125,90 +122,89 @@ class Questions:
     def acceptance(self, session: SessionId, number: int) -> Position | None:
         """Return the first position of the batch proposed as `number`, if it was accepted.
 
-        Known while `number` is at or above the session's low mark, and, for a session that
-        was closed, until its node opens one more. None from a closed session means that it
-        never will be accepted; None from an open one, that it was not yet.
+        The result is available while `number` is at or above the session's low-water mark and, for
+        a closed session, until its node opens another one. None is final for a closed session. For
+        an open session it means "not yet".
         """
         known = self._sessions.get(session)
         return None if known is None else known.accepted.get(number)
 
     def left_out(self, session: SessionId, number: int) -> bytes:
-        """Return which messages of an accepted batch took no position, as their key was known.
+        """Return the messages of an accepted batch that were deduplicated by idempotency key.
 
-        As `crowd.model.idempotency.left_out_places` reads it: nothing, nearly always. Known for as long as
-        `acceptance` is.
+        Usually empty; decode it with `crowd.model.idempotency.left_out_places`. Available for as
+        long as `acceptance` is.
         """
         known = self._sessions.get(session)
         return b"" if known is None else known.left_out.get(number, b"")
 
     def known(self, keys: bytes, messages: int) -> bytes:
-        """Return what is left out of so many messages with these keys, if that is all of them.
+        """Return a result like `left_out` if all `messages` are duplicates, else empty bytes.
 
-        As `left_out` does; nothing if any of them would be stored now. What it says holds on every
-        node, as their first ones are committed; that nothing is known holds for this one alone.
-        Costs a few microseconds a key.
+        A non-empty result holds on every node, because the originals are committed. An empty result
+        holds only on this node. Takes a few microseconds per key.
         """
         left_out = self._keys.known(keys, self.log_time_us)
         return left_out if len(left_out_places(left_out)) == messages else b""
 
     @property
     def keys_held(self) -> int:
-        """How many idempotency keys are known."""
+        """Number of stored idempotency keys."""
         return self._keys.held
 
     @property
     def key_bounds(self) -> KeyBounds:
-        """For how long, and how many, idempotency keys are remembered: the newest file's words."""
+        """Window and count limit for idempotency keys, from the latest configuration file."""
         return self._keys.bounds
 
     @property
     def key_tally(self) -> KeyTally:
-        """What idempotency keys came to since the cluster began."""
+        """Counters of idempotency key outcomes since the cluster was created."""
         return self._keys.tally
 
-    # --- Asking: routes, consumers, messages -------------------------------------------------------
+    # --- Routes, consumers and messages -----------------------------------------------------------
 
     @property
     def routes(self) -> Mapping[str, Route]:
-        """Every route by its path, in the order of their ids."""
+        """All routes by path, in id order."""
         return self._definitions.routes
 
     @property
     def consumers(self) -> Mapping[ConsumerId, Consumer]:
-        """Every consumer by its id, rising."""
+        """All consumers by id, in ascending order."""
         return self._definitions.consumers
 
     @property
     def file_hashes(self) -> Mapping[str, bytes]:
-        """The hash of the configuration file that each node last had applied, by its name."""
+        """Hash of each node's last applied configuration file, by node name."""
         return self._definitions.file_hashes
 
     def together(self, file: Define) -> tuple[int, int]:
-        """Return how many routes and consumers there are with those of a file."""
+        """Return the numbers of routes and consumers that merging `file` would result in."""
         return self._definitions.together(file, self._rows, self.beginning, self.members)
 
     def route_id(self, path: str) -> RouteId | None:
-        """Return the id of the route defined with `path`, or None if none is."""
+        """Return the id of the route at `path`, or None."""
         route = self._definitions.routes.get(path)
         return None if route is None else route.id
 
     def route_path(self, number: RouteId) -> str | None:
-        """Return the path of a route by its id, or None if it went to make room for others."""
+        """Return a route's path, or None if it was removed to make room for others."""
         return next((path for path, route in self.routes.items() if route.id == number), None)
 
     def consumer_id(self, name: str) -> ConsumerId | None:
-        """Return the id of the consumer called `name`, or None if none is."""
+        """Return the id of the consumer called `name`, or None."""
         return self._definitions.consumer_ids.get(name)
 
     def place(self, position: Position) -> Place:
-        """Return where the message at `position` is in the log.
+        """Return the log location of the message at `position`.
 
-        Raises LookupError above `tip`, and where rows were forgotten.
+        Raises LookupError if it is above `tip` or its row was dropped.
         """
         return self._rows.place(position)
 
     def is_erased(self, position: Position) -> bool:
-        """Return whether what a message says was erased; not known of those that were released since."""
+        """Return whether a message was erased. Released messages are not tracked."""
         return position in self._erasures
 
     def is_rejected(self, position: Position) -> bool:
@@ -224,7 +220,7 @@ class Questions:
         return max(self.beginning, self._rejections.horizon)
 
     def is_stored(self, index: Index, offset: int) -> bool:
-        """Return whether the message at a place in the log has a position: it was no repeat."""
+        """Return whether the message at a log location has a position, so is no duplicate."""
         position = self._rows.position_from(index, offset)
         if position > self.tip:
             return False
@@ -232,9 +228,9 @@ class Questions:
         return (place.index, place.offset) == (index, offset)
 
     def take_erasures(self, mended: Index | None = None) -> list[Erasure]:
-        """Return what this node has to erase in its log since this was asked last; to be asked after every entry.
+        """Return and clear the erasure tasks for the local log. Call this after every entry.
 
-        `mended` is an entry that came from a peer, and may hold what was erased here.
+        `mended` is the index of an entry repaired from a peer, which may contain erased messages.
         """
         if mended is not None:
             self._erasures.again(mended, self._rows)
@@ -242,19 +238,19 @@ class Questions:
 
     @property
     def can_erase(self) -> bool:
-        """Whether there is room to remember more that was erased."""
+        """Whether another erasure can be recorded."""
         return self._erasures.has_room
 
     @property
     def is_whole(self) -> bool:
-        """Whether this is the state that all other nodes have at this entry.
+        """Whether the state equals that of every other node at this index.
 
-        It is not for a while where entries were applied that had been erased in the log since.
+        Temporarily false after applying entries whose contents had already been erased in the log.
         """
         return self._erasures.is_whole
 
     def run(self, position: Position) -> Run:
-        """Return the messages around one that are beside it in its entry. LookupError as `place`.
+        """Return the run of messages that contains `position`. Raises LookupError like `place`.
 
         Use this to read a message: unlike `place`, it follows a released message to its relocated
         copy. The result is valid while its index is above `released_index`.
@@ -272,57 +268,59 @@ class Questions:
         return self._rows.amount(position + 1, self.tip, routes)
 
     def position_from(self, index: Index, offset: int) -> Position:
-        """Return the lowest position that is at a place in the log, as `place` has it, or behind it.
+        """Return the first position at or after a log location, or `tip` + 1 if there is none.
 
-        The one behind `tip` if none is. A message that was refused, or repeated a key, has none of its own.
+        Refused and deduplicated messages have no position.
         """
         return self._rows.position_from(index, offset)
 
     @property
     def first_known(self) -> Position:
-        """The lowest position of which `place` knows; the one behind `tip` if there is none."""
+        """Lowest position that still has a row, or `tip` + 1 if there is none."""
         return self._rows.first
 
     def start_of(self, text: str) -> Position:
-        """Return the last position before a consumer that is new now and whose ``from`` is `text`."""
+        """Return the last position before the start of a new consumer with ``from`` = `text`."""
         return self._starts.resolve(text, self.tip)
 
     def mask_of(self, paths: Sequence[str]) -> int:
-        """Return the routes at `paths` as a bit mask by their ids; without any, all of them."""
+        """Return the route id bit mask of `paths`. No paths means all routes."""
         return self._definitions.mask_of(paths)
 
     def count_through(self, position: Position, routes: int) -> int:
-        """Return how many messages of `routes`, a bit mask, a consumer could have up to a position."""
+        """Count the unreleased messages up to `position` whose route is in the mask `routes`."""
         return self._rows.amount(self.beginning + 1, position, routes)[0]
 
     def position_before(self, time_us: int) -> Position:
-        """Return a position up to which nothing was accepted at this log time or later; often the last such one."""
+        """Return a position that closely precedes all messages accepted from `time_us` on."""
         return self._marks.before(time_us)
 
     def pending(self, consumer: ConsumerId, after: Position, limit: int) -> list[Position]:
-        """Return the consumer's next unsettled positions above `after`, rising.
+        """Return up to `limit` (at least 1) of a consumer's pending positions above `after`.
 
-        At most `limit`, which is at least 1. An empty list means that there is none now.
-        Fewer than `limit` do not mean that there are no more: one call looks at most
-        `consumers.SPAN_MAX` positions beyond the first that it found. Costs microseconds for
-        each position, and a few milliseconds at most for an unlucky consumer among others'
-        messages. KeyError if there is no such consumer.
+        The positions ascend. An empty result means that there are none. A short result does not
+        mean that there are no more: the scan stops `crowd.ledger.consumers.SPAN_MAX` positions
+        after the first match. Takes microseconds per position, and up to a few milliseconds if the
+        consumer's messages are sparse. Raises KeyError for an unknown consumer.
         """
         return self.consumers[consumer].pending(after, limit, self._rows)
 
     def is_settled(self, consumer: ConsumerId, position: Position) -> bool:
-        """Return whether `position` needs no attempt: it is settled, or not this consumer's."""
+        """Return whether `position` is settled for the consumer or does not belong to it."""
         return self.consumers[consumer].is_settled(position, self._rows)
 
     def ended_as(self, consumer: ConsumerId, position: Position) -> End | None:
-        """Return how a message ended for a consumer; None if it did not, or is not here yet.
+        """Return a message's final outcome for a consumer; None if pending or not yet applied.
 
-        A ledger keeps that a message is settled, not why. So what is settled and no letter was
-        ``delivered``, unless an operator had this consumer skip messages or gave letters of its
-        up, or their age did, or it is a replay with a filter: then it is ``settled``, and no more is claimed; nor of a message that
-        was released, or is not the consumer's, or may not have been as it took other routes.
-        A write whose client got the API's rejection is ``rejected`` for every consumer.
-        KeyError if there is no such consumer. Costs some microseconds.
+        The ledger records that a message is settled, but not why. A settled message that is not a
+        letter is reported as ``delivered``, or as just ``settled`` if delivery is uncertain:
+
+        - the consumer has skipped messages, or has had letters purged or expired;
+        - the consumer is a replay with a filter;
+        - the message was released, is not the consumer's, or predates its known subscriptions.
+
+        A write whose client got the API's rejection is ``rejected`` for every consumer. Raises
+        KeyError for an unknown consumer. Takes a few microseconds.
         """
         if position > self.tip:
             return None
@@ -346,23 +344,23 @@ class Questions:
     def settled_of(
         self, consumer: ConsumerId, positions: Collection[Position]
     ) -> Sequence[Position]:
-        """Return those of `positions`, at least one, that are settled; all were pending once."""
+        """Return the settled ones of `positions`, which were all pending and are not empty."""
         return self.consumers[consumer].settled_of(positions)
 
     def is_own(self, consumer: ConsumerId, position: Position) -> bool:
-        """Return whether a message is this consumer's, settled or not. LookupError as `place`."""
+        """Return whether a message belongs to the consumer. Raises LookupError like `place`."""
         return self.consumers[consumer].owns(position, self._rows)
 
     def watermark(self, consumer: ConsumerId) -> Position:
-        """Return the highest position up to which (inclusive) this consumer needs no message."""
+        """Return the position up to which, inclusive, the consumer has no pending message."""
         return self.consumers[consumer].watermark
 
     def backlog(self, consumer: ConsumerId) -> int:
-        """Return how many of this consumer's messages are not settled."""
+        """Return the number of the consumer's pending messages."""
         return self.consumers[consumer].backlog
 
     def foreseen(self, definition: ConsumerDefinition) -> Consumer:
-        """Return a new consumer as it would begin now, which is none of the ledger's."""
+        """Return a preview of a consumer as if it started now, without adding it."""
         begun = self._definitions.begun(ConsumerId(0), definition, self._rows, self._starts)
         begun.erase(self._erasures.ranges(), self._rows)
         begun.settle(self._rejections.ranges_after(begun.watermark), self._rows)
@@ -374,9 +372,9 @@ class Questions:
 
     @property
     def lowest_watermark(self) -> Position:
-        """The position up to which (inclusive) no consumer needs a message.
+        """Position up to which, inclusive, no consumer has a pending message.
 
-        While there is no consumer, all is kept that was not released: one may come for it.
+        Without consumers this is `beginning`, so that messages are kept for a future consumer.
         """
         if not self.consumers:
             return self.beginning
@@ -384,16 +382,15 @@ class Questions:
 
     @property
     def _backlog_after(self) -> Position:
-        """The lowest watermark of those that are no replays: what those alone need was had once, and is retained."""
+        """Lowest watermark excluding replays, whose messages count as retained, not as backlog."""
         known = (each.watermark for each in self.consumers.values() if each.replay_of is None)
         return min(known, default=self.beginning)
 
     @property
     def backlog_bytes(self) -> int:
-        """Bytes of the messages that some consumer has not had yet, and of all behind them.
+        """Bytes of all messages from the oldest pending one on.
 
-        Exact where that watermark is at the end of an entry's run of one route; otherwise
-        that run's bytes count as spread evenly.
+        Exact if the lowest watermark is at the end of a row; otherwise that row is prorated.
         """
         lowest = self._backlog_after
         if self._bytes_below[0] != lowest:
@@ -402,123 +399,120 @@ class Questions:
 
     @property
     def backlog_messages(self) -> int:
-        """The number of the same messages."""
+        """Number of messages from the oldest pending one on."""
         return self.tip - self._backlog_after
 
     @property
     def passed_bytes(self) -> int:
-        """Bytes of the messages up to the lowest watermark: what the backlog has lost so far."""
+        """Cumulative bytes that have left the backlog: those up to the lowest watermark."""
         return self._rows.bytes_total - self.backlog_bytes
 
     def bytes_behind(self, position: int) -> int:
-        """Return the bytes of all messages behind a position, as `backlog_bytes` counts them."""
+        """Return the bytes of all messages after `position`, counted like `backlog_bytes`."""
         return self._rows.bytes_total - self._rows.bytes_through(position)
 
     @property
     def live_rows(self) -> int:
-        """How many rows are held: runs of messages of one route in one entry, not forgotten."""
+        """Number of rows in the position index. A row is a run of one route in one entry."""
         return self._rows.held
 
-    # --- Asking: letters, and what else delivery goes by ------------------------------------------
+    # --- Letters and other delivery state ---------------------------------------------------------
 
     @property
     def letters(self) -> Mapping[int, Letter]:
-        """Every letter by its number, rising. Looking at one costs some ten microseconds."""
+        """All letters by number, in ascending order. A lookup takes about 10 µs."""
         return self._letters
 
     def letters_after(self, number: int, limit: int) -> list[int]:
-        """Return the next letters' numbers above `number`, rising, at most `limit`.
+        """Return up to `limit` letter numbers above `number`, in ascending order.
 
-        Whosever they are and in whatever state. Costs microseconds and what it returns.
+        Covers all consumers and states. The cost is proportional to the result.
         """
         return self._letters.after(number, limit)
 
     def is_letter(self, consumer: ConsumerId, position: Position) -> bool:
-        """Return whether this consumer's message at `position` is a letter now."""
+        """Return whether the consumer's message at `position` is currently a letter."""
         return self._letters.number_of(consumer, position) is not None
 
     def letter_at(self, consumer: ConsumerId, position: Position) -> int | None:
-        """Return the number of the letter that `is_letter` tells of, or None."""
+        """Return the number of the letter for this consumer and position, or None."""
         return self._letters.number_of(consumer, position)
 
     def letters_due(self, consumer: ConsumerId, after: int, limit: int) -> list[int]:
-        """Return the next letters that wait for `consumer`: above `after`, rising, to `limit`.
+        """Return up to `limit` numbers above `after` of letters to deliver to `consumer`.
 
-        Parked ones of its own, and those replayed to it, whosever they were.
+        These are its parked letters and any letters replayed to it, in ascending order.
         """
         return self._letters.due(consumer, after, limit)
 
     def letters_of(self, consumer: ConsumerId, after: int, limit: int) -> list[int]:
-        """Return the next letters of this consumer's messages, in whatever state.
-
-        Above `after`, rising, at most `limit`.
-        """
+        """Return up to `limit` numbers above `after` of the consumer's letters, sorted."""
         return self._letters.of(consumer, after, limit)
 
     def letters_in_order(self, consumers: Collection[ConsumerId]) -> list[int]:
-        """Return all letters of these consumers in the order of their messages, whatever their state.
+        """Return the numbers of all these consumers' letters, sorted by message position.
 
-        Costs some ten milliseconds for the most that there may be.
+        Takes about 10 ms with the maximum number of letters.
         """
         return self._letters.in_order(consumers)
 
     def expired(self, log_time_us: int, limit: int) -> list[int]:
-        """Return dead letters, rising, that are past their age at this log time (µs).
+        """Return up to `limit` numbers of dead letters that have expired by `log_time_us`.
 
-        At most `limit`; a leader proposes to purge them, as nothing goes by itself.
+        The numbers ascend. Expired letters are only deleted when the leader proposes a purge.
         """
         return self._letters.expired(self._buried_until_us(log_time_us), limit)
 
     def has_room_for_letters(self, count: int, words_bytes: int) -> bool:
-        """Return whether so many more letters find room, with words of so many bytes together.
+        """Return whether `count` more letters, with `words_bytes` of error text in total, fit.
 
-        What has no room is not buried: it stays its consumer's. The bounds are the cluster's, of
+        A message that does not fit stays pending. The limits are cluster-wide and defined in
         `crowd.ledger.records`.
         """
         return self._letters.has_room(count, words_bytes)
 
     def dead_bytes(self, consumer: ConsumerId) -> int:
-        """Return the bytes of this consumer's letters, dead ones and those that wait."""
+        """Return the total bytes of the consumer's letters in all states."""
         return self._letters.size_of(consumer)
 
     def letter_counts(self, consumer: ConsumerId) -> dict[State, int]:
-        """Return how many letters of this consumer's there are, in each state."""
+        """Return the number of the consumer's letters in each state."""
         return self._letters.counts_of(consumer)
 
     def letter_tally(self, consumer: ConsumerId) -> LetterTally:
-        """Return what all letters of this consumer's came to, a dismissed one's too."""
+        """Return the cumulative letter counters of a current or removed consumer."""
         return self._letters.tally_of(consumer)
 
     def take_letter_changes(self) -> tuple[list[tuple[int, bytes]], list[int]]:
-        """Return the letters that came, with their bytes, and those that went, since last asked.
+        """Return and clear the added letters, with payloads, and the removed letter numbers.
 
-        A number that is in both came and went. Not part of the state: `restore` leaves nothing
-        to take, and whoever keeps the bytes compares with `letters` then. To be asked after
-        every entry, which bounds what waits here to one entry's bytes.
+        A number in both lists was added and then removed. The lists are not replicated and are
+        empty after `restore`, so the letter store must then reconcile with `letters`. Call this
+        after every entry, which limits the buffered payloads to those of one entry.
         """
         return self._letters.take_changes()
 
     def remembered(self, consumer: ConsumerId) -> Remember | None:
-        """Return what a leader last said of this consumer's delivery, or None.
+        """Return the retry state that a leader last saved for the consumer, or None.
 
-        Costs some microseconds for each trial in it.
+        Takes a few microseconds per message in it.
         """
         return self._memories.of(consumer)
 
     @property
     def gone(self) -> Mapping[ConsumerId, Gone]:
-        """The consumers that were dismissed, in the order of that, as far as remembered."""
+        """Tombstones of recently removed consumers, oldest first."""
         return self._definitions.gone
 
     def has_heard(self, order: bytes) -> bool:
-        """Return whether an operator's order had its effect, if it could have one."""
+        """Return whether the operator request with this id has been applied."""
         return order in self._heard
 
     def full_routes(self) -> dict[RouteId, list[str]]:
-        """Return the routes that a full consumer takes which refuses, each with their names.
+        """Return the routes that must refuse messages, with the full consumers that cause it.
 
-        What a node's door asks a few times a second. A batch under way may still be accepted,
-        so a backlog passes its bound by what was offered meanwhile.
+        Admission control polls this a few times a second. Batches in flight may still be accepted,
+        so a backlog can exceed its limit by that much.
         """
         full: dict[RouteId, list[str]] = {}
         for consumer in self.consumers.values():
@@ -529,11 +523,11 @@ class Questions:
         return full
 
     def full_consumers(self, route: RouteId) -> list[str]:
-        """Return the names of the full consumers for which this route is refused."""
+        """Return the names of the full consumers that make this route refuse messages."""
         return self.full_routes().get(route, [])
 
     def _buried_until_us(self, log_time_us: int) -> Callable[[ConsumerId], int]:
-        """Return how to tell up to when a consumer's letters were buried that are to go now."""
+        """Return a function giving the creation time up to which a consumer's letters expire."""
 
         def until_us(consumer: ConsumerId) -> int:
             known = self.consumers.get(consumer)

@@ -1,11 +1,10 @@
-"""A set of positions, kept as ranges: what a consumer has settled above its watermark.
+"""Set of integers stored as ranges, such as a consumer's settled positions.
 
-Decides how such a set is held: a sorted array of boundaries, 16 bytes a range, where a
-range's first position and the position behind its last alternate. A settled set is dense
-(positions have no gaps), so it is a few ranges however many positions it holds.
+The set is a sorted array of boundaries, 16 bytes per range, in which each range's first value
+alternates with the value after its last. Positions are dense, so a large set needs few ranges.
 
-Invariant: the boundaries rise strictly and are even in number. So no range is empty, no two
-touch, and equal sets are equal arrays.
+Invariant: the boundaries strictly increase and are even in number. So no range is empty, no two are
+adjacent, and equal sets have equal arrays.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class RangeSet:
-    """A set of integers from 0 to 2**63 - 1. All ranges that it takes and gives are inclusive."""
+    """A set of integers from 0 to 2**63 - 1. All ranges in its interface are inclusive."""
 
     __slots__ = ("_bounds",)
 
@@ -33,7 +32,7 @@ class RangeSet:
         return isinstance(value, int) and bisect_right(self._bounds, value) % 2 == 1
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
-        """Yield each range, rising. The set must not change meanwhile."""
+        """Yield the ranges in ascending order. The set must not change during iteration."""
         bounds = self._bounds
         for place in range(0, len(bounds), 2):
             yield bounds[place], bounds[place + 1] - 1
@@ -57,13 +56,13 @@ class RangeSet:
         return other
 
     def add(self, first: int, last: int) -> None:
-        """Add every value of the range. Costs a search, and moving what lies above."""
+        """Add a range. Costs a binary search and a move of the higher boundaries."""
         assert 0 <= first <= last, (first, last)
         bounds = self._bounds
         left = bisect_left(bounds, first)
         right = bisect_right(bounds, last + 1)
-        # An even place is outside every range, so a boundary begins or ends there; at an odd
-        # place the range that is already there goes on and swallows it.
+        # An even index lies outside every range and needs a new boundary. An odd index lies inside
+        # an existing range, which is extended instead.
         new = array("Q")
         if left % 2 == 0:
             new.append(first)
@@ -81,12 +80,12 @@ class RangeSet:
             bounds[:place] = array("Q", (last + 1,))
 
     def discard(self, first: int, last: int) -> None:
-        """Remove every value of the range. Costs a search, and moving what lies above."""
+        """Remove a range. Costs a binary search and a move of the higher boundaries."""
         assert 0 <= first <= last, (first, last)
         bounds = self._bounds
         left = bisect_left(bounds, first)
         right = bisect_right(bounds, last + 1)
-        # At an odd place a range is cut: what is left of it ends, or begins, there.
+        # An odd index cuts an existing range, whose remainder needs a new boundary.
         new = array("Q")
         if left % 2:
             new.append(first)
@@ -95,17 +94,17 @@ class RangeSet:
         bounds[left:right] = new
 
     def unite(self, other: RangeSet) -> None:
-        """Add every value of `other`, which has none in common. Costs a sort of two runs."""
+        """Add all values of `other`, which must be disjoint. Costs a merge of the two arrays."""
         new = array("Q")
         for bound in sorted(chain(self._bounds, other._bounds)):
-            if new and new[-1] == bound:  # where two ranges touch, none begins and none ends
+            if new and new[-1] == bound:  # adjacent ranges merge
                 new.pop()
             else:
                 new.append(bound)
         self._bounds = new
 
     def values(self, after: int, limit: int) -> list[int]:
-        """Return the lowest values above `after`, rising, at most `limit`."""
+        """Return the lowest `limit` values above `after`, in ascending order."""
         bounds = self._bounds
         place = bisect_right(bounds, after + 1)
         found = list(range(after + 1, min(bounds[place], after + 1 + limit))) if place % 2 else []
@@ -117,7 +116,7 @@ class RangeSet:
         return found
 
     def count(self) -> int:
-        """Return the number of values. Costs a step for each range."""
+        """Return the number of values, in time linear in the number of ranges."""
         return sum(self._bounds[1::2]) - sum(self._bounds[::2])
 
     def meets(self, first: int, last: int) -> bool:
@@ -126,7 +125,7 @@ class RangeSet:
         return place % 2 == 1 or place < bisect_right(self._bounds, last)
 
     def end_of_range(self, value: int) -> int | None:
-        """Return the last value of the range that holds `value`, or None if none does."""
+        """Return the last value of the range that contains `value`, or None."""
         place = bisect_right(self._bounds, value)
         return self._bounds[place] - 1 if place % 2 else None
 
@@ -143,9 +142,9 @@ class RangeSet:
         return self._bounds[place - 1] - 1 if place else None
 
     def gaps(self, first: int, last: int) -> Iterator[tuple[int, int]]:
-        """Yield the ranges within first-last that are not in the set, rising.
+        """Yield the ranges in first-last that are not in the set, in ascending order.
 
-        The set must not change meanwhile.
+        The set must not change during iteration.
         """
         bounds = self._bounds
         place = bisect_right(bounds, first)
@@ -162,7 +161,7 @@ class RangeSet:
             yield first, last
 
     def to_bytes(self) -> bytes:
-        """Return the boundaries as big-endian integers of eight bytes: equal for equal sets."""
+        """Return the canonical encoding: the boundaries as big-endian 64-bit integers."""
         if sys.byteorder == "big":
             return self._bounds.tobytes()
         swapped = array("Q", self._bounds)
@@ -171,7 +170,7 @@ class RangeSet:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> RangeSet:
-        """Return the set whose `to_bytes` is `data`; raise ValueError if none's is."""
+        """Decode the output of `to_bytes`. Raises ValueError if `data` is invalid."""
         ranges = cls()
         bounds = ranges._bounds
         bounds.frombytes(data)

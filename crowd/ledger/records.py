@@ -1,15 +1,12 @@
-"""Records of letters, packed: what the ledger remembers of each, as sections of a capture.
+"""Storage of letter metadata in pre-encoded snapshot sections.
 
-Decides how records are held: as the bytes that a capture takes, `LEAF_MAX` of them in a leaf,
-so that neither a capture nor a digest makes anything of those that did not change. Leaves to
-``letters`` what becomes of a letter.
+Records are packed into leaves of up to `LEAF_MAX`, so snapshots and digests never re-encode
+unchanged records. The leaves form a one-level B-tree (Bayer and McCreight, 1972): a leaf that has
+shrunk is merged with its neighbour.
 
-The leaves are those of a tree of one level (Bayer and McCreight, 1972): one that has shrunk is
-joined with its neighbour.
-
-Invariant: records rise in number. No leaf is empty or has more than `LEAF_MAX`, and two that
-stand side by side have more than `JOINED_MAX` together. So there are few leaves, and which
-there are depends on nothing but what was added and removed, in its order.
+Invariant: records ascend by number. Each leaf has 1 to `LEAF_MAX` records, and adjacent leaves have
+more than `JOINED_MAX` together. So there are few leaves, and their layout depends only on the
+sequence of additions and removals.
 """
 
 from __future__ import annotations
@@ -35,20 +32,21 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
 LEAF_MAX: Final = 64
-"""Records in a leaf: some 15 KB, made anew in microseconds when one of them goes."""
+"""Maximum records per leaf: about 15 KB, rebuilt in microseconds when a record is removed."""
 
 JOINED_MAX: Final = LEAF_MAX // 2
-"""Records that two neighbours have together at most when they are joined."""
+"""Adjacent leaves with at most this many records in total are merged."""
 
 RECORDS_MAX: Final = 200_000
-"""Letters of a cluster. With what ``letters`` keeps of each that is about 100 MB, measured by
-tests/unit/ledger/test_letters.py as under 500 bytes a letter."""
+"""Maximum letters in a cluster. They take about 100 MB of memory, including the indexes in
+``crowd.ledger.letters``: tests/unit/ledger/test_letters.py measures under 500 bytes each.
+"""
 
 RECORDS_BYTES_MAX: Final = 96 << 20
-"""Their records together: so that words of the longest kind, 4 KiB, take no more than that."""
+"""Maximum total size of the records, since each may have up to 4 KiB of error text."""
 
 _FIXED_BYTES: Final = 136
-"""A record without its words at most: eight integers of nine bytes, a hash, a reason, heads."""
+"""Maximum record size without error text: eight 9-byte integers, hash, reason, CBOR overhead."""
 
 _Amount = Annotated[int, Meta(ge=0, le=INTEGER_MAX)]
 _Counted = Annotated[int, Meta(ge=1, le=INTEGER_MAX)]
@@ -57,9 +55,9 @@ _Position = Annotated[Position, Meta(ge=1, le=INTEGER_MAX)]
 
 
 class Record(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """What never changes of a letter. Times are the log's, in microseconds since 1970.
+    """A letter's immutable metadata. Times are log times, in microseconds since 1970.
 
-    ``size`` and ``sha256`` are of the message's stored bytes. The rest is `Burial`'s.
+    ``size`` and ``sha256`` describe the stored message. See `Burial` for the other fields.
     """
 
     number: _Counted
@@ -77,12 +75,12 @@ class Record(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unkn
 
 
 class _Leaf:
-    """Some records: ``section`` is a CBOR array of them, ``ends`` where in it each one ends."""
+    """A group of records. ``section`` is their CBOR array and ``ends`` their end offsets in it."""
 
     __slots__ = ("ends", "numbers", "section", "sha256")
 
     def __init__(self, numbers: Iterable[int], sizes: Iterable[int], body: bytes) -> None:
-        """Make a leaf of records with these numbers, of so many bytes each, `body` in all."""
+        """Build a leaf from the records' numbers, encoded sizes and concatenated encodings."""
         self.numbers = array("Q", numbers)
         count = len(self.numbers)
         head = bytes((0x80 | count,)) if count < 24 else bytes((0x98, count))  # RFC 8949, 3.1
@@ -92,15 +90,15 @@ class _Leaf:
 
     @property
     def body(self) -> bytes:
-        """All records' bytes."""
+        """The encoded records, without the array header."""
         return self.section[self.ends[0] :]
 
     def sizes(self) -> list[int]:
-        """Return each record's bytes."""
+        """Return the encoded size of each record."""
         return list(map(sub, self.ends[1:], self.ends))
 
     def without(self, rows: Sequence[int]) -> _Leaf:
-        """Return a leaf of all but the records in these rows, which rise."""
+        """Return a copy without the records at `rows`, which must be ascending."""
         edges = (-1, *rows, len(self.numbers))
         pieces = [self.section[self.ends[a + 1] : self.ends[b]] for a, b in pairwise(edges)]
         numbers, sizes = self.numbers[:], self.sizes()
@@ -109,7 +107,7 @@ class _Leaf:
         return _Leaf(numbers, sizes, b"".join(pieces))
 
     def joined(self, other: _Leaf) -> _Leaf:
-        """Return a leaf of this one's records and of the other's, which follow them."""
+        """Return a leaf with this leaf's records followed by those of `other`."""
         sizes = [*self.sizes(), *other.sizes()]
         return _Leaf(self.numbers + other.numbers, sizes, self.body + other.body)
 
@@ -121,7 +119,7 @@ def _leaf_of(records: Sequence[Record]) -> _Leaf:
 
 
 class Records:
-    """All records, at most `count_max` of them, and `bytes_max` together. Not for threads."""
+    """All letter records, limited to `count_max` and to `bytes_max` in total. Not thread-safe."""
 
     def __init__(self, *, count_max: int = RECORDS_MAX, bytes_max: int = RECORDS_BYTES_MAX) -> None:
         self._count_max = count_max
@@ -132,12 +130,12 @@ class Records:
         self._digest: bytes | None = None
 
     def has_room(self, count: int, words_bytes: int) -> bool:
-        """Return whether `count` more lie within the bounds, which have such words together."""
+        """Return whether `count` more records, with `words_bytes` of error text in total, fit."""
         more = count * _FIXED_BYTES + words_bytes
         return self.count + count <= self._count_max and self._bytes + more <= self._bytes_max
 
     def add(self, records: Sequence[Record]) -> None:
-        """Add records, whose numbers rise and are above all that ever were."""
+        """Append records, whose numbers must ascend and exceed all earlier ones."""
         leaves, start = self._leaves, 0
         while start < len(records):
             room = LEAF_MAX - len(leaves[-1].numbers) if leaves else 0
@@ -152,9 +150,9 @@ class Records:
         self._digest = None
 
     def remove(self, numbers: Sequence[int]) -> None:
-        """Remove records, which are all there, by their rising numbers.
+        """Remove records by number. The numbers must exist and be ascending.
 
-        Costs some ten microseconds for each leaf that holds any of them.
+        Takes about 10 µs per affected leaf.
         """
         groups = [(place, list(group)) for place, group in groupby(numbers, self._place_of)]
         for place, group in reversed(groups):
@@ -167,7 +165,7 @@ class Records:
         self._digest = None
 
     def _join(self, place: int) -> None:
-        """Join the leaf at `place` with its neighbours, as long as both together are small."""
+        """Merge the leaf at index `place` with its neighbours while within `JOINED_MAX`."""
         leaves = self._leaves
         for low in (place, place - 1):
             while 0 <= low < len(leaves) - 1:
@@ -190,7 +188,7 @@ class Records:
         return (leaf, row) if row < len(leaf.numbers) and leaf.numbers[row] == number else None
 
     def get(self, number: int) -> Record | None:
-        """Return a record by its number, or None if there is none. Costs some microseconds."""
+        """Return a record by number, or None. Takes a few microseconds."""
         found = self._find(number)
         if found is None:
             return None
@@ -199,9 +197,9 @@ class Records:
         return Record(*fields)
 
     def after(self, number: int, limit: int) -> list[int]:
-        """Return the next records' numbers above `number`, rising, at most `limit`.
+        """Return up to `limit` record numbers above `number`, in ascending order.
 
-        Costs what it returns, wherever among all of them that begins.
+        The cost is proportional to the result, wherever it starts.
         """
         found: list[int] = []
         place = self._place_of(number)
@@ -213,27 +211,27 @@ class Records:
         return found
 
     def numbers(self) -> Iterator[int]:
-        """Yield every record's number, rising. Nothing may change meanwhile."""
+        """Yield all numbers in ascending order. The records must not change during iteration."""
         for leaf in self._leaves:
             yield from leaf.numbers
 
-    # --- Captured and restored --------------------------------------------------------------------
+    # --- Snapshots --------------------------------------------------------------------------------
 
     def sections(self) -> list[bytes]:
-        """Return the leaves, as they were made when a record came or went."""
+        """Return the already encoded leaves."""
         return [leaf.section for leaf in self._leaves]
 
     def digest(self) -> bytes:
-        """Return the SHA-256 of all sections' SHA-256."""
+        """Return the SHA-256 of the concatenated hashes of all sections."""
         if self._digest is None:
             self._digest = hashlib.sha256(b"".join(leaf.sha256 for leaf in self._leaves)).digest()
         return self._digest
 
     def restore(self, sections: Sequence[bytes]) -> Iterator[Record]:
-        """Become, from empty, the records of `sections`, and yield each one meanwhile.
+        """Load `sections` into this empty object, yielding each record as it is read.
 
-        Raises MalformedError if they cannot be: this object is of no use then. Costs some ten
-        microseconds a record.
+        Raises MalformedError, and leaves this object unusable, if the data is inconsistent. Takes
+        about 10 µs per record.
         """
         before = 0
         for section in sections:

@@ -1,20 +1,19 @@
-"""Where each accepted message stands: position to entry, place in the batch, and route.
+"""In-memory index from message position to log entry, offset in the batch, and route.
 
-Decides how that map is held in memory. A row is a run of messages of one route within one
-entry; rows tile the positions without gaps, so a row needs no end. An entry may have places
-without a position (a repeated idempotency key), which end a run: a row knows how many stand
-before it. Rows are gathered in columns; `CHUNK_ROWS` of them are then sealed, with a summary (span, routes as a bit mask,
-bytes) that lets a search pass over the whole chunk. Leaves to ``chunk`` how that is done, to
-``ledger`` what is accepted, and when the log no longer holds an entry.
+A row is a run of messages of one route within one entry. Rows cover the positions without gaps, so
+a row stores only its start. A deduplicated message has no position and ends the run; each row
+counts those that precede it. Every `CHUNK_ROWS` rows are sealed into a compressed chunk
+(``crowd.ledger.chunk``), whose summary (span, route mask, bytes) lets searches skip it.
 
-Below `Rows.first` only relocated messages are known (``relocations``). They include every pending
-message there, so a consumer's unsettled ranges give the same results before and after `Rows.forget`.
+Below `Rows.first` only relocated messages are known (``crowd.ledger.relocations``). They include
+every pending message there, so a consumer's unsettled ranges give the same results before and after
+`Rows.forget`.
 
-Memory: below 3 bytes a row for entries of one message, measured by
-tests/unit/ledger/test_rows.py, and about 1 MiB for what was looked at last.
+Memory: under 3 bytes per row for single-message entries (measured by
+tests/unit/ledger/test_rows.py), plus about 1 MiB of cached decompressed chunks.
 
-Invariant: rows rise in position and never fall in index; the last row ends at `last`; an
-entry's rows are all in one chunk.
+Invariant: row positions increase and entry indexes never decrease. The last row ends at `last`. All
+rows of an entry are in the same chunk.
 """
 
 from __future__ import annotations
@@ -41,12 +40,13 @@ if TYPE_CHECKING:
     from crowd.ledger.head import Head, RowsPart
 
 _OPENED_MAX: Final = 8
-"""Chunks kept open after a look: 30 bytes a row, so about 1 MiB together. Consumers look
-near their watermarks and near the tip, a few places at a time."""
+"""Size of the LRU cache of decompressed chunks: about 1 MiB at 30 bytes per row. Consumers read
+only a few places at a time, near their watermarks and near the newest position.
+"""
 
 
 class Place(msgspec.Struct, frozen=True, gc=False):
-    """Where a message is: its entry's index, its offset in that batch (from 0), its route."""
+    """A message's log location (entry index and zero-based offset in the batch) and its route."""
 
     index: Index
     offset: int
@@ -54,9 +54,9 @@ class Place(msgspec.Struct, frozen=True, gc=False):
 
 
 class Run(msgspec.Struct, frozen=True, gc=False):
-    """A row: the messages at ``first``-``last``, which are one behind the other in one entry.
+    """A row: the messages at positions ``first``-``last``, consecutive in one entry.
 
-    ``offset`` is the first one's in that batch (from 0).
+    ``offset`` is the zero-based offset of the first message in its batch.
     """
 
     first: Position
@@ -67,19 +67,19 @@ class Run(msgspec.Struct, frozen=True, gc=False):
 
 
 class Rows:
-    """The rows of all entries not forgotten. Ranges of positions are inclusive.
+    """The position index of all retained entries. Ranges of positions are inclusive.
 
-    `chunk_rows` is how many rows are sealed together.
+    `chunk_rows` is the number of rows at which a chunk is sealed.
     """
 
     def __init__(self, *, chunk_rows: int = CHUNK_ROWS) -> None:
         self._chunk_rows = chunk_rows
         self.first = Position(1)
-        """The lowest position that still has a row, or the next one to come if none has."""
+        """Lowest position that still has a row, or the next position if there are no rows."""
         self.last = Position(0)
-        """The highest position there is."""
+        """Highest position assigned."""
         self.bytes_total = 0
-        """Bytes of all messages ever appended, forgotten ones too."""
+        """Bytes of all messages ever appended, including those whose rows were dropped."""
         self.relocations = Relocations()
         self._chunks: list[Chunk] = []
         self._starts = array("Q")  # each chunk's first position, for bisection
@@ -96,11 +96,11 @@ class Rows:
         sizes: Sequence[int],
         left_out: Sequence[int] = (),
     ) -> Position:
-        """Add one entry's messages, in order, and return the first one's position.
+        """Append one entry's messages and return the first position assigned.
 
-        `sizes` are the messages' bytes. `index` is above every index before it; a route is
-        below 65 536. The places `left_out`, from 0 and rising, take no position; if all are,
-        what comes back is the next message's. Costs a step for each run of one route.
+        `sizes` are in bytes. `index` must exceed all earlier indexes, and route ids must be below
+        65,536. The ascending, zero-based offsets in `left_out` get no position. If that is all of
+        them, the next unused position is returned. The cost is linear in the number of runs.
         """
         first = Position(self.last + 1)
         if left_out:
@@ -117,7 +117,7 @@ class Rows:
     def _append_around(
         self, index: Index, routes: Sequence[RouteId], sizes: Sequence[int], left_out: Sequence[int]
     ) -> None:
-        """Append the runs between places that are left out."""
+        """Append the runs between the offsets in `left_out`."""
         first, start, gap = self.last + 1, 0, 0
         for stop in (*left_out, len(routes)):
             if start < stop:
@@ -160,7 +160,7 @@ class Rows:
         self._open_bytes_before = self.bytes_total
 
     def _columns_of(self, chunk: int) -> Columns:
-        """Return a chunk's columns; the chunk behind the last sealed one is the open one."""
+        """Return a chunk's columns. The number after the last sealed chunk means the open one."""
         if chunk == len(self._chunks):
             return self._open
         sealed = self._chunks[chunk]
@@ -181,19 +181,19 @@ class Rows:
         return max(0, bisect_right(self._starts, position) - 1)
 
     def place(self, position: Position) -> Place:
-        """Return where the message at `position` is; LookupError if no row (any more) knows."""
+        """Return the log location of `position`. Raises LookupError if it is not indexed."""
         run = self.run(position)
         return Place(run.index, run.offset + position - run.first, run.route)
 
     @property
     def first_index(self) -> Index:
-        """The entry of the lowest position that has a row; 0 if none has."""
+        """Entry index of the first row, or 0 if there are no rows."""
         return self.place(self.first).index if self.first <= self.last else Index(0)
 
     def run(self, position: Position) -> Run:
-        """Return the row that the message at `position` is in; LookupError as `place`.
+        """Return the row that contains `position`. Raises LookupError if it is not indexed.
 
-        A row never changes. For a forgotten row, this is the message's relocated copy, if any.
+        Rows are immutable. For a dropped row, this is the message's relocated copy, if any.
         """
         if not self.first <= position <= self.last:
             if (copy := self.relocated_run(position)) is not None:
@@ -218,10 +218,10 @@ class Rows:
         )
 
     def matches(self, first: int, last: int, routes: int) -> Iterator[tuple[int, int]]:
-        """Yield the runs within first-last whose route is in `routes`, rising.
+        """Yield the runs in first-last whose route is in the bit mask `routes`, ascending.
 
-        `routes` is a bit mask by route id. Chunks without any of them are passed over by
-        their summary. Nothing may be appended while this is being read.
+        Chunks without a matching route are skipped using their summaries. Nothing may be appended
+        during iteration.
         """
         if first < self.first:
             for position in self.relocations.positions(first, min(last, self.first - 1), routes):
@@ -263,9 +263,9 @@ class Rows:
         return None
 
     def routes_behind(self, position: Position) -> int:
-        """Return the routes, as a bit mask, of the messages behind `position`, which has a row or is the last before one.
+        """Return the route mask of the messages after `position` and of relocated messages.
 
-        The routes of relocated messages are included.
+        `position` must be at least `first` - 1.
         """
         routes = self.relocations.routes
         if position >= self.last:
@@ -292,10 +292,10 @@ class Rows:
         return self.last if chunk == len(self._chunks) else self._chunks[chunk].last
 
     def amount(self, first: int, last: int, routes: int) -> tuple[int, int]:
-        """Return the messages within first-last whose route is in `routes`, and their bytes.
+        """Return the count and bytes of messages in first-last whose route is in `routes`.
 
-        Opens the two chunks at the ends; those between are counted by their summaries, in
-        about a microsecond each. Bytes of a row that is cut are as `bytes_through` has them.
+        Only the two end chunks are decompressed. The others are counted from their summaries in
+        about 1 µs each. Partial rows are prorated as in `bytes_through`.
         """
         count, size = self._amount_in_rows(first, last, routes)
         if first >= self.first:
@@ -321,9 +321,9 @@ class Rows:
         return count, size
 
     def last_through(self, index: Index) -> Position:
-        """Return the last position in the entries up to `index`, inclusive.
+        """Return the last position in the entries up to and including `index`.
 
-        Rows of later entries than `index` must not be forgotten. Costs a search.
+        The rows of later entries must not have been dropped. Costs a binary search.
         """
         chunk = bisect_right(self._chunks, index, key=attrgetter("last_index"))
         columns = self._columns_of(chunk)
@@ -331,9 +331,9 @@ class Rows:
         return Position(columns.firsts[row] - 1) if row < len(columns.firsts) else self.last
 
     def position_from(self, index: Index, offset: int) -> Position:
-        """Return the lowest position that is at a place in the log or behind it: `last` + 1 if none is.
+        """Return the first position at or after a log location, or `last` + 1 if there is none.
 
-        Costs a search, and another one within the entry.
+        Costs a binary search for the entry and another within it.
         """
         first = self.last_through(Index(index - 1)) + 1
         of_entry = range(first, self.last_through(index) + 1)
@@ -341,9 +341,9 @@ class Rows:
         return Position(first + ahead)
 
     def bytes_through(self, position: int) -> int:
-        """Return the bytes of all messages up to `position`, from the very first one.
+        """Return the cumulative bytes of all messages up to `position`.
 
-        Exact where a row ends; within a row its bytes count as spread evenly, rounded down.
+        Exact at the end of a row. Within a row, its size is prorated and rounded down.
         """
         if position >= self.last:
             return self.bytes_total
@@ -362,7 +362,7 @@ class Rows:
         return self._open_bytes_before if is_open else self._chunks[chunk].bytes_before
 
     def forget(self, below: Index) -> None:
-        """Drop the rows of entries below `below`, as far as whole sealed chunks are."""
+        """Drop the sealed chunks whose entries are all below `below`."""
         count = 0
         while count < len(self._chunks) and self._chunks[count].last_index < below:
             self._opened.pop(self._chunks[count].first, None)
@@ -375,25 +375,25 @@ class Rows:
 
     @property
     def held(self) -> int:
-        """How many rows are held, those that could be forgotten included."""
+        """Number of rows in memory, including those that could be dropped."""
         return self._sealed_rows + len(self._open.firsts)
 
-    # --- Captured and restored --------------------------------------------------------------------
+    # --- Snapshots --------------------------------------------------------------------------------
 
     def sections(self) -> Iterator[bytes]:
-        """Yield each sealed chunk, rising: bytes that were made when it was sealed."""
+        """Yield the already encoded sealed chunks, oldest first."""
         return (chunk.section for chunk in self._chunks)
 
     def state(self) -> list[Any]:
-        """Return what else there is of the rows, as values that CBOR can say."""
+        """Return everything except the sealed chunks as CBOR-encodable values."""
         relocated = [self.relocations.to_bytes()] if self.relocations else []
         return [self.first, *self._open.state(), *relocated]
 
     def restore(self, head: Head, sections: Sequence[bytes]) -> None:
-        """Become, from empty, the rows whose state `head` holds and whose chunks `sections` are.
+        """Load an empty index from a snapshot's header and chunk `sections`.
 
-        Raises MalformedError if they cannot be: this object is of no use then. Costs half a
-        millisecond for each chunk, as every row is checked.
+        Raises MalformedError, and leaves this object unusable, if the data is inconsistent.
+        Validating every row takes 0.5 ms per chunk.
         """
         self.first, self.last = head.rows.first, head.accepted.tip
         self.bytes_total = head.accepted.bytes_total
@@ -401,7 +401,7 @@ class Rows:
         for section in sections:
             chunk, size = read_chunk(section)
             if following == self.first > 1:
-                bytes_before = chunk.bytes_before  # those of forgotten rows, which nobody knows
+                bytes_before = chunk.bytes_before  # bytes of dropped rows cannot be verified
             expect(
                 chunk.first == following,
                 chunk.first_index > index,

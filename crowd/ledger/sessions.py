@@ -1,18 +1,17 @@
-"""Proposal sessions: how a batch is accepted once, however often it is proposed (I2).
+"""Proposal sessions, which ensure that a retried batch is accepted only once (I2).
 
-Decides which proposals are admitted. A node that does not learn a proposal's fate proposes
-it again under its number; so the ledger keeps the exact set of numbers it accepted above a
-low mark that the proposer sends along. (The highest number alone would call a late one a
-repeat, and lose it.) Leaves the proposing to ``crowd/raft/proposer``.
+``crowd.raft.proposer`` retries a proposal with an unknown outcome under the same number. The ledger
+therefore keeps the exact set of accepted numbers above a low-water mark that the proposer sends.
+Keeping only the highest number would mistake a late proposal for a duplicate and lose it.
 
-Invariant: a node has at most one open session, and its previous one is still known. So a
-node that was overtaken can still learn which of its numbers were accepted.
+Invariant: a node has at most one open session, and its previous session is retained. A proposer
+whose session was superseded can thus still learn which of its numbers were accepted.
 
-Invariant: every number known is at or above ``low`` and below ``low + PROPOSALS_MAX``, as a
-command's number is that close to its own low mark, and the session's is no lower.
+Invariant: every stored number is in [``low``, ``low + PROPOSALS_MAX``), because a command's number
+is that close to its own low-water mark, and the session's mark is at least as high.
 
-What was left out of a batch, as its key was known, is kept beside its number: twelve bytes for
-each such key, for as long. A proposer has a few batches under way, so that is little.
+A batch's deduplicated messages are stored with its number, at twelve bytes per key. This is small
+because a proposer has only a few batches in flight.
 """
 
 from __future__ import annotations
@@ -29,16 +28,17 @@ if TYPE_CHECKING:
     from crowd.model.command import SessionId
 
 NONCES_MAX: Final = 8
-"""A node's newest nonces, kept so that a late copy of an older opening opens nothing. A copy
-outlives its proposer by seconds; a node is not started eight times in that."""
+"""Nonces kept per node, so that a delayed duplicate of an old `OpenSession` is ignored. A duplicate
+outlives its proposer by seconds, and a node does not restart eight times that fast.
+"""
 
 
 class Session:
-    """One node's proposals. ``accepted`` maps a number to its batch's first position.
+    """One node's proposal session. ``accepted`` maps a number to its batch's first position.
 
-    ``left_out`` has, by number, what of a batch took no position, as `crowd.model.idempotency` packs it;
-    nothing for a batch that was stored whole. Where all of it was left out, its first position
-    is that of whatever was accepted next.
+    ``left_out`` maps a number to the batch's deduplicated messages, if any, as packed by
+    `crowd.model.idempotency`. The first position of a fully deduplicated batch is that of the next
+    accepted message.
     """
 
     __slots__ = ("accepted", "id", "is_open", "left_out", "low", "node", "nonce")
@@ -53,11 +53,11 @@ class Session:
         self.left_out: dict[int, bytes] = {}
 
     def admits(self, number: int) -> bool:
-        """Return whether the proposal of this number is to be accepted, if it came now."""
+        """Return whether a proposal with this number would be accepted now."""
         return self.is_open and number >= self.low and number not in self.accepted
 
     def raise_low(self, low: int) -> None:
-        """Forget the numbers below `low`: their proposer asks no more. It never falls."""
+        """Raise the low-water mark and drop the numbers below it, which are no longer retried."""
         if low > self.low:
             self.low = low
             self.accepted = {n: first for n, first in self.accepted.items() if n >= low}
@@ -65,13 +65,13 @@ class Session:
                 self.left_out = {n: packed for n, packed in self.left_out.items() if n >= low}
 
     def state(self) -> list[Any]:
-        """Return the session as values that CBOR can say, the same on every node."""
+        """Return the session as canonical CBOR-encodable values."""
         numbers = [part for pair in sorted(self.accepted.items()) for part in pair]
         left_out = sorted(self.left_out.items())
         return [self.id, self.node, self.nonce, self.is_open, self.low, numbers, left_out]
 
     def restore(self, part: SessionPart, tip: int) -> None:
-        """Become, from new, the session whose state `part` is, in a ledger up to `tip`."""
+        """Load a new session from the snapshot of a ledger whose last position is `tip`."""
         self.is_open, self.low = part.is_open, part.low
         expect(len(part.numbers) % 2 == 0, what="accepted numbers")
         numbers = part.numbers[::2]
@@ -88,7 +88,7 @@ class Session:
 
 
 class Sessions:
-    """All sessions that are known: at most two for each node that ever opened one."""
+    """The retained proposal sessions: at most two per node."""
 
     def __init__(self) -> None:
         self._by_id: dict[SessionId, Session] = {}
@@ -96,7 +96,7 @@ class Sessions:
         self._nonces: dict[str, list[bytes]] = {}
 
     def open(self, session: SessionId, node: str, nonce: bytes) -> None:
-        """Open a session for `node` and close its older one; a known nonce changes nothing."""
+        """Open a session for `node` and close its previous one. A known nonce has no effect."""
         nonces = self._nonces.setdefault(node, [])
         if nonce in nonces:
             return
@@ -112,13 +112,13 @@ class Sessions:
         del sessions[:-2]
 
     def close_all(self, node: str) -> None:
-        """Forget everything of `node`, which is no member any more."""
+        """Drop the sessions and nonces of a removed member."""
         for session in self._by_node.pop(node, ()):
             del self._by_id[session.id]
         self._nonces.pop(node, None)
 
     def get(self, session: SessionId) -> Session | None:
-        """Return a session that is still known, open or closed."""
+        """Return a retained session, open or closed, or None."""
         return self._by_id.get(session)
 
     def of(self, node: str, nonce: bytes) -> Session | None:
@@ -134,16 +134,16 @@ class Sessions:
         return sessions[-1] if sessions else None
 
     def state(self) -> list[Any]:
-        """Return all sessions as values that CBOR can say, the same on every node."""
+        """Return all sessions as canonical CBOR-encodable values."""
         return [
             [self._by_id[session].state() for session in sorted(self._by_id)],
             [[node, self._nonces[node]] for node in sorted(self._nonces)],
         ]
 
     def restore(self, head: Head) -> None:
-        """Become, from empty, the sessions whose state `head` holds.
+        """Load the sessions from a snapshot header into this empty object.
 
-        Raises MalformedError if they cannot be: this object is of no use then.
+        Raises MalformedError, and leaves this object unusable, if the data is inconsistent.
         """
         members = {member.name for member in head.members.members}
         for node, nonces in head.sessions.nonces:

@@ -1,7 +1,7 @@
-"""Where one message stands with each of its consumers, as far as a ledger knows it.
+"""Delivery status of one message, per consumer and overall.
 
-Decides what is said of a message from what is kept: whether it is settled, whether it is a letter,
-and what the leader last had remembered of its trials. Leaves who may hear it to ``crowd/producers``.
+The status is derived from the ledger: settled ranges, letters, and the retry state that the leader
+last saved. ``crowd.producers`` controls who may read it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ WORST_FIRST: Final[tuple[State, ...]] = ("dead", "rejected", "retrying", "accept
 
 
 class WithConsumer(msgspec.Struct, frozen=True):
-    """Where a message stands with one consumer. ``attempts`` are those known to have failed."""
+    """A message's status for one consumer. ``attempts`` counts the known failed attempts."""
 
     name: str
     state: State
@@ -28,9 +28,9 @@ class WithConsumer(msgspec.Struct, frozen=True):
 
 
 class Standing(msgspec.Struct, frozen=True):
-    """Where a message of ``route`` stands: as a whole the worst of what its consumers say.
+    """A message's overall status, which is the worst of its per-consumer statuses.
 
-    One that no consumer takes is ``settled``.
+    A message without consumers is ``settled``.
     """
 
     position: Position
@@ -40,13 +40,13 @@ class Standing(msgspec.Struct, frozen=True):
 
 
 def standing_of(ledger: Questions, position: Position) -> Standing:
-    """Return where the message at `position` stands.
+    """Return the status of the message at `position`.
 
-    Raises LookupError above the tip and where the message was released. Costs some microseconds
-    for each consumer, and for each trial that is remembered of one that has not settled it.
+    Raises LookupError if the position does not exist yet or was released. Takes a few microseconds
+    per consumer, and per saved retry state of each consumer that has not settled the message.
     """
     route = ledger.route_path(ledger.place(position).route)
-    if route is None:  # it went once all of its messages were released
+    if route is None:  # the route was removed after all its messages were released
         raise LookupError(f"position {position} is of a route that is gone")
     consumers = tuple(
         with_consumer(ledger, consumer, position)
@@ -60,7 +60,7 @@ def standing_of(ledger: Questions, position: Position) -> Standing:
 
 
 def with_consumer(ledger: Questions, consumer: ConsumerId, position: Position) -> WithConsumer:
-    """Return where a message stands with one consumer that has taken it."""
+    """Return a message's status for one consumer that it belongs to."""
     name = ledger.consumers[consumer].definition.name
     end = ledger.ended_as(consumer, position)
     number = ledger.letter_at(consumer, position)

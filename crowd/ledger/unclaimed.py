@@ -1,11 +1,12 @@
-"""Routes and consumers that do not fit together: messages that nobody gets, and consumers that wait in vain.
+"""Warnings about routes without a consumer and consumers without a route.
 
-Decides which they are, and the sentence that tells people, which is the same wherever it is said.
+The texts are defined here so that they are the same wherever they are shown. For example:
 
-     1. three nodes have the route /old, whose messages `crm` takes
-     2. a reads a file in which both say /new: from here on `crm` takes /new alone
-     3. b and c still accept messages on /old, and nobody gets them: they say that no consumer takes /old
-     4. b and c read the new file, too. For an hour all nodes say that messages came on /old, and how `crm` gets them
+    1. Three nodes have the route /old, to which the consumer `crm` subscribes.
+    2. Node a loads a file that changes both to /new. `crm` now receives only /new.
+    3. Nodes b and c still accept messages on /old, and warn that it has no consumer.
+    4. They load the new file too. For an hour, all nodes warn that messages arrived on /old
+       and explain how to replay them to `crm`.
 """
 
 from __future__ import annotations
@@ -23,14 +24,16 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
 NAMED_MOST: Final = 3
-"""Routes or consumers that a sentence names: it stays one line."""
+"""Maximum routes or consumers named in a warning, to keep it on one line."""
 
 LATELY_US: Final = 3600 * 1_000_000
-"""So long messages that nobody gets are told of once their route is in no file. On a quiet cluster it is longer."""
+"""Log time for which unconsumed messages are reported after their route leaves the configuration.
+On a quiet cluster the warning lasts longer.
+"""
 
 
 class LooseEnd(NamedTuple):
-    """What does not fit together: ``title`` in a few words, ``why`` in a sentence, and what to ``do``.
+    """A configuration warning: a short ``title``, the cause (``why``) and the remedy (``do``).
 
     A warning about one ``consumer`` has a ``kind``, which is its label in the metrics.
     """
@@ -43,12 +46,12 @@ class LooseEnd(NamedTuple):
 
     @property
     def sentence(self) -> str:
-        """All of it that a line needs."""
+        """The cause and the remedy on one line."""
         return f"{self.why}: {self.do}"
 
 
 def loose_ends(ledger: Questions, routes: Sequence[RouteDefinition]) -> Iterator[LooseEnd]:
-    """Yield what does not fit together in a cluster, by a node whose file has these `routes`."""
+    """Yield the route and consumer mismatches seen by a node configured with `routes`."""
     consumers = [each.definition for each in ledger.consumers.values() if each.replay_of is None]
     if paths := unclaimed(routes, consumers):
         yield _untaken(paths)
@@ -65,7 +68,7 @@ def loose_ends(ledger: Questions, routes: Sequence[RouteDefinition]) -> Iterator
 
 
 def in_vain(consumers: Sequence[str], paths: Sequence[str]) -> LooseEnd:
-    """Return what people are told of `consumers` that wait for the messages of `paths`, which a node's file lacks."""
+    """Return the warning for `consumers` that subscribe to `paths` missing from this node."""
     who = (
         f"consumer {first_of(consumers)} waits"
         if len(consumers) == 1
@@ -79,10 +82,10 @@ def in_vain(consumers: Sequence[str], paths: Sequence[str]) -> LooseEnd:
 
 
 def passed_by(ledger: Questions, served: Container[str]) -> list[str]:
-    """Return the paths, none of those `served`, whose messages came lately and are no consumer's.
+    """Return the paths outside `served` that recently received messages without a consumer.
 
-    As far as that is certain: what came before a consumer's routes were changed, or one was removed, may have been its.
-    A replay that has ended is one that was removed, so what it brought is told of no more.
+    Messages from before the last subscription change or consumer removal are ignored, because they
+    may have had a consumer. A finished replay counts as a removal, which clears the warning.
     """
     consumers = [each for each in ledger.consumers.values() if each.replay_of is None]
     taken = reduce(or_, (consumer.routes for consumer in consumers), 0)
@@ -105,17 +108,17 @@ def passed_by(ledger: Questions, served: Container[str]) -> list[str]:
 def unclaimed(
     routes: Iterable[RouteDefinition], consumers: Iterable[ConsumerDefinition]
 ) -> list[str]:
-    """Return the paths of those `routes` that take messages for none of the `consumers`."""
+    """Return the paths of the `routes` that store messages but have no consumer."""
     taken: set[str] = set()
     for consumer in consumers:
-        if not consumer.routes:  # it takes all
+        if not consumer.routes:  # subscribes to all routes
             return []
         taken.update(consumer.routes)
     return [route.path for route in routes if route.methods and route.path not in taken]
 
 
 def sentence_of(paths: Sequence[str]) -> str:
-    """Return what people are told of unclaimed routes; nothing where there is none."""
+    """Return the warning for routes without a consumer, or "" if `paths` is empty."""
     return _untaken(paths).sentence if paths else ""
 
 
@@ -128,15 +131,15 @@ def _untaken(paths: Sequence[str]) -> LooseEnd:
 
 
 def first_of(names: Sequence[str]) -> str:
-    """Return the first few names, and how many more there are."""
+    """Format the first few names, followed by the number of remaining ones."""
     more = len(names) - NAMED_MOST
     return ", ".join(names[:NAMED_MOST]) + (f" and {more} more" if more > 0 else "")
 
 
 def left_behind(ledger: Questions, definition: ConsumerDefinition) -> int:
-    """Return how many messages a consumer that is new would begin behind, and no other one has had.
+    """Count the messages before a new consumer's start that no other consumer covers.
 
-    Those that left the log do not count. Costs some milliseconds at most.
+    Released messages are not counted. Takes at most a few milliseconds.
     """
     start, rest, count = ledger.start_of(definition.from_), ledger.mask_of(definition.routes), 0
     for other in sorted(ledger.consumers.values(), key=attrgetter("from_position")):

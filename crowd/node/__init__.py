@@ -1,1 +1,1 @@
-"""What stands around one process: its file read again, its waits, its reactor."""
+"""Per-process services of a node: reloading, alerts, response waits and reactor tuning."""

@@ -1,7 +1,4 @@
-"""Whether the nodes' files agree, and the cluster with them.
-
-Decides how that reads. Leaves to the ledger what holds when they don't.
-"""
+"""Reports of configuration drift between the nodes' files and the cluster's definitions."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def agreement(own: Configuration, ledger: Ledger) -> str:
-    """Return whether all members have the same routes and consumers as this node's file, in words."""
+    """Describe whether the other members and the cluster match this node's configuration."""
     for found in difference(own, ledger):
         return f"{found.why}. {found.do}"
     words = "the nodes' files agree"
@@ -35,7 +32,7 @@ def agreement(own: Configuration, ledger: Ledger) -> str:
 
 
 def difference(own: Configuration, ledger: Ledger) -> list[LooseEnd]:
-    """Return which members have other routes and consumers in their files than others, if so."""
+    """Return a warning that groups the members by configuration, or [] if all agree."""
     alike: dict[bytes, list[str]] = {}
     for name, file in sorted({**ledger.file_hashes, own.node.name: own.file_hash}.items()):
         alike.setdefault(file, []).append(name)
@@ -52,9 +49,10 @@ def difference(own: Configuration, ledger: Ledger) -> list[LooseEnd]:
 
 
 def overruled(own: Configuration, ledger: Ledger) -> str:
-    """Return which consumers of this node's file were changed or removed since the log had it, in words.
+    """Describe this node's consumers that were changed or removed since its file was applied.
 
-    An operator did that, or another node's file. This file does not undo it, as it is no other one.
+    An operator or another node's file made the change. Reloading an unchanged file does not undo
+    it. Returns "" if there are none.
     """
     if ledger.file_hashes.get(own.node.name) != own.file_hash:
         return ""

@@ -1,8 +1,8 @@
-"""What is wrong with a cluster, in the same words wherever it is said.
+"""Alert conditions and their texts, shared by the dashboard and `notify.url`.
 
-Decides what counts as wrong, how urgent it is, and what to do about it: for the dashboard, and for the URL that is
-notified. An alert has the name that it has for Prometheus (``cluster/monitoring/alerts.yml``), whose page is
-docs/operate.md. Leaves what is wrong with a delivery to `crowd.delivery.trouble`. Reads only.
+Each alert has an urgency and a remedy. The names match the Prometheus rules in
+``cluster/monitoring/alerts.yml`` and are documented in docs/operate.md. Consumer health comes from
+`crowd.delivery.trouble`. This module changes no state.
 """
 
 from __future__ import annotations
@@ -23,34 +23,36 @@ if TYPE_CHECKING:
     from crowd.raft.engine import Engine
 
 WAITS_LONG_S: Final = 900.0
-"""A message that waits longer is worth an alert, if its consumer is neither held nor paused."""
+"""Backlog age that raises an alert, unless the consumer is paused or its breaker is open."""
 
 LOW: Final = 2
-"""So many times the space that must stay free is little."""
+"""Disk space is low below this multiple of the required free space."""
 
 URGENT: Final = (
     "CrowdNoLeader", "CrowdProducersRefused", "CrowdConsumerHeld", "CrowdConsumerFull", "CrowdDiskLow",
 )  # fmt: skip
-"""What wakes somebody, the worst first."""
+"""Alerts that should page an operator, most severe first."""
 
 SOON: Final = (
     "CrowdNodeDown", "CrowdNodeNotReady", "CrowdDiskDamaged", "CrowdConsumerDuplicate", "CrowdMessagesWait",
     "CrowdDeadLetters", "CrowdConsumerOrphaned", "CrowdCertificateEnds", "CrowdKeysForgotten",
 )  # fmt: skip
-"""What can wait for the morning, the worst first."""
+"""Alerts that can wait for working hours, most severe first."""
 
 CONSUMER_WARNINGS: Final = {DUPLICATE: "CrowdConsumerDuplicate", ORPHANED: "CrowdConsumerOrphaned"}
 """The alert for each kind of `crowd.node.consumer_warnings`."""
 
 UNCLAIMED: Final = "CrowdMessagesUnclaimed"
-"""Whatever is wrong with files. Of no interest to Prometheus, as it is so from the first message on: who writes them looks
-at it."""
+"""Alert for all configuration problems. It has no Prometheus rule, because these problems are
+visible as soon as the file is loaded.
+"""
 
 
 class Alert(msgspec.Struct, frozen=True):
-    """One thing that is wrong: with the consumer or node ``who``, or, if that is "", with the cluster.
+    """One problem with the consumer or node ``who``, or with the cluster if ``who`` is "".
 
-    ``title`` says it in a few words, ``why`` in a sentence; ``do`` is what to do, and ``command`` what to type.
+    ``title`` is a short summary, ``why`` the cause, ``do`` the remedy, and ``command`` a command
+    line to run.
     """
 
     name: str
@@ -62,12 +64,12 @@ class Alert(msgspec.Struct, frozen=True):
 
     @property
     def is_urgent(self) -> bool:
-        """Whether producers are refused or nothing reaches a consumer, or soon will."""
+        """Whether producers are refused or a consumer receives nothing, now or soon."""
         return self.name in URGENT
 
 
 def worst_first(alerts: Iterable[Alert]) -> list[Alert]:
-    """Return alerts as they are to be read."""
+    """Return the alerts sorted by severity, most severe first."""
     return sorted(alerts, key=lambda alert: (*URGENT, UNCLAIMED, *SOON).index(alert.name))
 
 
@@ -75,14 +77,14 @@ def worst_first(alerts: Iterable[Alert]) -> list[Alert]:
 
 
 def own_refusal(engine: Engine) -> str:
-    """Return why this node alone refuses messages, "" if it does not."""
+    """Return the node-local reason for refusing messages, or "" if there is none."""
     if engine.raft.leader is None:
         return "it finds no leader, so it refuses every message"
     return "its disk is full, so it refuses every message" if engine.room.is_short else ""
 
 
 def common_refusal(engine: Engine) -> str:
-    """Return why every node refuses messages, on some routes or on all; "" if none does."""
+    """Return the cluster-wide reason for refusing messages on any route, or ""."""
     proposer = engine.proposer
     if engine.room.is_short:
         return ""
@@ -92,7 +94,7 @@ def common_refusal(engine: Engine) -> str:
 
 
 def without_leader(engine: Engine, why: str, do: str) -> Alert:
-    """Return that no node leads, as far as this one knows."""
+    """Return the alert for a node that knows of no leader."""
     membership = engine.membership
     away = [name for name in membership.names if not membership.is_present(name)]
     title = "Messages wait: the nodes are choosing a leader"
@@ -107,7 +109,10 @@ def without_leader(engine: Engine, why: str, do: str) -> Alert:
 
 
 def refused(engine: Engine, held: Mapping[str, str]) -> list[Alert]:
-    """Return that every node refuses messages, if so. `held` has what to do about each consumer that is held."""
+    """Return the alerts for messages refused cluster-wide because of a full backlog.
+
+    `held` maps each consumer whose circuit breaker is open to the remedy.
+    """
     words = common_refusal(engine)
     if not words:
         return []
@@ -136,7 +141,7 @@ def refused(engine: Engine, held: Mapping[str, str]) -> list[Alert]:
 
 
 def of_node(engine: Engine, parts: Mapping[str, tuple[bool, str]]) -> list[Alert]:
-    """Return what is wrong with this node alone; `parts` are those of its ``/readyz``."""
+    """Return this node's own alerts. `parts` are the results of its ``/readyz`` checks."""
     name, space, floor = engine.member.node, engine.room.space, engine.room.floor(engine.room.space)
     room = f"{_size(space.free_bytes)} are free, and {_size(floor)} have to be"
     make_room = f"Make room on the disk that {name} keeps its directory on"
@@ -174,7 +179,7 @@ def of_node(engine: Engine, parts: Mapping[str, tuple[bool, str]]) -> list[Alert
 
 
 def of_absent(name: str, address: str, since_s: float | None) -> Alert:
-    """Return what is wrong with a member that is not connected."""
+    """Return the alert for a disconnected member."""
     since = "" if since_s is None else f" It has been away for {_time(since_s)}."
     why = f"The other nodes go on while they are a majority; one more may be one too many.{since}"
     do = f"Start it again at {address}, the way it was started before; it fetches what it missed. If it runs, mend the network: the nodes' logs say why there is no link"
@@ -182,7 +187,7 @@ def of_absent(name: str, address: str, since_s: float | None) -> Alert:
 
 
 def of_outsider(name: str) -> Alert:
-    """Return what is wrong with a node that is no member, or none any more."""
+    """Return the alert for a node that was removed or has not been added yet."""
     title = f"Node {name} does not belong to the cluster"
     why = "It was removed, or not let in yet, and hears nothing of the others"
     do = "Stop it, or let it in with this command on a member"
@@ -202,7 +207,7 @@ _HELD: Final = {
 
 
 def of_consumer(told: DeliveryProgress, *, dead: int, oldest_s: float) -> list[Alert]:
-    """Return what is wrong with the delivery to a consumer, by the leader's word, and its `dead` letters."""
+    """Return a consumer's alerts, from the leader's report and the count of `dead` letters."""
     name, found = told.name, []
     show = f"crowd consumer show {name}"
     if "held" in told.troubles and not told.paused:
@@ -250,7 +255,7 @@ def _held(told: DeliveryProgress) -> str:
 
 
 def of_loose_ends(loose_ends: Iterable[LooseEnd]) -> list[Alert]:
-    """Return which routes and consumers do not fit together."""
+    """Convert route and consumer warnings to alerts."""
     return [
         Alert(
             CONSUMER_WARNINGS.get(each.kind, UNCLAIMED), each.consumer, each.title, each.why, each.do,
@@ -261,7 +266,7 @@ def of_loose_ends(loose_ends: Iterable[LooseEnd]) -> list[Alert]:
 
 
 def forgotten_keys(ledger: Any) -> list[Alert]:
-    """Return that idempotency keys were forgotten before their time, if they were."""
+    """Return an alert if idempotency keys were evicted early within the last window."""
     bounds, tally = ledger.key_bounds, ledger.key_tally
     if not tally.evicted or tally.evicted_us + bounds.window_us <= ledger.log_time_us:
         return []
@@ -271,11 +276,11 @@ def forgotten_keys(ledger: Any) -> list[Alert]:
     return [Alert("CrowdKeysForgotten", "", title, why, do)]
 
 
-# --- Figures --------------------------------------------------------------------------------------
+# --- Formatting -------------------------------------------------------------------------------
 
 
 def _time(seconds: float) -> str:
-    """Return a time as people say it, to one unit."""
+    """Format a duration, rounded to a single unit."""
     for unit, size in (("day", 86_400), ("hour", 3_600), ("minute", 60)):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}s"

@@ -1,11 +1,11 @@
-"""Says by itself how the node is: to people in the log, and to systemd.
+"""Reporting of the node's readiness to the log and to systemd.
 
-Decides when something is said. Leaves to the admin port how the node is, which answers whoever asks there.
+The checks are those of the admin port's ``/readyz``. A typical sequence:
 
-     1. the ports listen: systemd hears that the node is up, though it may still wait for its peers
-     2. the node takes requests for the first time: the log says where
-     3. no consumer takes a route's messages, say: the log says so, once
-     4. it refuses messages, as its disk is full or no majority is there: the log says so, and when that is over
+1. The ports open. systemd is told that the node is up, even if it is still waiting for peers.
+2. The node becomes ready for the first time and logs its addresses.
+3. Each configuration warning, such as a route without a consumer, is logged once.
+4. The node logs when it starts and stops refusing messages (full disk, no quorum).
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     from crowd.node.systemd import Systemd
 
 GREET_EVERY_S: Final = 0.25
-"""Between two looks whether the node is ready for the first time."""
+"""Polling interval until the node is ready for the first time."""
 
 Part = tuple[str, bool, str]
-"""Of a node: its name, whether it is well, and how it is in words."""
+"""Result of one readiness check: its name, whether it passed, and a description."""
 
 
 def status_of(parts: Iterable[Part]) -> str:
-    """Return in a line what ``/readyz`` says in many: what is not well, or else what is warned of."""
+    """Summarize ``/readyz`` in one line: the failed checks, or else any warnings."""
     parts = list(parts)
     if lacking := [f"{part}: {words}" for part, well, words in parts if not well]:
         return f"not ready: {'; '.join(lacking)}"
@@ -37,10 +37,10 @@ def status_of(parts: Iterable[Part]) -> str:
 
 
 class Announcements:
-    """Looks now and then how the node is. In the reactor, so that silence means that this one hangs.
+    """Polls readiness and pings the watchdog. Runs in the reactor, so a hang stops the pings.
 
-    `readiness` returns the parts of the node, `greet` tells people that it is ready, and `loose_ends`
-    returns which routes and consumers do not fit together.
+    `readiness` returns the check results, `loose_ends` returns the route and consumer warnings, and
+    `greet` is called once when the node first becomes ready.
     """
 
     _log = Logger()
@@ -65,16 +65,16 @@ class Announcements:
         self._next: Timer | None = None
 
     def start(self) -> None:
-        """Look from now on."""
+        """Start polling."""
         self._look()
 
     def listening(self, result: object) -> object:
-        """Note that the ports are open; return `result`."""
+        """Notify systemd that the ports are open, and pass `result` through."""
         self._systemd.tell(READY="1")
         return result
 
     def stop(self) -> None:
-        """Say that the node ends, and then nothing more."""
+        """Stop polling and notify systemd of the shutdown."""
         if self._next is not None:
             self._next.cancel()
             self._next = None
@@ -85,7 +85,7 @@ class Announcements:
         self._next = self._clock.callLater(
             every_s if self._greeted else min(GREET_EVERY_S, every_s), self._look
         )
-        # Before anything that may fail: the watchdog is for a reactor that does not turn.
+        # Ping before anything that can fail: the watchdog should only detect a hung reactor.
         self._systemd.tell(WATCHDOG="1")
         parts = list(self._readiness())
         status = status_of(parts)
@@ -103,7 +103,7 @@ class Announcements:
             self._warned = warnings
 
     def _mind_refusals(self, parts: Iterable[Part]) -> None:
-        """Say it when the reasons change for which producers are refused; their figures change all the time."""
+        """Log changes in the set of refusal reasons, ignoring their constantly changing text."""
         reasons = {
             part: words
             for part, well, words in parts

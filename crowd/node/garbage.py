@@ -1,4 +1,4 @@
-"""When the interpreter looks for cycles of objects, in every process that takes requests."""
+"""Garbage collector tuning for the processes that serve requests."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import gc
 from typing import Final
 
 THRESHOLDS: Final = (50_000, 20, 100)
-"""A request makes few cycles; the default thresholds would look for some 30 times a second."""
+"""Requests create few cycles, yet the default thresholds would collect about 30 times a second."""
 
 
 def settle() -> None:
-    """Keep what there is by now out of every later search. Once the process is built."""
+    """Exempt existing objects from collection and set the thresholds. Call after startup."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*THRESHOLDS)

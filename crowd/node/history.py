@@ -1,11 +1,10 @@
-"""What came and what was delivered in the last hours, for plots.
+"""In-memory time series of accepted and settled messages, for the dashboard's plots.
 
-Decides how often the ledger's counts are noted, and how many of them are kept. All nodes have the same counts, so
-any one can show them for the cluster, since it runs.
+The counters are replicated, so any node can show the whole cluster's history since it started.
 
-At first there is a sample each second. Whenever there are `SAMPLES_MAX`, every second one goes and the next ones are
-twice as far apart, until that is `EVERY_MOST_S`; from then on the oldest one goes. So a node that has just started
-has something to show, and one that has run for long the last six hours.
+Sampling starts at one per second. Whenever `SAMPLES_MAX` is exceeded, every second sample is
+dropped and the interval doubles. Once the interval is `EVERY_MOST_S`, the oldest sample is dropped
+instead. A new node thus has data to show at once, and a long-running one shows the last six hours.
 """
 
 from __future__ import annotations
@@ -21,19 +20,19 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId
 
 SAMPLES_MAX: Final = 720
-"""With `EVERY_MOST_S` between them over six hours. They take 12 KB, and as much for each consumer."""
+"""Maximum samples: over six hours at `EVERY_MOST_S`. They take 12 KB, plus 12 KB per consumer."""
 
 EVERY_MOST_S: Final = 32
 
 POINTS_MAX: Final = 120
-"""Points of a plot: more than that nobody sees on a few centimetres."""
+"""Maximum points per plot. More would not be visible at the dashboard's size."""
 
 RECENT_S: Final = 10.0
-"""Over this time the present rates are taken."""
+"""Window over which the current rates are computed."""
 
 
 class _Counts:
-    """One consumer's messages, accepted and settled, at each sample."""
+    """One consumer's cumulative accepted and settled counts at each sample."""
 
     __slots__ = ("own", "settled")
 
@@ -43,13 +42,13 @@ class _Counts:
 
 
 class History:
-    """Samples of the ledger's counts. In the reactor."""
+    """Periodic samples of the ledger's counters. Runs in the reactor thread."""
 
     def __init__(
         self, clock: Any, wall_us: Callable[[], int], ledger: Any,
         has_caught_up: Callable[[], bool] = lambda: True,
     ) -> None:  # fmt: skip
-        """Note nothing before `start`, nor before this node `has_caught_up`: what it reads anew came long ago."""
+        """Defer sampling until `has_caught_up`, so that old entries are not counted as new."""
         self._wall_us = wall_us
         self._ledger = ledger
         self._has_caught_up = has_caught_up
@@ -62,16 +61,16 @@ class History:
         self._looking.clock = clock
 
     def start(self) -> None:
-        """Note a sample now and then."""
+        """Start sampling."""
         self._looking.start(1.0)
 
     def stop(self) -> None:
-        """Note no more."""
+        """Stop sampling."""
         if self._looking.running:
             self._looking.stop()
 
     def look(self) -> None:
-        """Note a sample if it is time; to be called once a second."""
+        """Take a sample if one is due. Must be called once a second."""
         self._passed_s += 1
         too_soon = self._passed_s < self._every_s if self._at_us else not self._has_caught_up()
         if too_soon:
@@ -94,7 +93,7 @@ class History:
             self._thin()
 
     def _thin(self) -> None:
-        """Make room for more samples."""
+        """Halve the resolution or, at the longest interval, drop the oldest sample."""
         gone = slice(0, 1) if self._every_s >= EVERY_MOST_S else slice(1, None, 2)
         if self._every_s < EVERY_MOST_S:
             self._every_s *= 2
@@ -102,10 +101,10 @@ class History:
         for counts in self._consumers.values():
             del counts.own[gone], counts.settled[gone]
 
-    # --- Asking -------------------------------------------------------------------------------------
+    # --- Queries ----------------------------------------------------------------------------------
 
     def rates(self) -> tuple[float, dict[ConsumerId, tuple[float, float]]]:
-        """Return how many messages a second are accepted now, and for each consumer: accepted, and settled."""
+        """Return current messages per second: accepted, and (accepted, settled) per consumer."""
         now_us, ledger = self._wall_us(), self._ledger
         row = len(self._at_us) - 1
         while row > 0 and now_us - self._at_us[row] < RECENT_S * 1e6:
@@ -122,9 +121,10 @@ class History:
         return round((ledger.tip - self._accepted[row]) * per, 1), found
 
     def plots(self) -> dict[str, Any]:
-        """Return at most `POINTS_MAX` samples, ready for JSON, the last one among them.
+        """Return up to `POINTS_MAX` JSON-ready samples, always including the latest.
 
-        What follows from the counts is for who draws them: here this takes a millisecond for the most consumers.
+        The client derives rates from the raw counts, which keeps this at about 1 ms with the
+        maximum number of consumers.
         """
         step = -(-len(self._at_us) // POINTS_MAX) or 1
         rows = slice((len(self._at_us) - 1) % step, None, step)

@@ -1,10 +1,9 @@
-"""What a killed node leaves beside its data, so that it keeps nobody from starting.
+"""Handling of the stale PID file and UNIX sockets that a killed node leaves behind.
 
-The lock in the data directory decides whether a node runs: the system lets go of it when the
-process ends, however it does. A process's number decides nothing. In a container each process has
-the same one, and after a power cut it may be that of any other program. So ``twistd.pid`` is
-written for people and init scripts and never believed, and a UNIX socket is taken over if nobody
-answers there.
+Only the data directory's lock shows whether a node is running, because the kernel releases it
+however the process ends. A PID proves nothing: it repeats in containers and may belong to another
+program after a power failure. So ``twistd.pid`` is written for operators and init scripts but never
+trusted, and a UNIX socket is replaced if nothing is listening on it.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _UNIX: Final = re.compile(r"unix:(?:address=)?((?:[^:\\]|\\.)+)")
 
 
 class PidFile:
-    """The file with this process's number. One that cannot be written is a line in the log."""
+    """The node's PID file. Failure to write it is not fatal."""
 
     _log = Logger()
 
@@ -32,31 +31,31 @@ class PidFile:
         self._descriptor: int | None = None
 
     def open(self) -> None:
-        """Open the file as it is, with the rights that ``twistd --uid`` gives up afterwards."""
+        """Open the file without truncating it, before ``twistd --uid`` drops privileges."""
         try:
             self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         except OSError as error:
             self._log.info("{path} is not written: {why}", path=str(self._path), why=error.strerror)
 
     def write(self) -> None:
-        """Write the number: this process has its directory's lock."""
+        """Write the PID. Call this once the process holds the data directory's lock."""
         if self._descriptor is None:
             return
-        with suppress(OSError):  # a full disk: the node starts all the same
+        with suppress(OSError):  # a full disk must not prevent startup
             os.ftruncate(self._descriptor, 0)
             os.write(self._descriptor, b"%d" % os.getpid())
         os.close(self._descriptor)
         self._descriptor = None
 
     def remove(self) -> None:
-        """Remove the file, unless another node wrote its number there since."""
+        """Remove the file, unless another node has since written its own PID to it."""
         with suppress(OSError):
             if self._path.read_text("ascii", "replace") == str(os.getpid()):
                 self._path.unlink()
 
 
 def free_socket(endpoint: str) -> None:
-    """Remove the UNIX socket of Twisted's `endpoint`, and its lock, if nobody listens there."""
+    """Remove the UNIX socket and lock file of a Twisted `endpoint` if nothing listens on it."""
     match = _UNIX.match(endpoint)
     if match is None:
         return
@@ -65,7 +64,7 @@ def free_socket(endpoint: str) -> None:
         if not stat.S_ISSOCK(path.stat().st_mode):
             return
         with socket.socket(socket.AF_UNIX) as probe:
-            probe.setblocking(False)  # where too many wait, somebody listens
+            probe.setblocking(False)  # a full accept queue also means that there is a listener
             probe.connect(str(path))
     except ConnectionRefusedError:
         path.unlink(missing_ok=True)

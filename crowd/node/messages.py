@@ -1,4 +1,4 @@
-"""The engine as producers' handlers ask for it: what takes their messages, and where each one stands."""
+"""Adapters from the Raft engine to the interfaces that the producer API uses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class EngineMessageLog:
-    """The engine as `crowd.producers.api.MessageLog` asks for it."""
+    """Implementation of `crowd.producers.api.MessageLog` on the local engine."""
 
     def __init__(self, engine: Engine) -> None:
         self._ledger = engine.ledger
@@ -26,28 +26,28 @@ class EngineMessageLog:
 
     @property
     def ids(self) -> MessageIds:
-        """How messages are called."""
+        """Mapping between positions and message ids."""
         return self._ledger.ids
 
     @property
     def keys_have_owners(self) -> bool:
-        """Whether the log tells producers' idempotency keys apart."""
+        """Whether the log format scopes idempotency keys by producer."""
         return self._ledger.format >= OWNERS_SINCE
 
 
 class EngineStandings:
-    """The engine's ledger as `crowd.producers.messages.Standings` asks for it."""
+    """Implementation of `crowd.producers.messages.Standings` on the local ledger."""
 
     def __init__(self, engine: Engine) -> None:
         self._ledger = engine.ledger
 
     @property
     def ids(self) -> MessageIds:
-        """How messages are called."""
+        """Mapping between positions and message ids."""
         return self._ledger.ids
 
     def find(self, position: Position) -> Deferred[standings.Standing | Absence]:
-        """Fire, at once, with where a message stands."""
+        """Return an already fired Deferred with a message's status, or why it has none."""
         if not 0 < position <= self._ledger.tip:
             return succeed(Absence.UNKNOWN)
         try:

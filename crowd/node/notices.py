@@ -1,14 +1,12 @@
-"""Tells one URL when a consumer is held or producers are refused, and when that is over.
+"""Webhook notifications to `notify.url` about open circuit breakers and refused producers.
 
-Decides what is told, by whom and how often it is tried. Leaves how a request goes out, where it may go and
-which secrets it has to the courier, for which the URL is a consumer; and what is wrong to ``alerts``.
+One notification is sent when a condition begins and one when it ends. They use the same sender as a
+consumer, including its egress filter and credentials. The leader reports cluster-wide conditions.
+Each node reports its own: a full disk, or no known leader. For example:
 
-What the whole cluster knows its leader tells; what only one node suffers from, that one: its disk is full, or
-it finds no leader.
-
-     1. node a leads. The consumer `api` is held, and still is `AFTER_S` later: "began"
-     2. a dies, and b leads. Of a consumer that was held the log knows that, so b tells it again
-     3. something is delivered to `api`: b tells that it is over
+1. Node a leads. The breaker of consumer `api` stays open for `AFTER_S`, so a sends "began".
+2. Node a dies and b takes over. The log records the open breaker, so b sends "began" again.
+3. A delivery to `api` succeeds, and b sends "over".
 """
 
 from __future__ import annotations
@@ -41,28 +39,28 @@ if TYPE_CHECKING:
 LOOK_S: Final = 1.0
 
 AFTER_S: Final = 10.0
-"""What ends earlier is nobody's news: a consumer that was started anew, or an election."""
+"""Shorter conditions, such as a consumer restart or an election, are not reported."""
 
 RETRY_MOST_S: Final = 60.0
 GIVE_UP_S: Final = 3600.0
-"""A notice that is older says nothing of now."""
+"""Age at which an undelivered notification is dropped as stale."""
 
 WAITING_MAX: Final = 64
-"""Notices that wait for the URL, some 30 KB. When there are more the oldest goes."""
+"""Maximum queued notifications (about 30 KB). Beyond that the oldest is dropped."""
 
 HELD: Final = "consumer_held"
 REFUSED: Final = "producers_refused"
 
 
 class Trouble(NamedTuple):
-    """What is wrong, and with which consumer or node; "" for the cluster."""
+    """A condition and the consumer or node that it affects; ``who`` is "" for the cluster."""
 
     what: str
     who: str
 
 
 class ToldTroubles:
-    """Which troubles were told. Pure; times are in seconds of any clock."""
+    """Debounces conditions and tracks the reported ones. Pure; times are seconds on any clock."""
 
     def __init__(self) -> None:
         self._since_s: dict[Trouble, float] = {}
@@ -70,7 +68,7 @@ class ToldTroubles:
         self._before: set[Trouble] = set()
 
     def begin(self, before: Collection[Trouble]) -> None:
-        """Begin anew, after another node that may have told of those."""
+        """Reset after a leader change. The old leader may have reported those in `before`."""
         self._since_s.clear()
         self._told.clear()
         self._before = set(before)
@@ -78,9 +76,9 @@ class ToldTroubles:
     def look(
         self, now_s: float, there: Collection[Trouble], is_over: Callable[[Trouble], bool]
     ) -> list[tuple[Trouble, bool]]:
-        """Return what is to be told now, and whether it began, which troubles `there` are.
+        """Return the (condition, began) transitions to report, given the active ones `there`.
 
-        One that is not there is over once `is_over` says so.
+        An inactive condition is reported as ended only once `is_over` confirms it.
         """
         for gone in self._since_s.keys() - set(there):
             del self._since_s[gone]
@@ -105,7 +103,7 @@ class _Notice(NamedTuple):
 
 
 class Notices:
-    """Looks once a second, and posts what is new, one notice after the other. In the reactor."""
+    """Polls conditions every second and posts changes one at a time, in the reactor thread."""
 
     _log = Logger()
 
@@ -113,7 +111,7 @@ class Notices:
         self, clock: Any, wall_us: Callable[[], int], engine: Engine, dispatcher: Dispatcher,
         courier: Courier,
     ) -> None:  # fmt: skip
-        """Begin with `start`; `courier` goes to the URL."""
+        """`courier` is the sender for `notify.url`. Polling begins with `start`."""
         self._clock = clock
         self._wall_us = wall_us
         self._engine = engine
@@ -130,14 +128,14 @@ class Notices:
         engine.leading_hooks.append(self._leading)
 
     def start(self) -> None:
-        """Look from now on."""
+        """Start polling."""
         self._looking.start(LOOK_S, now=False).addErrback(self._failed)
 
     def _failed(self, failure: Failure) -> None:
         self._log.failure("looking for troubles failed, so notify.url may hear of none", failure)
 
     def stop(self) -> None:
-        """End; what waits for the URL is told by who leads next, if it is still so."""
+        """Stop and drop queued notifications. The next leader reports conditions that persist."""
         if self._looking.running:
             self._looking.stop()
         self._waiting.clear()
@@ -146,13 +144,13 @@ class Notices:
             self._again = None
         self._courier.abort()
 
-    def _leading(self, leads: bool) -> None:  # noqa: FBT001  the shape of the engine's hook
-        """Take over from the leader before: at once, as this one soon tells the log what it finds itself."""
+    def _leading(self, leads: bool) -> None:  # noqa: FBT001  signature of the engine's hook
+        """Read the previous leader's conditions now, before this leader overwrites them."""
         self._leads = leads
         if leads:
             self._of_cluster.begin(self._held_before() | self._cluster_refuses().keys())
 
-    # --- What there is ------------------------------------------------------------------------------
+    # --- Conditions -------------------------------------------------------------------------------
 
     def _look(self) -> None:
         now_s = self._clock.seconds()
@@ -163,12 +161,12 @@ class Notices:
             self._tell(self._of_cluster.look(now_s, there, self._is_over), there)
 
     def _node_refuses(self) -> dict[Trouble, str]:
-        """Return why this node alone refuses messages, if it does."""
+        """Return the node-local refusal condition and its reason, if there is one."""
         words = own_refusal(self._engine)
         return {Trouble(REFUSED, self._engine.member.node): words} if words else {}
 
     def _cluster_refuses(self) -> dict[Trouble, str]:
-        """Return why every node refuses messages, on some routes or on all."""
+        """Return the cluster-wide refusal condition and its reason, if there is one."""
         words = common_refusal(self._engine)
         return {Trouble(REFUSED, ""): words} if words else {}
 
@@ -180,7 +178,7 @@ class Notices:
         }
 
     def _held_before(self) -> set[Trouble]:
-        """Return which consumers the leader before this one held, as far as the log knows."""
+        """Return the open circuit breakers that the previous leader recorded in the log."""
         ledger = self._engine.ledger
         return {
             Trouble(HELD, consumer.definition.name)
@@ -191,7 +189,7 @@ class Notices:
         }
 
     def _is_over(self, trouble: Trouble) -> bool:
-        """Return whether a trouble that is not there is over: this leader may not have seen it yet."""
+        """Return whether an inactive condition has ended: a new leader may not see it yet."""
         if trouble.what == REFUSED:
             return True
         ledger = self._engine.ledger
@@ -200,7 +198,7 @@ class Notices:
                 return bool(lane.counts.delivered) or not ledger.backlog(lane.consumer)
         return True
 
-    # --- Telling ------------------------------------------------------------------------------------
+    # --- Sending ----------------------------------------------------------------------------------
 
     def _tell(self, news: list[tuple[Trouble, bool]], words: Mapping[Trouble, str]) -> None:
         member, now_us = self._engine.member, self._wall_us()
@@ -227,7 +225,7 @@ class Notices:
             self._try()
 
     def _try(self) -> None:
-        """Post the oldest notice."""
+        """Post the oldest queued notification."""
         self._again, self._is_busy = None, True
         notice = self._waiting[0]
         self._attempts += 1
@@ -258,7 +256,7 @@ class Notices:
 
     def _done(self, notice: _Notice) -> None:
         self._attempts = 0
-        if self._waiting and self._waiting[0] is notice:  # else it had to make room
+        if self._waiting and self._waiting[0] is notice:  # unless the full queue dropped it
             self._waiting.popleft()
 
 

@@ -1,7 +1,6 @@
-"""The files that prove a node to its peers: read at the start, and again when the operator asks.
+"""Loading of the peer TLS certificate, key and CA, at startup and on reload.
 
-Decides which files are read, and that those that are of no use change nothing then. Leaves to
-``crowd/raft/tls`` what they must hold.
+``crowd.raft.tls`` validates the contents. A reload with invalid files changes nothing.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ if TYPE_CHECKING:
 
 
 class PeerFiles:
-    """What node `name` of a `cluster` has in its files, and the `security` that is made of it.
+    """The TLS files of node `name` in `cluster`, and the `security` built from them.
 
-    Raises ConfigurationError with every problem of the files. `wall` is the time in UTC.
+    Raises ConfigurationError listing every problem with the files. `wall` returns the UTC time.
     """
 
     _log = Logger()
@@ -37,7 +36,7 @@ class PeerFiles:
         self.security = MutualTLS(clock, cluster=cluster.name, name=name, **self._read())
 
     def again(self) -> None:
-        """Read the files again. A problem is logged, and the node goes on with what it has."""
+        """Reload the files. On failure, log the problems and keep the current certificate."""
         try:
             self.security.renew(self._wall(), **self._read())
         except ConfigurationError as error:

@@ -1,10 +1,10 @@
-"""What is ready is called directly, in every process that takes requests.
+"""Patch that removes the logging context from the event dispatch of Twisted's epoll reactor.
 
-Twisted's reactor puts a context around each call of a reader or a writer, for the sake of log lines
-that do not say whose they are. crowd's say so, and what the context costs, two frames and a dictionary,
-is a twentieth of a request's processor time (decision 20).
+Twisted wraps each reader and writer call in a context that labels log lines. crowd's log lines name
+their own source, and the context's two frames and dictionary cost 5% of a request's CPU time
+(decision 20).
 
-A reactor's private names are used for it: of one that lacks them, or is another, nothing is changed.
+The patch uses private attributes. Any other reactor, or one without them, is left unchanged.
 """
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ _USED: Final = ("_poller", "_selectables", "_doReadOrWrite")
 _log = Logger()
 
 SWITCH_INTERVAL_S: Final = 0.0005
-"""How long one thread may keep the interpreter from another. The journal's writer has a disk to keep
-busy, and the reactor producers, while routes are made; Python's default of 5 ms is longer than an
-acknowledgement should take."""
+"""Maximum time for which one thread keeps the GIL from another. The journal's writer and the
+reactor must stay responsive while a reload builds routes, and Python's default of 5 ms is longer
+than an acknowledgement should take.
+"""
 
 
 def call_directly(reactor: Any) -> bool:
-    """Have `reactor` do without the context; return whether it does."""
+    """Patch `reactor` to dispatch without the logging context; return whether it was patched."""
     try:
-        from twisted.internet import epollreactor  # noqa: PLC0415  not all systems have it
+        from twisted.internet import epollreactor  # noqa: PLC0415  Linux only
     except ImportError:
         return False
     known: Any = epollreactor.EPollReactor
@@ -47,16 +48,16 @@ def _iteration(
     selectables: dict[int, Any],
     call: Callable[[Any, int, int], None],
 ) -> Callable[[float | None], None]:
-    """Return what waits, for so many seconds, and calls what is ready then."""
+    """Return a `doIteration` that polls for up to `timeout` seconds and dispatches events."""
 
     def iteration(timeout: float | None) -> None:
         for descriptor, event in poll(-1 if timeout is None else timeout, len(selectables)):
             selectable = selectables.get(descriptor)
             if selectable is None:
-                continue  # one that was called before it has taken it out
+                continue  # an earlier handler in this iteration removed it
             try:
                 call(selectable, descriptor, event)
-            except Exception:  # noqa: BLE001  logged, as Twisted does: it ends nobody else's turn
+            except Exception:  # noqa: BLE001  as in Twisted: log, and run the other handlers
                 _log.failure("what was ready failed")
 
     return iteration

@@ -1,7 +1,7 @@
-"""SIGHUP: a node reads its file again.
+"""Configuration reload on SIGHUP.
 
-Decides what of a changed file can be used while the node runs, and says what cannot. Leaves
-how it is used to who runs the node. A file with a problem changes nothing.
+Changes that are possible at run time are applied, and those that need a restart are logged. An
+invalid file changes nothing.
 """
 
 from __future__ import annotations
@@ -23,17 +23,18 @@ if TYPE_CHECKING:
     from crowd.config.file import Configuration
 
 PARTS: Final = ("node", "cluster", "limits", "notify")
-"""What a node is built of: it takes a start to change it."""
+"""Configuration sections whose changes need a restart."""
 
 
 class Reload:
-    """Reads a file again when the process is told to. In the reactor's thread.
+    """Reloads the configuration file on SIGHUP. Runs in the reactor thread.
 
-    `path` is absolute, as a daemon changes its directory. `use` is called with a new
-    configuration whose `PARTS` are those that the node began with; it may raise
-    ConfigurationError, and has changed nothing then. `files` has files read again that the configuration
-    names, whether or not it changed. `away` calls what takes long in another thread, as a file with a thousand
-    routes does. `overruled` says what the cluster has otherwise than the file that it knows.
+    - `path` must be absolute, because a daemon changes its working directory.
+    - `use` applies a new configuration, in which `PARTS` keep their startup values. It may raise
+      ConfigurationError, and must then have changed nothing.
+    - `files` reloads the files that the configuration refers to, whether or not it changed.
+    - `away` runs slow work, such as parsing a thousand routes, in another thread.
+    - `overruled` describes how the cluster's definitions differ from the already applied file.
     """
 
     _log = Logger()
@@ -58,25 +59,25 @@ class Reload:
         self._files = files
         self._asked = False
         self.problems = 0
-        """How many the file had when it was read last; the log has named them."""
+        """Number of problems found, and logged, by the last reload."""
 
     def start(self) -> None:
-        """Listen to SIGHUP, before the reactor runs too. To be called in the main thread."""
+        """Install the SIGHUP handler. Call from the main thread; the reactor need not be running."""
         signal.signal(signal.SIGHUP, self._hangup)
 
     def stop(self) -> None:
-        """Listen no more. The signal would end the process while it still answers what it has."""
+        """Ignore SIGHUP, whose default action would kill the process while it drains."""
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
     def _hangup(self, *_: object) -> None:
-        # Between any two steps of the reactor: nothing may be done here but to ask it for a
-        # turn, as Twisted's own handlers do. Many signals make one turn.
+        # A signal can interrupt the reactor anywhere, so only schedule a call, as Twisted's own
+        # handlers do. Repeated signals are coalesced.
         if not self._asked:
             self._asked = True
             self._reactor.callFromThread(self.look)
 
     def look(self) -> Deferred[None]:
-        """Read the file again, and use what can be used of it; one time after the other."""
+        """Reload the file and apply the changes that need no restart. Reloads are serialized."""
         self._asked = False
         return self._looking.run(lambda: Deferred.fromCoroutine(self._look()))
 
@@ -86,7 +87,7 @@ class Reload:
         try:
             read = await self._away(load_file, self._path)
             used = msgspec.structs.replace(read, **{part: getattr(old, part) for part in PARTS})
-            # Secrets stand in files of their own, which may have changed alone.
+            # Secrets are in separate files, which can change while the configuration does not.
             signed = any(policy.signature is not None for policy in read.policies)
             if read.file_hash != old.file_hash or signed:
                 await self._use(used)
@@ -116,7 +117,7 @@ class Reload:
 
 
 def fixed(old: Configuration, new: Configuration) -> Iterator[str]:
-    """Yield each key that differs and that takes a restart."""
+    """Yield each changed key that needs a restart."""
     for part in PARTS:
         before, after = getattr(old, part), getattr(new, part)
         if before is None or after is None:
@@ -129,7 +130,7 @@ def fixed(old: Configuration, new: Configuration) -> Iterator[str]:
 
 
 def opened(old: Configuration, new: Configuration) -> Iterator[str]:
-    """Yield the paths of routes that asked who posts, and do not now: a careless edit can do that."""
+    """Yield the paths of routes that no longer require authentication, perhaps by mistake."""
     asks = {each.path for each in new.policies if each.asks_who}
     yield from (each.path for each in old.policies if each.asks_who and each.path not in asks)
 
@@ -141,11 +142,11 @@ _KEYS: Final = {
     "retention_us": "retention",
     "acknowledge_within_s": "acknowledge_within",
 }
-"""Fields that are called otherwise than their keys."""
+"""Configuration keys of the fields whose names differ from their keys."""
 
 
 def changes(old: Configuration, new: Configuration) -> Iterator[str]:
-    """Yield what becomes of routes, their policies, consumers and bounds, in words."""
+    """Yield a description of each change to routes, policies, consumers and limits."""
     asked, asks = ({each.path: each for each in one.policies} for one in (old, new))
     had, has = (
         {each.path: each for each in (*one.routes, *one.pass_through)} for one in (old, new)

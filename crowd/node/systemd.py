@@ -1,7 +1,8 @@
-"""What systemd is told of this process: that it is up, that it lives, how it is, and that it ends.
+"""systemd notifications: readiness, watchdog pings, status and shutdown.
 
-The protocol is that of sd_notify(3): datagrams of lines ``NAME=value`` to a UNIX socket that the
-environment names. Without one nothing is said. Leaves when something is said to ``announcements``.
+Implements sd_notify(3): datagrams of ``NAME=value`` lines, sent to the UNIX socket in
+``NOTIFY_SOCKET``. Without that variable nothing is sent. ``crowd.node.announcements`` decides when
+to notify.
 """
 
 from __future__ import annotations
@@ -15,27 +16,27 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 ALIVE_EVERY_S: Final = 5.0
-"""How often systemd hears of a node at least; a watchdog that bites earlier has it say so twice in its time."""
+"""Maximum interval between watchdog pings. Half the watchdog timeout is used if that is less."""
 
 
 class Systemd:
-    """The process's supervisor, if that is systemd."""
+    """Client of systemd's notification socket, if there is one."""
 
     _log = Logger()
 
     def __init__(self, environment: Mapping[str, str], pid: int) -> None:
-        """Read whom to tell, and how often, from the `environment` of process `pid`."""
+        """Read the socket address and watchdog timeout from the `environment` of process `pid`."""
         self.address = environment.get("NOTIFY_SOCKET", "")
-        if self.address.startswith("@"):  # it stands for the zero byte of a name without a file
+        if self.address.startswith("@"):  # abstract socket: "@" stands for a NUL byte
             self.address = "\0" + self.address[1:]
         self.alive_every_s = ALIVE_EVERY_S
         watchdog_us = environment.get("WATCHDOG_USEC", "")
-        # A process that ours started inherits the environment, and is not the one that is watched.
+        # Child processes inherit the environment, but only WATCHDOG_PID is watched.
         if watchdog_us.isdecimal() and environment.get("WATCHDOG_PID", str(pid)) == str(pid):
             self.alive_every_s = min(ALIVE_EVERY_S, int(watchdog_us) / 2e6)
 
     def tell(self, **values: str) -> None:
-        """Say each of `values` under its name. Never waits, and never fails: the node goes on without."""
+        """Send `values` as ``NAME=value`` lines. Never blocks; send errors are only logged."""
         if not self.address:
             return
         lines = "\n".join(f"{name}={' '.join(value.split())}" for name, value in values.items())

@@ -1,13 +1,13 @@
-"""Waits for consumers' answers: what a producer that waits is told, on whichever node it asked.
+"""Waiting for a consumer's response on behalf of a producer, on any node.
 
-Decides how many wait, who is asked, and when a wait is over. Leaves to ``crowd/delivery/awaited``
-what the leader keeps and whom it tells, and to ``crowd/producers/waiting`` what a producer hears.
+Only the leader delivers messages, so a node registers each wait with the leader, either locally or
+over the peer connection (`crowd.raft.wire.Await`). The leader's side is ``crowd.delivery.awaited``,
+and ``crowd.producers.waiting`` builds the HTTP response. A wait does not affect its message, which
+is already accepted.
 
-Messages are delivered by the leader. So a node asks it: itself, or over the peers' link
-(`crowd.raft.wire.Await`). A wait changes nothing about its message, which is accepted by then.
-
-A wait continues across a leader change. The old leader may have logged a rejection, and the client must
-not get 200 for that write. If the outcome is known but the response is lost, the client gets 502.
+A wait continues across a leader change. The old leader may have logged a rejection, and the client
+must not get 200 for that write. If the outcome is known but the response is lost, the client gets
+502.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ if TYPE_CHECKING:
     from crowd.model.message import RouteId
 
 WAITS_MAX: Final = 1_024
-"""Producers of one node that wait at once. Each holds a connection, and no body: 1 KiB or so."""
+"""Maximum concurrent waits per node. Each holds a connection but no body: about 1 KiB."""
 
 DRAIN_S: Final = 2.0
 """How long a stopping node still waits for responses: less than it gives its requests in flight."""
 
 _Asked = tuple[Position, ConsumerId]
-"""What is waited for: who repeats a key may wait for another consumer than the first one did."""
+"""Key of a wait. A retry with the same idempotency key may wait for a different consumer."""
 
 _HERE: Final = ""
-"""This node, among those that ask: a peer's name is none."""
+"""Requester name of the local node. No peer has an empty name."""
 
 
 class WaitsEngine(Protocol):
-    """What is used of the engine."""
+    """The part of the Raft engine that waits depend on."""
 
     formats: Any
     ledger: Any
@@ -65,9 +65,10 @@ class WaitsEngine(Protocol):
 
 
 class WaitTally(msgspec.Struct):
-    """How waits ended: ``late`` for want of time, ``unknown`` as nobody could tell.
+    """Counters of wait outcomes.
 
-    Of those that are ``gone`` the producer was, before the end.
+    ``late`` waits timed out, ``unknown`` ones had no determinable outcome, and ``gone`` ones ended
+    because the producer disconnected.
     """
 
     delivered: int = 0
@@ -80,9 +81,9 @@ class WaitTally(msgspec.Struct):
 
 
 class EngineWaits:
-    """The engine and the dispatcher as `crowd.producers.waiting.Waits` asks for them. In the reactor.
+    """Implementation of `crowd.producers.waiting.Waits` on the local engine. Reactor thread only.
 
-    `first` are the names of consumers in the order of the configuration; others come behind.
+    `first` lists consumer names in configuration order. They take precedence over other consumers.
     """
 
     def __init__(self, clock: Clock, engine: WaitsEngine, awaited: Awaited) -> None:
@@ -92,7 +93,7 @@ class EngineWaits:
         self._engine = engine
         self._awaited = awaited
         self._waiting: dict[_Asked, dict[Deferred[Ending | None], tuple[Timer, float]]] = {}
-        self._asked_again: set[_Asked] = set()  # of another leader than at first
+        self._asked_again: set[_Asked] = set()  # waits re-sent after a leader change
         self._sender, self._receiver = ResponseSender(clock, engine.send), ResponseReceiver()
         self._count = 0
         self._turning = False
@@ -102,11 +103,11 @@ class EngineWaits:
 
     @property
     def in_flight(self) -> int:
-        """How many wait now."""
+        """Number of active waits."""
         return self._count
 
     def consumer_of(self, route: RouteId) -> ConsumerId | None:
-        """Return the first consumer that takes a route's messages now, or None if none does."""
+        """Return the first consumer that is subscribed to `route`, or None."""
         ledger = self._engine.ledger
         named = (ledger.consumer_id(name) for name in self.first)
         for consumer in (*named, *ledger.consumers):
@@ -118,7 +119,7 @@ class EngineWaits:
     def wait(
         self, position: Position, consumer: ConsumerId, within_s: float
     ) -> Deferred[Ending | None]:
-        """Fire with how the message ended for `consumer`; None if that is not known in time."""
+        """Fire with the message's outcome for `consumer`, or None if it is not known in time."""
         leader = self._engine.raft.leader
         if self._closed or self._count >= WAITS_MAX or leader is None:
             self.tally.unknown += 1
@@ -144,7 +145,7 @@ class EngineWaits:
     def leave(
         self, position: Position, consumer: ConsumerId, ended: Deferred[Ending | None]
     ) -> None:
-        """End a wait whose producer is gone: `ended`, of `wait`, does not fire (any more)."""
+        """Cancel the wait `ended` because its producer disconnected. It will not fire."""
         asked = (position, consumer)
         wait = self._waiting.get(asked, {}).pop(ended, None)
         if wait is None:
@@ -168,13 +169,13 @@ class EngineWaits:
             self._engine.send(leader, Await(position, consumer, 0))
 
     def drain(self) -> None:
-        """Take no more waits, and end the present ones within `DRAIN_S`: this node is stopping."""
+        """Refuse new waits and end the active ones within `DRAIN_S`, for a graceful shutdown."""
         self._closed = True
         if self._waiting:
             self._clock.callLater(DRAIN_S, self._end_all)
 
     def close(self) -> None:
-        """End all waits, and take no more: this node stops."""
+        """Refuse new waits and end the active ones immediately."""
         self._closed = True
         self._end_all()
 
@@ -182,16 +183,16 @@ class EngineWaits:
         self, position: Position, consumer: ConsumerId, within_s: float, who: str,
         tell: Callable[[Ending], None],
     ) -> None:  # fmt: skip
-        """Ask on this node, which leads.
+        """Register a wait on this node, which is the leader.
 
-        Its ledger may not have the message yet: a follower can apply an entry before it does.
+        The ledger may not have the message yet: a follower can apply an entry before the leader.
         """
         ledger, now_s = self._engine.ledger, self._clock.seconds()
         is_there = consumer in ledger.consumers
         end: State | None = ledger.ended_as(consumer, position) if is_there else "unknown"
         self._awaited.ask(consumer, position, who, tell, now_s, now_s + within_s, end)
 
-    # --- What peers say -----------------------------------------------------------------------------
+    # --- Peer messages ----------------------------------------------------------------------------
 
     def _said(self, name: str, message: Await | AwaitEnded) -> None:
         position, consumer = Position(message.position), ConsumerId(message.consumer)
@@ -232,10 +233,10 @@ class EngineWaits:
         told = (ending.state, ending.status, ending.headers, ending.body)
         self._engine.send(name, AwaitEnded(position, consumer, *told))
 
-    # --- Ends ---------------------------------------------------------------------------------------
+    # --- Completion -------------------------------------------------------------------------------
 
     def _ended(self, asked: _Asked, ending: Ending) -> None:
-        """Tell all that wait for a message. What comes late, or unasked, is for nobody."""
+        """Complete all waits for a message. A late or unsolicited outcome is ignored."""
         if asked in self._asked_again and ending.state == "delivered" and not ending.status:
             ending = self._lost_response(asked, ending.state) or ending
         self._asked_again.discard(asked)
@@ -268,7 +269,7 @@ class EngineWaits:
         return unavailable(state, LOST) if is_returned else None
 
     def _leader_changed(self) -> None:
-        """Ask the new leader, in a turn of its own: clients that are answered may post again."""
+        """Re-send the waits in a later reactor turn, since completed clients may post again."""
         if self._waiting and not self._turning:
             self._turning = True
             self._clock.callLater(0, self._ask_again)

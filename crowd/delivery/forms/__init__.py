@@ -1,4 +1,4 @@
-"""What a consumer gets in place of the original request (docs/reference/forms.md). Pure.
+"""Delivery formats: pure transformations of the original request (docs/reference/forms.md).
 
-`form` puts a definition's choices together; the other modules are one choice each.
+``crowd.delivery.forms.form`` combines them according to a consumer's definition.
 """

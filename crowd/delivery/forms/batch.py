@@ -1,8 +1,6 @@
-"""Many messages in one request.
+"""Encoding of several messages as one HTTP request, and splitting of its response.
 
-Decides the bodies of batches and their heads, and what an answer means for each message.
-Pure. Leaves to ``crowd/delivery/planning/gathering`` which messages go together, and to ``bulk`` and ``event`` how
-one looks in their formats.
+``crowd.delivery.planning.gathering`` chooses the messages of a batch.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ MEDIA_TYPES: Final = {
 
 
 def batch_body(form: str, items: Items) -> bytes:
-    """Return the body of a batch of at least one message, in the order of `items`."""
+    """Return the body for a non-empty batch, in the order of `items`."""
     if form == "bulk":
         return b"".join([bulk.lines(message, naming) for message, naming in items])
     if form == "cloudevents":
@@ -44,12 +42,12 @@ def batch_body(form: str, items: Items) -> bytes:
     if form == "json":
         return b"[%b]" % b",\n".join(values)
     assert form == "ndjson", form
-    values.append(b"")  # the last line has an end too
+    values.append(b"")  # terminates the last line
     return b"\n".join(values)
 
 
 def batch_target(form: str, destination: HTTPAddress) -> bytes:
-    """Return where batches go: the path of the consumer's address, and its ``path`` if any."""
+    """Return the request target for batches: the URL's path plus the ``path`` option, if set."""
     if destination.path is not None:
         return destination.prefix + destination.path
     if form == "bulk" and not destination.prefix.endswith(bulk.PATH):
@@ -58,7 +56,7 @@ def batch_target(form: str, destination: HTTPAddress) -> bytes:
 
 
 def batch_id(items: Items) -> bytes:
-    """Return a name for a batch: the same messages in the same order have the same one."""
+    """Return a batch id that depends only on the message ids and their order."""
     ids = "\n".join([naming.id for _, naming in items])
     return b"batch-" + hashlib.sha256(ids.encode("ascii")).hexdigest()[:32].encode("ascii")
 
@@ -67,10 +65,11 @@ def batch_head(
     batch: BatchBounds, destination: HTTPAddress, items: Items, length: int,
     extra: Sequence[tuple[bytes, bytes]],
 ) -> bytes:  # fmt: skip
-    """Return the head of a batch's request, with its empty line.
+    """Return a batch's request line and headers, including the final empty line.
 
-    `length` is the body's, in bytes as sent; `extra` are headers that what was done to the
-    body asks for. Letters that an operator replays go alone, and say so. The positions are the lowest and the highest one, whatever their order.
+    `length` is the size of the body as sent, and `extra` are additional headers, such as those for
+    encoding and signing. Replayed letters are batched separately and marked ``Crowd-Replay``. The
+    position headers give the lowest and highest position, whatever the order of `items`.
     """
     positions = [naming.position for _, naming in items]
     replay = [b"Crowd-Replay: 1"] if all(naming.replay for _, naming in items) else []
@@ -91,10 +90,9 @@ def batch_head(
 
 
 def answers(batch: BatchBounds, items: Items, answer: Answer, body: bytes) -> list[Answer]:
-    """Return each message's own answer, in the order of `items`.
+    """Return one result per message, in the order of `items`.
 
-    Only a bulk answer tells them apart. Otherwise, and where a bulk request as a whole was
-    not answered 2xx, all messages have the answer of the request.
+    Only a 2xx bulk response has per-message results. Otherwise all get the request's result.
     """
     delivered = outcome_of(answer) is Outcome.DELIVERED
     if batch.form == "bulk" and isinstance(answer, Answered) and delivered:

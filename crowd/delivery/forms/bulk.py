@@ -1,10 +1,7 @@
-"""Elasticsearch's bulk format, which OpenSearch and others read too.
+"""Elasticsearch's bulk API format, which OpenSearch and others also accept.
 
-Decides the two lines that a message is, and what a bulk answer says of each. Pure.
-
-Source: Elasticsearch's reference, "Bulk index or delete documents". The action is ``index``
-with the message's id as the document's: the same message again is the same document again,
-so that a repeated delivery changes nothing.
+See "Bulk index or delete documents" in the Elasticsearch reference. Each message is an ``index``
+action with the message id as the document id, which makes redelivery idempotent.
 """
 
 from __future__ import annotations
@@ -31,12 +28,12 @@ MEDIA_TYPE: Final = b"application/x-ndjson"
 PATH: Final = b"/_bulk"
 
 _ANSWER_HEAD_BYTES: Final = 64 << 10
-_ANSWER_ITEM_BYTES: Final = 2 << 10  # a success takes 200; an error with its causes seldom 1 000
+_ANSWER_ITEM_BYTES: Final = 2 << 10  # a success takes 200 bytes, an error rarely 1,000
 _ANSWER_BYTES_MAX: Final = 16 << 20
 
 
 def answer_bytes_max(count: int) -> int:
-    """Return how many bytes are read of the answer to a batch of `count` messages."""
+    """Return the response size limit for a batch of `count` messages."""
     return min(_ANSWER_HEAD_BYTES + count * _ANSWER_ITEM_BYTES, _ANSWER_BYTES_MAX)
 
 
@@ -55,10 +52,10 @@ _decode = msgspec.json.Decoder(_BulkAnswer).decode
 
 
 def lines(message: Message, naming: Naming) -> bytes:
-    """Return a message's action line and its document's line, each with its end.
+    """Return a message's action line and document line, each ending in a newline.
 
-    A document is an object: a body that is a JSON object stands as it is, on one line, and
-    any other as `document.wrapped` says.
+    A document must be an object. A body that is a JSON object is compacted to one line, and any
+    other is wrapped by `crowd.delivery.forms.document.wrapped`.
     """
     document = compact(message.body)
     if document is None or not document.startswith(b"{"):
@@ -67,10 +64,10 @@ def lines(message: Message, naming: Naming) -> bytes:
 
 
 def answers(items: Sequence[tuple[Message, Naming]], answer: Answered, body: bytes) -> list[Answer]:
-    """Return what a 2xx answer with this body says of each message, in the batch's order.
+    """Return the per-message results of a 2xx bulk response, in batch order.
 
-    Each item's status is that message's own. A body that does not tell them apart leaves
-    unknown what became of any: all are tried again, under the same ids.
+    If the body cannot be matched to the batch, every outcome is unknown and all messages are
+    retried under the same ids.
     """
     try:
         bulk = _decode(body)

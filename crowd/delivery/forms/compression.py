@@ -1,7 +1,6 @@
-"""gzip for what is sent (RFC 9110, 8.4.1.3; RFC 1952).
+"""gzip compression of outgoing bodies (RFC 9110, 8.4.1.3; RFC 1952).
 
-Decides which bodies are compressed. Pure, and deterministic for one zlib: a gzip member
-that tells no time and no name.
+The gzip header has no timestamp or file name, so the output is deterministic for a given zlib.
 """
 
 from __future__ import annotations
@@ -15,15 +14,16 @@ if TYPE_CHECKING:
     from crowd.model.message import Message
 
 LEVEL: Final = 6
-"""zlib's own default: level 9 takes about twice as long, and JSON gets no smaller by it."""
+"""zlib's default. Level 9 takes about twice as long and does not make JSON smaller."""
 
 BYTES_MAX: Final = 2 << 20
-"""Larger bodies go as they are: compressing one would hold the reactor for longer than a
-heartbeat's interval, 50 ms. Twice what a batch has of bodies by default."""
+"""Larger bodies are sent uncompressed, because compressing them would block the reactor for more
+than the 50 ms heartbeat interval. This is twice the default batch size.
+"""
 
 _GZIP: Final = 16 + zlib.MAX_WBITS  # a gzip member, not a zlib stream
 
-# A body is the producer's to encode; what it signed or summed is the body as it came.
+# These headers mean that the producer has encoded or checksummed the body, so it must not change.
 _NOT_OURS: Final = frozenset(
     {b"content-encoding", b"content-md5", b"content-digest", b"repr-digest", b"digest",
      b"content-range"}
@@ -31,7 +31,7 @@ _NOT_OURS: Final = frozenset(
 
 
 def gzipped(body: bytes) -> bytes | None:
-    """Return a body compressed; None if it is too large, or gets no smaller."""
+    """Return the compressed body, or None if it is too large or does not shrink."""
     if len(body) > BYTES_MAX:
         return None
     smaller = zlib.compress(body, LEVEL, _GZIP)
@@ -39,7 +39,7 @@ def gzipped(body: bytes) -> bytes | None:
 
 
 def as_gzipped(message: Message) -> Message:
-    """Return the message with its body compressed, or the same one where that is not done."""
+    """Return the message with a compressed body, or unchanged if compression does not apply."""
     if any(name.lower() in _NOT_OURS for name, _ in message.headers):
         return message
     body = gzipped(message.body)

@@ -1,7 +1,7 @@
-"""A message's body as a piece of JSON (RFC 8259).
+"""Embedding of message bodies in JSON (RFC 8259).
 
-Decides which bodies can stand in a JSON text as they are, and how all others stand there.
-Pure. No number is rounded and no key moved: only white space between tokens goes.
+A JSON body loses only the white space between tokens: numbers and key order are preserved. Other
+bodies are wrapped in base64.
 """
 
 from __future__ import annotations
@@ -21,24 +21,22 @@ _CHARSETS: Final = frozenset({"utf-8", "utf8", "us-ascii"})
 
 
 def compact(body: bytes) -> bytes | None:
-    """Return the JSON value that `body` is, on one line and in UTF-8; None if it is none.
+    """Return `body` as single-line UTF-8 JSON, or None if it is not valid JSON.
 
-    What cannot be Unicode (a lone surrogate, escaped) or is nested deeper than the
-    interpreter's recursion goes, about 1 000 levels, counts as none.
+    Escaped lone surrogates, and nesting beyond the recursion limit of about 1,000, count as
+    invalid.
     """
     try:
         text = msgspec.json.format(body, indent=-1)
         if not text.isascii():
-            text.decode(
-                "utf-8"
-            )  # the formatter looks at what stands between quotes for its end only
+            text.decode("utf-8")  # the formatter does not validate the contents of strings
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
     return text
 
 
 def header(message: Message, lowered: bytes) -> bytes | None:
-    """Return the value of a message's first header of that name, given in lower case."""
+    """Return the first value of the header with the lower-case name `lowered`, or None."""
     length = len(lowered)
     for name, value in message.headers:
         if len(name) == length and name.lower() == lowered:
@@ -54,20 +52,20 @@ def quoted(text: bytes) -> bytes:
 
 
 def media_type(message: Message) -> bytes | None:
-    """Return a message's Content-Type; None if there is none that printable ASCII can say."""
+    """Return the Content-Type, or None if it is missing or not printable ASCII."""
     value = header(message, b"content-type")
     return value if value is not None and _PRINTABLE.match(value) else None
 
 
 def content_coding(message: Message) -> bytes | None:
-    """Return a message's Content-Encoding; None if there is none that printable ASCII can say."""
+    """Return the Content-Encoding, or None if it is missing or not printable ASCII."""
     value = header(message, b"content-encoding")
     return value if value is not None and _PRINTABLE.match(value) else None
 
 
-@lru_cache(maxsize=256)  # producers choose what they send; a route's use a few
+@lru_cache(maxsize=256)  # bounded because producers control the value; few occur in practice
 def says_json(content_type: bytes) -> bool:
-    """Return whether a Content-Type, printable ASCII, says JSON in UTF-8."""
+    """Return whether a printable ASCII Content-Type denotes UTF-8 JSON."""
     kind, _, parameters = content_type.decode("ascii").lower().partition(";")
     kind = kind.strip()
     if not (kind in {"application/json", "text/json"} or kind.endswith("+json")):
@@ -80,10 +78,10 @@ def says_json(content_type: bytes) -> bool:
 
 
 def wrapped(message: Message) -> bytes:
-    """Return a JSON object, on one line, that holds a body of any kind in base64.
+    """Return a single-line JSON object that holds an arbitrary body in base64.
 
-    ``{"crowd_base64":"...","content_type":"...","content_encoding":"..."}``; of the last two
-    each only where the message has that header.
+    The form is ``{"crowd_base64":"...","content_type":"...","content_encoding":"..."}``. The last
+    two members are present only if the message has those headers.
     """
     parts = [b'{"crowd_base64":"%b"' % b64encode(message.body)]
     content_type, coding = media_type(message), content_coding(message)

@@ -1,13 +1,10 @@
-"""A message as an event: CloudEvents 1.0.
+"""Encoding of a message as a CloudEvent, in binary or structured mode.
 
-Decides what each attribute of an event is made of, and how an event looks in JSON and in the
-headers of a request. Pure. Leaves to ``form`` and ``batch`` what stands around it.
+Follows CloudEvents 1.0.2: the core specification, the JSON format (3.1: data, data_base64) and the
+HTTP binding (3.1.3.2: percent-encoding in headers).
 
-CloudEvents 1.0.2: its core, its JSON format (3.1: data, data_base64) and its HTTP binding
-(3.1.3.2: what is percent-encoded in a header).
-
-An event that a producer posted stays that event: it keeps its attributes, and gets crowd's own
-extensions. An event is the same at every attempt: which attempt it is, Crowd-Attempt says.
+A message that was posted as an event keeps its attributes and gains crowd's extensions. The event
+is identical on every attempt; the attempt number is in the Crowd-Attempt header.
 """
 
 from __future__ import annotations
@@ -36,9 +33,11 @@ if TYPE_CHECKING:
     from crowd.model.message import Message
 
 TYPE: Final = b"crowd.message"
-"""The type of a message that was no event: what it is about only its producer knows."""
+"""Event type of messages that were not posted as events. It is generic because crowd does not know
+their meaning.
+"""
 
-# Of a body that is no longer the message's these would be untrue.
+# Headers that describe the body, and become wrong when it is replaced.
 _ABOUT_BODY: Final = frozenset(
     {b"content-type", b"content-encoding", b"content-md5", b"content-digest", b"repr-digest",
      b"digest"}
@@ -52,7 +51,7 @@ _NOT_VISIBLE = re.compile(rb"[^\x21-\x7e]")
 
 
 def attributes(message: Message, naming: Naming) -> list[tuple[bytes, bytes]]:
-    """Return the attributes, printable ASCII, of a message that was no event, without its datacontenttype."""
+    """Return ASCII attributes, except datacontenttype, for a message that is not an event."""
     target = origin_form(message.target)
     found = [
         (b"specversion", b"1.0"),
@@ -69,18 +68,17 @@ def attributes(message: Message, naming: Naming) -> list[tuple[bytes, bytes]]:
 
 
 def _extensions(message: Message, naming: Naming) -> list[tuple[bytes, bytes]]:
-    """Return crowd's own attributes, which every event has."""
+    """Return crowd's extension attributes, which every event gets."""
     return [(b"crowdposition", b"%d" % naming.position), (b"crowdmethod", message.method)]
 
 
 def event_json(message: Message, naming: Naming) -> bytes:
-    """Return the event in its JSON format, on one line.
+    """Return the event in the JSON format, on one line.
 
-    One that was posted in that format is what it was, with crowd's extensions.
-
-    A body that its Content-Type calls JSON, or that is JSON and has none, is embedded as
-    ``data``; any other, unless it is empty, is ``data_base64``. A body that the producer
-    encoded stays so, and the extension ``contentencoding`` says how.
+    An event that was posted in this format only gains crowd's extensions. Otherwise a JSON body
+    with a JSON Content-Type, or with none, is embedded as ``data``, and any other non-empty body as
+    ``data_base64``. A body that the producer encoded stays encoded, and the ``contentencoding``
+    extension names the encoding.
     """
     event = posted_event(message)
     content_type, coding = media_type(message), content_coding(message)
@@ -111,13 +109,13 @@ def event_json(message: Message, naming: Naming) -> bytes:
 def _members(pairs: list[tuple[bytes, bytes]]) -> list[bytes]:
     """Return attributes as members of a JSON object."""
     text = b",".join([b'"%b":"%b"' % pair for pair in pairs])
-    if b"\\" in text or text.count(b'"') != 4 * len(pairs):  # seldom, so looked for in all at once
+    if b"\\" in text or text.count(b'"') != 4 * len(pairs):  # rare, so check all pairs at once
         return [b'"%b":%b' % (name, quoted(value)) for name, value in pairs]
     return [text]
 
 
 def as_structured(message: Message, naming: Naming) -> Message:
-    """Return the message whose body is the event, posted with the original's other headers."""
+    """Return the message as a structured-mode POST, keeping its unrelated headers."""
     return msgspec.structs.replace(
         message,
         method=b"POST",
@@ -127,9 +125,9 @@ def as_structured(message: Message, naming: Naming) -> Message:
 
 
 def as_binary(message: Message, naming: Naming) -> Message:
-    """Return the message, posted, with its attributes as headers and its body as it is.
+    """Return the message as a binary-mode POST: attributes in headers, body unchanged.
 
-    Of an event that was posted in the structured mode the body is its data.
+    For an event that was posted in structured mode, the body becomes the event's data.
     """
     event = posted_event(message)
     if event is None:
@@ -149,7 +147,7 @@ def as_binary(message: Message, naming: Naming) -> Message:
     kept = (
         (name, value)
         for name, value in message.headers
-        # No attribute is empty, so neither is what stands for one.
+        # Attributes must not be empty, so drop an empty Content-Type.
         if not (lowered := name.lower()).startswith(b"ce-")
         and (value or lowered != b"content-type")
     )
@@ -157,7 +155,7 @@ def as_binary(message: Message, naming: Naming) -> Message:
 
 
 def _about_neither(message: Message) -> list[tuple[bytes, bytes]]:
-    """Return the headers that are neither about the body nor attributes."""
+    """Return the headers that neither describe the body nor carry event attributes."""
     return [
         (name, value)
         for name, value in message.headers
@@ -168,34 +166,34 @@ def _about_neither(message: Message) -> list[tuple[bytes, bytes]]:
 def _may_be_json(message: Message, content_type: bytes | None) -> bool:
     if content_type is not None:
         return says_json(content_type)
-    return not header(message, b"content-type")  # one that says something odd does not say JSON
+    return not header(message, b"content-type")  # an unprintable Content-Type is not JSON
 
 
 def _source(message: Message, target: bytes) -> bytes:
-    """Return where a message was posted to, as a URI; only its path if Host says nothing."""
+    """Return the URI that the message was posted to; only the path if Host is unusable."""
     path = _NOT_IN_PATH.sub(_percent, target.partition(b"?")[0])
     host = header(message, b"host")
     if host is not None and _AUTHORITY.match(host):
         return b"%b://%b%b" % (message.scheme, host, path)
-    return b"/." + path if path.startswith(b"//") else path  # or it would name an authority
+    return b"/." + path if path.startswith(b"//") else path  # "//" would start an authority
 
 
 def _percent(match: re.Match[bytes]) -> bytes:
     return b"%%%02X" % match[0][0]
 
 
-@lru_cache(maxsize=64)  # the messages of a batch share a few seconds
+@lru_cache(maxsize=64)  # the messages of a batch span only a few seconds
 def _second(seconds: int) -> bytes:
-    """Return seconds since 1970, before the year 10000, as ``1970-01-01T00:00:00``.
+    """Format a Unix time before the year 10000 as ``1970-01-01T00:00:00``.
 
-    Years are counted from March, so that a leap day is a year's last, and in eras of 400
-    years, 146 097 days, after which the Gregorian calendar repeats.
+    Years start in March, so that the leap day comes last. They are grouped in eras of 400 years
+    (146,097 days), after which the Gregorian calendar repeats.
     """
     days, rest = divmod(seconds, 86_400)
     era, day = divmod(days + 719_468, 146_097)  # since 0000-03-01
     year = (day - day // 1_460 + day // 36_524 - day // 146_096) // 365
     day -= 365 * year + year // 4 - year // 100
-    month = (5 * day + 2) // 153  # from March; five months of it have 153 days
+    month = (5 * day + 2) // 153  # counted from March; every five months have 153 days
     date = day - (153 * month + 2) // 5 + 1
     month = month + 3 if month < 10 else month - 9
     year += 400 * era + (month <= 2)

@@ -1,8 +1,8 @@
-"""What one consumer is sent, by its definition.
+"""Construction of outgoing requests according to a consumer's definition.
 
-Decides the order of what is done to a message: it becomes an event, the body is compressed,
-the bytes that will be sent are signed, what says who crowd is takes the place of the producer's own,
-and the head is made. Pure. A consumer whose definition asks for none of it gets the original request (I9).
+The steps are pure and run in this order: convert to an event, compress, sign the final bytes,
+replace the producer's credentials with crowd's, and build the request head. A consumer that enables
+none of them gets the original request (I9).
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ Fields: TypeAlias = tuple[tuple[bytes, bytes], ...]
 
 
 class Outgoing(msgspec.Struct, frozen=True, gc=False):
-    """A request as it goes over the wire: its head, with the empty line, and its body.
+    """A serialized request. ``head`` includes the final empty line.
 
-    Of the answer's body as many bytes are wanted as ``answer_bytes_max`` says.
+    ``answer_bytes_max`` is the number of bytes of the response body to keep.
     """
 
     head: bytes
@@ -45,7 +45,7 @@ class Outgoing(msgspec.Struct, frozen=True, gc=False):
 
 
 class Form:
-    """What is made of messages for one consumer."""
+    """Request encoder for one consumer."""
 
     def __init__(self, definition: ConsumerDefinition, destination: HTTPAddress) -> None:
         self._batch = definition.batch
@@ -59,16 +59,16 @@ class Form:
 
     @property
     def is_plain(self) -> bool:
-        """Whether a consumer's answer is one to the producer's own request."""
+        """Whether the consumer gets the producer's own request, not an event or a batch."""
         return self._event is None and self._batch is None
 
     @property
     def is_told_by_body(self) -> bool:
-        """Whether only an answer's body says which messages were taken."""
+        """Whether the per-message results are in the response body."""
         return self._batch is not None and self._batch.form == "bulk"
 
     def target(self, message: Message | None) -> bytes:
-        """Return what is asked for at the consumer with a message, or None for a batch."""
+        """Return the request target for `message`, or for a batch if `message` is None."""
         if message is not None:
             return target_at(self._destination, message.target)
         assert self._batch is not None, "the consumer takes no batches"
@@ -78,9 +78,9 @@ class Form:
         self, message: Message, naming: Naming, keys: Sequence[Key] = (), now_s: int = 0,
         own: Fields = (),
     ) -> Outgoing:  # fmt: skip
-        """Return the request for one message, signed by each of `keys` at `now_s`.
+        """Return the request for one message, signed with each of `keys`.
 
-        `now_s` is in whole seconds since 1970, and looked at only if there are keys. `own` are crowd's credentials.
+        `now_s` is the Unix time for the signatures. `own` are crowd's credential headers.
         """
         if self._event is not None:
             message = self._event(message, naming)
@@ -95,10 +95,11 @@ class Form:
     def batch(
         self, items: Items, keys: Sequence[Key] = (), now_s: int = 0, own: Fields = ()
     ) -> Outgoing:
-        """Return the request for many messages, at least one, of a consumer that takes batches."""
+        """Return the request for a non-empty batch. The consumer must have batching enabled."""
         batch = self._batch
         assert batch is not None, "the consumer takes no batches"
-        if self._event is not None and batch.form != "cloudevents":  # which has events anyway
+        if self._event is not None and batch.form != "cloudevents":
+            # that format converts by itself
             items = [(self._event(message, naming), naming) for message, naming in items]
         body = batches.batch_body(batch.form, items)
         extra = list(own)
@@ -112,15 +113,15 @@ class Form:
         return Outgoing(head, body, wanted)
 
     def answers(self, items: Items, answer: Answer, body: bytes) -> list[Answer]:
-        """Return each message's own answer; `body` is what was read of the answer's."""
+        """Return one result per message. `body` is the part of the response that was read."""
         assert self._batch is not None, "the consumer takes no batches"
         return batches.answers(self._batch, items, answer, body)
 
 
 def with_own(message: Message, own: Fields) -> Message:
-    """Return the message with these fields in place of its producer's of the same names.
+    """Return the message with the headers `own` replacing the producer's of the same names.
 
-    `X_Api_Key` is `X-Api-Key` there: a server that takes them for one may believe either.
+    `X_Api_Key` counts as `X-Api-Key`, since a server that conflates them might trust either.
     """
     names = {field_key(name.decode("latin-1")) for name, _ in own}
     kept = (pair for pair in message.headers if field_key(pair[0].decode("latin-1")) not in names)

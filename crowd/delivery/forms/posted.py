@@ -1,9 +1,8 @@
-"""An event that a producer posted: CloudEvents 1.0, in binary or structured mode. Pure.
+"""Parser for messages that were posted as CloudEvents 1.0, in binary or structured mode.
 
-Decides which messages are events already, and reads what such a one says of itself. Leaves to
-``event`` what is sent, and to the way in to mark what may be one. Content-Type tells the mode (HTTP
-binding, section 3). What is no event in version 1.0, with an id, a source and a type, is a message like
-any other.
+Only messages that were marked as possible events on ingestion are parsed. Content-Type selects the
+mode (HTTP binding, section 3). Anything without version 1.0, an id, a source and a type is treated
+as an ordinary message.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from crowd.model.message import Message
 
 DECODED_BYTES_MAX: Final = 4 << 20
-"""Of an encoded event: the node does nothing else while it decodes it."""
+"""Maximum decompressed size of an event, limited because decoding blocks the reactor."""
 
 _NAME: Final = re.compile(r"[a-z0-9]+\Z")
 _OURS: Final = ("crowdposition", "crowdmethod")
@@ -34,10 +33,10 @@ _members_of: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class Posted(msgspec.Struct, frozen=True, gc=False):
-    """What an event says of itself, in its order; all but what is about its data.
+    """A parsed event. ``attributes`` keeps the original order and omits those about the data.
 
-    ``members`` are all those of the JSON object that it was posted as, if it was. Neither has what
-    only crowd says.
+    ``members`` is the whole JSON object of a structured event. Neither includes crowd's own
+    extensions.
     """
 
     attributes: dict[str, str]
@@ -45,7 +44,7 @@ class Posted(msgspec.Struct, frozen=True, gc=False):
 
 
 def posted_event(message: Message) -> Posted | None:
-    """Return the event that a message is, or None if it is none."""
+    """Parse a message as an event, or return None if it is not one."""
     if EVENT_MARK not in message.headers:
         return None
     content_type = media_type(message)
@@ -59,12 +58,12 @@ def posted_event(message: Message) -> Posted | None:
         if lowered.startswith(b"ce-"):
             found.setdefault(lowered[3:].decode("latin-1"), _text(value))
     if content_coding(message) is not None:
-        found.pop("contentencoding", None)  # of which that field is the truth
+        found.pop("contentencoding", None)  # the Content-Encoding header takes precedence
     return _checked(found, None)
 
 
 def data_of(members: dict[str, msgspec.Raw]) -> tuple[str | None, bytes]:
-    """Return the Content-Type and the bytes of what a structured event carries."""
+    """Return the Content-Type and bytes of a structured event's data."""
     said = _value(members.get("datacontenttype"))
     content_type = said if isinstance(said, str) and _TYPE.match(said) else None
     encoded, data = _value(members.get("data_base64")), members.get("data")
@@ -75,7 +74,7 @@ def data_of(members: dict[str, msgspec.Raw]) -> tuple[str | None, bytes]:
             return content_type, encoded.encode("utf-8")
     if data is None:
         return content_type, b""
-    if content_type is None:  # then it is JSON (JSON format, 3.1)
+    if content_type is None:  # defaults to JSON (JSON format, 3.1)
         return "application/json", bytes(data)
     text = None if says_json(content_type.encode("ascii")) else _value(data)
     return content_type, text.encode("utf-8") if isinstance(text, str) else bytes(data)
@@ -93,7 +92,7 @@ def _structured(message: Message) -> Posted | None:
     for name, raw in members.items():
         value = None if name in _DATA else _value(raw)
         if isinstance(value, str) or (isinstance(value, int) and name not in _REQUIRED):
-            # A boolean is an integer to Python, and `true` to an event.
+            # Use the JSON text, so that a boolean (an int in Python) becomes `true`.
             found[name] = value if isinstance(value, str) else bytes(raw).decode("ascii")
     return _checked(found, {n: raw for n, raw in members.items() if n not in _OURS})
 
@@ -109,7 +108,7 @@ def _checked(found: dict[str, str], members: dict[str, msgspec.Raw] | None) -> P
 
 
 def _text(value: bytes) -> str:
-    """Return an attribute from a field; one that is no UTF-8 as it stands there."""
+    """Decode an attribute from a header value, keeping it verbatim if it is not UTF-8."""
     try:
         return from_field(value)
     except UnicodeDecodeError:

@@ -1,11 +1,10 @@
-"""Signatures of what is sent: Standard Webhooks, ``v1`` (HMAC-SHA256) and ``v1a`` (ed25519).
+"""Standard Webhooks signatures: ``v1`` (HMAC-SHA256) and ``v1a`` (ed25519).
 
-Decides what a secret may be and what is signed. Pure: the time is an argument. Leaves where
-secrets are kept to ``crowd/delivery/secrets.py``. Only here, in delivery's pure part, is
-cryptography named.
+Pure: the time is an argument, and ``crowd.delivery.secrets`` loads the secrets. This is the only
+pure delivery module that imports cryptography.
 
-Invariant: a secret is in no text that this code makes. Its types show nothing of it, errors
-say what is wrong with it and nothing of what it is, and no frame of a traceback holds it.
+Invariant: a secret never appears in any text that this code produces: not in a repr, an error
+message or the frames of a traceback.
 """
 
 from __future__ import annotations
@@ -27,16 +26,14 @@ SYMMETRIC: Final = b"whsec_"
 ASYMMETRIC: Final = b"whsk_"
 
 KEY_BYTES: Final = (24, 64)
-"""How long a symmetric key is, in bytes: what the specification asks for."""
+"""Minimum and maximum bytes of a symmetric key, as the specification requires."""
 
-_SEED_BYTES: Final = (
-    32  # of an ed25519 key (RFC 8032); some write the public key, as long, behind it
-)
+_SEED_BYTES: Final = 32  # ed25519 seed (RFC 8032); some tools append the 32-byte public key
 _HEADERS: Final = frozenset({b"webhook-id", b"webhook-timestamp", b"webhook-signature"})
 
 
 class Secret:
-    """Bytes that nothing shows: not its text, not its repr, not a pickle."""
+    """Secret bytes, which are hidden from `str` and `repr` and cannot be pickled."""
 
     __slots__ = ("_content",)
 
@@ -44,7 +41,7 @@ class Secret:
         self._content = content
 
     def reveal(self) -> bytes:
-        """Return the content, to be used and not to be kept."""
+        """Return the secret bytes. Callers must not retain them."""
         return self._content
 
     def __repr__(self) -> str:
@@ -63,7 +60,7 @@ class SymmetricKey:
         self._secret = secret
 
     def sign(self, content: bytes) -> bytes:
-        """Return the signature of `content`, with its version."""
+        """Return the signature of `content`, with its version prefix."""
         return b"v1," + b64encode(hmac.digest(self._secret.reveal(), content, "sha256"))
 
 
@@ -76,7 +73,7 @@ class AsymmetricKey:
         self._key = key
 
     def sign(self, content: bytes) -> bytes:
-        """Return the signature of `content`, with its version."""
+        """Return the signature of `content`, with its version prefix."""
         return b"v1a," + b64encode(self._key.sign(content))
 
 
@@ -84,19 +81,19 @@ Key: TypeAlias = SymmetricKey | AsymmetricKey
 
 
 def parse_key(secret: Secret) -> Key:
-    """Return the key that a secret's text is; raise ValueError if it is none.
+    """Parse a signing key. Raises ValueError if it is invalid.
 
-    ``whsec_`` and base64 of 24 to 64 bytes, or ``whsk_`` and base64 of an ed25519 private
-    key: its 32 bytes, or those with the public key's behind them.
+    The format is ``whsec_`` plus the base64 of 24 to 64 bytes, or ``whsk_`` plus the base64 of a
+    32-byte ed25519 private key, optionally followed by the public key.
     """
     found = _parse(secret)
     if not isinstance(found, str):
         return found
-    raise ValueError(found)  # here, where no variable holds a part of the secret
+    raise ValueError(found)  # raised here, where no local variable exposes the secret
 
 
 def _parse(secret: Secret) -> Key | str:
-    """Return a secret's key, or why it is none."""
+    """Return the key, or an error message if the secret is invalid."""
     text = secret.reveal().strip()
     for prefix, make in ((SYMMETRIC, _symmetric), (ASYMMETRIC, _asymmetric)):
         if text.startswith(prefix):
@@ -131,10 +128,10 @@ def _asymmetric(content: bytes) -> Key | str:
 def signature_headers(
     keys: Sequence[Key], webhook_id: bytes, timestamp_s: int, body: bytes
 ) -> tuple[tuple[bytes, bytes], ...]:
-    """Return the three headers that prove who sends `body`, the bytes after any encoding.
+    """Return the three signature headers for `body`, which must be the bytes as sent.
 
-    `timestamp_s` is the attempt's time in whole seconds since 1970. Each key makes one
-    signature, in the keys' order, so that a consumer that knows any of them is content.
+    `timestamp_s` is the attempt's Unix time. There is one signature per key, in order, so a
+    consumer can verify with any of the keys.
     """
     stamp = b"%d" % timestamp_s
     content = b"%b.%b.%b" % (webhook_id, stamp, body)
@@ -148,7 +145,7 @@ def signature_headers(
 def as_signed(
     message: Message, keys: Sequence[Key], webhook_id: bytes, timestamp_s: int
 ) -> Message:
-    """Return the message signed as it is to be sent; a producer's own signature is replaced."""
+    """Return the message with signature headers, replacing any from the producer."""
     kept = (pair for pair in message.headers if pair[0].lower() not in _HEADERS)
     added = signature_headers(keys, webhook_id, timestamp_s, message.body)
     return msgspec.structs.replace(message, headers=(*kept, *added))

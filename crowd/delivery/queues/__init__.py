@@ -1,1 +1,1 @@
-"""Couriers to queues and tables, each for one kind of destination."""
+"""Senders for message queues and database tables, one per destination type."""

@@ -1,11 +1,14 @@
-"""The courier to RabbitMQ.
+"""Sender for RabbitMQ (AMQP 0-9-1).
 
-Decides when a message is there: once the broker has confirmed it, and had a queue for it. What the broker refuses it
-tells in three ways. That no queue is bound, and that one is full, it says of a message. For one that is too large, and
-for an exchange that is missing, it closes the channel, and does not say which message it means. While it is short of
-memory or disk it reads nothing more, and says so once.
+A message is delivered once the broker has confirmed it and routed it to a queue. The broker refuses
+messages in three ways:
 
-Leaves the protocol to pika, and how a connection is made to ``crowd/http/client/endpoint``.
+- It returns an unroutable message, and nacks one whose queue is full.
+- It closes the channel for an oversized message or a missing exchange, without identifying the
+  message.
+- When low on memory or disk, it sends one "blocked" notification and stops reading.
+
+pika implements the protocol, over a connection from ``crowd.http.client.endpoint``.
 """
 
 from __future__ import annotations
@@ -48,19 +51,23 @@ if TYPE_CHECKING:
     from crowd.model.message import Message
 
 _SHORT_MAX: Final = 255
-"""Bytes of a "short string", which properties are; and of a key, as a header has to fit in a frame."""
+"""Maximum bytes of an AMQP short string, the type of properties. Also applied to the ordering key,
+because the headers must fit in one frame.
+"""
 
 _MISPLACED: Final = frozenset({403, 404, 530})
-"""The broker's codes for a login or a right refused, for no exchange, and for no virtual host."""
+"""Reply codes for refused access, a missing exchange and a missing virtual host."""
 
 _TOO_LARGE: Final = frozenset({311, 406})
-"""For a message over its `max_message_size`; 311 before RabbitMQ 3.8."""
+"""Reply codes for a message over `max_message_size`; 311 is used before RabbitMQ 3.8."""
 
 _EVENT: Final = re.compile("^ce-")
-"""CloudEvents' binding to AMQP 1.0 has attributes begin otherwise, and in that consumers can have them from RabbitMQ."""
+"""Attribute prefix to replace with that of the CloudEvents AMQP 1.0 binding, because consumers can
+read from RabbitMQ over AMQP 1.0.
+"""
 
 _GUEST: Final = ("guest", "guest")
-"""Who a broker knows from the beginning, and takes from its own machine alone."""
+"""RabbitMQ's default login, which it accepts only from localhost."""
 
 _STOPPED: Final = Failed(FailureKind.STOPPED, "this node stops sending")
 _FENCED: Final = Failed(FailureKind.FENCED, "this node may no longer lead")
@@ -68,7 +75,7 @@ _FULL: Final = Failed(FailureKind.BUSY, "the queue takes no more for now")
 
 
 def properties_of(parcel: Parcel) -> BasicProperties:
-    """Return what stands beside a message's body."""
+    """Return the AMQP properties and headers of a record."""
     headers: dict[str, Any] = {}
     content_type = None
     for field, value in parcel.headers:
@@ -91,21 +98,21 @@ def _text(octets: bytes) -> str:
 
 
 class _Channel:
-    """One connection to the broker with one channel, and what is under way on it.
+    """One broker connection with one channel, and its messages in flight.
 
-    Invariant: what it was given is in `_waiting` until the channel is open, and then in `_unconfirmed`, by the number
-    that the broker calls it, until it has its answer. Once it `is_over` it has nothing.
+    Invariant: a message is in `_waiting` until the channel opens, and then in `_unconfirmed`, by
+    delivery tag, until it has a result. Both are empty once `is_over` is true.
     """
 
     def __init__(self, courier: AMQPCourier, login: tuple[str, str]) -> None:
-        """Connect."""
+        """Start connecting."""
         self._courier = courier
         self._channel: Any = None
         self._waiting: list[Shipment[Parcel]] = []
         self._unconfirmed: dict[int, tuple[Shipment[Parcel], int]] = {}
         self._sent = 0
-        self._returned: set[str] = set()  # ids of messages for which there is no queue
-        self._blocked = ""  # why the broker takes nothing, if it said so
+        self._returned: set[str] = set()  # ids of unroutable messages
+        self._blocked = ""  # the broker's reason while it blocks the connection
         self._is_last = False
         self._end: Failed | None = None
         self._made_s = courier.reactor.seconds()
@@ -121,20 +128,20 @@ class _Channel:
 
     @property
     def is_over(self) -> bool:
-        """Whether it takes no message any more."""
+        """Whether the connection has ended."""
         return self._end is not None
 
     @property
     def is_old(self) -> bool:
-        """Whether another connection should be made for what comes.
+        """Whether new messages should use a new connection.
 
-        Not while the broker takes nothing: it has read something of this one, and would of the next one.
+        Never while blocked: the broker would read more messages before blocking the new one too.
         """
         return not self._blocked and self._made_s <= self._courier.reactor.seconds() - AGE_S
 
     def send(self, shipment: Shipment[Parcel]) -> None:
-        """Have messages written as soon as that can be."""
-        if self._end is not None:  # so soon, as the address may not be reached
+        """Publish a batch now, or when the channel opens."""
+        if self._end is not None:  # the egress filter can fail the connection immediately
             shipment.answer_all(self._end)
         elif self._channel is None:
             self._waiting.append(shipment)
@@ -142,13 +149,13 @@ class _Channel:
             self._publish(shipment)
 
     def finish(self) -> None:
-        """End once nothing is under way."""
+        """Close the connection once no message is in flight."""
         self._is_last = True
         if not self._waiting and not self._unconfirmed:
             self.end(_STOPPED)
 
     def end(self, answer: Failed) -> None:
-        """End at once, if it has not; `answer` is what is known of all that is under way."""
+        """Close the connection now, and fail all messages in flight with `answer`. Idempotent."""
         if self._end is not None:
             return
         self._end = answer
@@ -157,9 +164,9 @@ class _Channel:
             self._timer = None
         self._connecting.cancel()
         if self._unconfirmed or not self._connection.is_open:
-            self._connection.abort()  # what was not sent yet never will be
+            self._connection.abort()  # discards unsent data
         else:
-            self._connection.close()  # in good order, so that the broker's log has no warning
+            self._connection.close()  # a clean close avoids a warning in the broker's log
         self._answer_all(answer)
 
     def _answer_all(self, answer: Failed) -> None:
@@ -174,7 +181,7 @@ class _Channel:
 
     def _publish(self, shipment: Shipment[Parcel]) -> None:
         courier = self._courier
-        if not courier.may_send():  # connecting took a while, or this process was stopped
+        if not courier.may_send():  # the lease may expire during a connect or a process pause
             shipment.answer_all(_FENCED)
             return
         if self._blocked:
@@ -195,17 +202,17 @@ class _Channel:
             self._unconfirmed[self._sent] = shipment, number
 
     def _return(self, _: Any, method: Any, properties: BasicProperties, body: bytes) -> None:
-        """Note a message that got to no queue; its confirm follows."""
+        """Record an unroutable message. Its confirm follows."""
         del method, body
         self._returned.add(str(properties.message_id))
 
     def _confirm(self, frame: Any) -> None:
-        """Take the broker's word for one message, or for all up to it."""
+        """Handle an ack or nack for one delivery tag, or for all tags up to it."""
         method = frame.method
         last, said = method.delivery_tag, CONFIRMED if isinstance(method, Basic.Ack) else _FULL
         for tag in [*takewhile(last.__ge__, self._unconfirmed)] if method.multiple else [last]:
             shipment, number = self._unconfirmed.pop(tag, (None, 0))
-            if shipment is None:  # it was given up while the broker was blocked
+            if shipment is None:  # it timed out while the connection was blocked
                 continue
             answer: Answer = said
             if self._returned and shipment.items[number].id in self._returned:
@@ -216,7 +223,7 @@ class _Channel:
             self.end(_STOPPED)
 
     def _late(self) -> None:
-        """End what has taken too long, or look again when that may be."""
+        """Enforce the connect or confirm timeout, or re-arm the timer for the next deadline."""
         self._timer = None
         if self._channel is None:
             self.end(Failed(FailureKind.CONNECT, "no connection in time"))
@@ -230,7 +237,8 @@ class _Channel:
             return
         words = f"not confirmed within {self._courier.timeout_s:g} s"
         if self._blocked:
-            # It has them, and will read them. On another connection it would read one more before it blocks that, too.
+            # Keep the connection: the broker will read these messages later, and on a new
+            # connection it would read another one before blocking that too.
             self._answer_all(Failed(FailureKind.TIMEOUT, f"{words}: {self._blocked}"))
         else:
             self.end(Failed(FailureKind.TIMEOUT, words))
@@ -266,14 +274,14 @@ class _Channel:
             self.end(Failed(FailureKind.CONNECT, reason_words(reason)))
 
     def _lost(self, _: Any, error: BaseException) -> None:
-        """Say what the end of the channel, or of the connection, means for what is under way."""
-        said = error.__cause__ or error  # where pika guesses what the broker meant
+        """Map the closing of the channel or connection to a failure of the messages in flight."""
+        said = error.__cause__ or error  # prefer the original error to pika's guess
         code, words = getattr(said, "reply_code", 0), getattr(said, "reply_text", "") or str(error)
-        words = words.removesuffix(".")  # people read it within a sentence
+        words = words.removesuffix(".")  # the text is embedded in a sentence
         if isinstance(said, ProtocolSyntaxError) and self._channel is None:
             words = "what answers speaks no AMQP; if it wants TLS, url begins with amqps://"
         if code in _TOO_LARGE and self._unconfirmed:
-            # Whichever it means: if one of them is over the bound, the largest one is.
+            # The broker does not name the message, but if any is too large, the largest is.
             shipment, number = self._unconfirmed.pop(max(self._unconfirmed, key=self._bytes_of))
             self.end(Failed(FailureKind.BROKEN, "the channel was closed for another message"))
             shipment.answer(number, Failed(FailureKind.REFUSED, words))
@@ -291,21 +299,21 @@ class _Channel:
 
 
 class AMQPCourier:
-    """Brings messages to a queue or an exchange; a `ports.Courier`."""
+    """A `ports.Courier` that publishes to a RabbitMQ queue or exchange."""
 
     def __init__(
         self, reactor: Any, definition: ConsumerDefinition,
         may_send: Callable[[], bool], spent: Callable[[float], None],
     ) -> None:  # fmt: skip
-        """Connect to nothing yet; ValueError if the definition makes no sense.
+        """Prepare without connecting. Raises ValueError if the definition is invalid.
 
-        `may_send` and `spent` are as :func:`crowd.delivery.couriers.courier_to` takes them.
+        See :func:`crowd.delivery.couriers.courier_to` for `may_send` and `spent`.
         """
         broker = broker_of(definition.url)
         queue, exchange = QUEUE.of(definition), EXCHANGE.of(definition)
         self.reactor, self.may_send, self._spent = reactor, may_send, spent
         self.timeout_s = definition.timeout_us / 1e6
-        self.exchange = exchange or ""  # by that without a name each queue is reached by its own
+        self.exchange = exchange or ""  # the default exchange routes by queue name
         self.routing_key = queue or ROUTING_KEY.of(definition) or ""
         self.no_queue = Failed(
             FailureKind.MISPLACED,
@@ -320,15 +328,15 @@ class AMQPCourier:
         self._broker, self._name = broker, definition.name
         self._packing = Packing(definition)
         self._login = QueueLogin(definition, reactor.seconds)
-        self._lines: list[_Channel] = []  # the last one gets what comes, and the others end
+        self._lines: list[_Channel] = []  # the last one gets new messages; the others drain
         self._is_closed = False
 
     def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
-        """Make one attempt; fires with its Answer and never fails."""
+        """Send one message. The Deferred fires with the result and never fails."""
         return self.attempt_batch(((message, naming),)).addCallback(itemgetter(0))
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
-        """Make one attempt with many messages; fires with an Answer for each, in their order."""
+        """Send a batch. The Deferred fires with one result per message, in order."""
         if self._is_closed:
             return succeed([_STOPPED] * len(items))
         if not self._lines or self._lines[-1].is_over or self._lines[-1].is_old:
@@ -348,7 +356,7 @@ class AMQPCourier:
         opened: Callable[[Any], None],
         ended: Callable[[Any, BaseException], None],
     ) -> AMQPConnection:
-        """Return a connection that waits for its transport."""
+        """Return a connection protocol that has no transport yet."""
         parameters = ConnectionParameters(
             self._broker.host, self._broker.port, self._broker.vhost, PlainCredentials(*login),
             client_properties={"connection_name": f"crowd, consumer {self._name}"},
@@ -356,12 +364,12 @@ class AMQPCourier:
         return AMQPConnection(self.reactor, parameters, self._spent, opened, ended)
 
     def close(self) -> None:
-        """Let attempts under way end, and start no more."""
+        """Refuse new attempts and let those in flight finish."""
         self._is_closed = True
         self._finish()
 
     def abort(self) -> None:
-        """End attempts under way at once."""
+        """Refuse new attempts and abort those in flight."""
         self._is_closed = True
         for line in self._lines:
             line.end(_STOPPED)

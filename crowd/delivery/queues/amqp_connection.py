@@ -1,9 +1,9 @@
 # ruff: noqa: N802 - Twisted's names
-"""AMQP 0-9-1 by pika, over a connection that crowd has made itself.
+"""Adapter that runs pika's AMQP 0-9-1 client over a Twisted transport.
 
-So a broker's address is looked up, judged and secured as an HTTP service's is (``crowd/http/client/endpoint``).
-pika leaves to whoever inherits from its `Connection` how bytes and time pass: the methods ``_adapter_...``, and
-``_on_stream_...``, which its own adapters are made of, too.
+crowd opens the connection itself, so that a broker gets the same DNS lookup, egress filter and TLS
+as an HTTP consumer (``crowd.http.client.endpoint``). Like pika's own adapters, this subclass of
+`Connection` supplies I/O and timers through the ``_adapter_...`` and ``_on_stream_...`` methods.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     from pika.connection import Parameters
     from twisted.python.failure import Failure
 
-# What goes wrong is told to whoever asked for it, and need not stand in the log as well.
+# Errors are reported to the caller, so pika need not log them too.
 logging.getLogger("pika").setLevel(logging.CRITICAL + 1)
 
 
 @implementer(IProtocol)
 class AMQPConnection(Connection):
-    """One connection to a broker, as a protocol of Twisted's."""
+    """A pika connection that is also a Twisted protocol."""
 
     def __init__(
         self, reactor: Any, parameters: Parameters, spent: Callable[[float], None],
         opened: Callable[[Any], None], ended: Callable[[Any, BaseException], None],
     ) -> None:  # fmt: skip
-        """Wait for a transport. `opened` hears that the login was taken, `ended` of the end and why, once."""
+        """Wait for a transport. Calls `opened` after login, and `ended` once with the reason."""
         self._reactor = reactor
         self._spent = spent
         self._transport: Any = None
@@ -43,34 +43,34 @@ class AMQPConnection(Connection):
     # --- Twisted's side ---------------------------------------------------------------------------
 
     def makeConnection(self, transport: Any) -> None:
-        """Begin to speak."""
+        """Start the AMQP handshake."""
         self._transport = transport
         transport.setTcpNoDelay(True)
         self._on_stream_connected()
 
     def dataReceived(self, data: bytes) -> None:
-        """Have pika read."""
+        """Pass received bytes to pika and report the time spent."""
         started_s = self._reactor.seconds()
         self._on_data_available(data)
         self._spent(self._reactor.seconds() - started_s)
 
     def connectionLost(self, reason: Failure) -> None:
-        """Say why it ended, unless pika knows better, as it was pika that ended it."""
+        """Report the disconnect to pika, without a reason if pika initiated it."""
         self._on_stream_terminated(None if self._is_cut else reason.value)  # type: ignore[arg-type]
 
     def abort(self) -> None:
-        """End it at once."""
+        """Abort the transport."""
         if self._transport is not None:
             self._transport.abortConnection()
 
     # --- pika's side --------------------------------------------------------------------------------
 
     def _adapter_connect_stream(self) -> None:
-        raise NotImplementedError  # an endpoint has done that
+        raise NotImplementedError  # the endpoint makes the connection
 
     def _adapter_disconnect_stream(self) -> None:
         self._is_cut = True
-        self.abort()  # all was said; and who is gone would never take the rest
+        self.abort()  # nothing is left to send, and flushing to a dead peer would hang
 
     def _adapter_emit_data(self, data: bytes) -> None:
         self._transport.write(data)

@@ -1,10 +1,9 @@
-"""Who crowd says it is to AWS, and to services that ask as it does: Signature Version 4.
+"""AWS Signature Version 4 request signing.
 
-Decides what is signed, and with which access key. Leaves where secrets are, and when they are read again, to
-`crowd.delivery.secrets`, whose invariant holds here too. Keys are only ever those that a consumer names: no
-metadata service is asked for others.
+Only the keys configured for the consumer are used; no metadata service is ever queried.
+`crowd.delivery.secrets` loads and refreshes them, and its invariant holds here too.
 
-After AWS's "Create a signed AWS API request"; a test compares signatures with botocore's.
+Follows AWS's "Create a signed AWS API request". A test compares the signatures with botocore's.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ class AccessKey:
     def __init__(
         self, definition: ConsumerDefinition, token: str | None, seconds: Callable[[], float]
     ) -> None:
-        """Read nothing yet. `token` refers to a session token, if one is needed; `seconds` is a monotonic clock."""
+        """`token` optionally references a session token. `seconds` is a monotonic clock."""
         self._login = QueueLogin(definition, seconds)
         self._token: Keyring[Secret] = Keyring([token] if token else [], seconds, parse=usable)
 
@@ -41,10 +40,10 @@ class AccessKey:
         self, region: str, service: str, second: int, path: str, fields: Mapping[str, str],
         body: bytes,
     ) -> dict[str, str]:  # fmt: skip
-        """Return the header fields of a POST to `path`: `fields`, `Host` among them, and those that sign it.
+        """Return the headers of a signed POST to `path`: `fields` plus the signature headers.
 
-        `second` is the time since 1970, from which the service's clock may differ by minutes. Raises
-        SecretUnreadableError if a part of the key cannot be read now.
+        `fields` must include `Host`. `second` is the Unix time, which may differ from the service's
+        clock by a few minutes. Raises SecretUnreadableError if a credential cannot be read.
         """
         key_id, secret = self._login.current() or ("", "")
         stamp = strftime("%Y%m%dT%H%M%SZ", gmtime(second))

@@ -1,10 +1,10 @@
-"""An asyncio loop that Twisted's reactor turns, for clients that are written for asyncio.
+"""An asyncio event loop driven by the Twisted reactor, for asyncio client libraries.
 
-Decides when it has a turn: when its sockets have something, or one of its timers is due. So these clients run in
-the reactor's own thread, beside everything else, and cost nothing while there are none.
+The loop runs one iteration whenever one of its sockets is ready or a timer is due. The clients thus
+run in the reactor thread, and cost nothing when unused.
 
-A turn is `stop` before `run_forever`: then a loop looks once at its sockets without waiting, runs what is due, and
-returns, as Python's documentation of `loop.stop` says.
+An iteration is `stop` followed by `run_forever`. As documented for `loop.stop`, this polls the
+sockets once without blocking, runs the ready callbacks and returns.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ T = TypeVar("T")
 
 @implementer(IReadDescriptor)
 class GuestLoop(asyncio.SelectorEventLoop):
-    """A loop whose selector is a descriptor that a reactor watches."""
+    """An asyncio loop whose epoll descriptor is watched by a Twisted reactor."""
 
     def __init__(self, reactor: Any) -> None:
-        """Be turned by `reactor` from now on."""
+        """Register with `reactor`."""
         self.spent: Callable[[float], None] = lambda _: None
-        """Hears the seconds that each turn took of the reactor's time."""
+        """Called with the duration of each iteration, in seconds."""
         self._reactor = reactor
-        self._call: Any = None  # the reactor's, for the next turn
-        self._call_s = math.inf  # when that is, by this loop's clock
+        self._call: Any = None  # the reactor's delayed call for the next iteration
+        self._call_s = math.inf  # its due time, on this loop's clock
         self._is_turning = False
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._numbers = count()
@@ -44,29 +44,29 @@ class GuestLoop(asyncio.SelectorEventLoop):
         super().__init__(self._descriptor)
         reactor.addReader(self)
 
-    # --- What the reactor asks of a descriptor ------------------------------------------------------
+    # --- IReadDescriptor --------------------------------------------------------------------------
 
     def fileno(self) -> int:
-        """Return the selector's own descriptor, which is readable once one of its sockets is ready."""
+        """Return the epoll descriptor, which is readable when any of its sockets is ready."""
         return self._descriptor.fileno()
 
     def logPrefix(self) -> str:  # noqa: N802  Twisted's name
-        """Say who this is in the log."""
+        """Return the name used in Twisted's log."""
         return "asyncio"
 
     def doRead(self) -> None:  # noqa: N802  Twisted's name
-        """Take a turn."""
+        """Run one iteration."""
         self._turn()
 
     def connectionLost(self, reason: Any) -> None:  # noqa: N802  Twisted's name
-        """Do nothing: the reactor has ended."""
+        """Do nothing: this is only called when the reactor stops."""
 
-    # --- What asks for a turn -----------------------------------------------------------------------
+    # --- Scheduling -------------------------------------------------------------------------------
 
     def call_soon(  # type: ignore[override]  # typeshed's has variadic types
         self, callback: Callable[..., object], *args: Any, context: Any = None
     ) -> asyncio.Handle:
-        """Have a callback run in the next turn, which comes at once."""
+        """Schedule a callback, and an immediate iteration to run it."""
         handle = super().call_soon(callback, *args, context=context)
         self._ask(self.time())
         return handle
@@ -74,19 +74,19 @@ class GuestLoop(asyncio.SelectorEventLoop):
     def call_at(  # type: ignore[override]  # likewise
         self, when: float, callback: Callable[..., object], *args: Any, context: Any = None
     ) -> asyncio.TimerHandle:
-        """Have a callback run in a turn at that time."""
+        """Schedule a callback, and an iteration at `when` to run it."""
         handle = super().call_at(when, callback, *args, context=context)
         heappush(self._timers, (when, next(self._numbers), handle))
         self._ask(when)
         return handle
 
     def _ask(self, when: float) -> None:
-        """Have a turn at a time, if none comes before."""
+        """Schedule an iteration at `when`, unless an earlier one is scheduled."""
         if when >= self._call_s:
             return
         self._call_s = when
         if self._is_turning:
-            return  # its end sees to it
+            return  # `_turn` schedules it when it finishes
         if self._call is not None:
             self._call.cancel()
         self._call = self._reactor.callLater(max(0.0, when - self.time()), self._called)
@@ -110,7 +110,7 @@ class GuestLoop(asyncio.SelectorEventLoop):
         self.spent(now_s - began_s)
         while timers and (timers[0][2].cancelled() or timers[0][0] <= now_s):
             due_s, _, handle = heappop(timers)
-            if not handle.cancelled():  # it became due within the turn, and runs in the next one
+            if not handle.cancelled():  # it may have become due during this iteration
                 self._call_s = min(self._call_s, due_s)
         when = min(self._call_s, timers[0][0] if timers else math.inf)
         self._call_s = math.inf
@@ -122,7 +122,7 @@ _loops: Final[dict[int, GuestLoop]] = {}
 
 
 def guest_of(reactor: Any) -> GuestLoop:
-    """Return the one loop that a reactor turns, made when it is first asked for."""
+    """Return the reactor's asyncio loop, creating it on first use."""
     loop = _loops.get(id(reactor))
     if loop is None:
         loop = _loops[id(reactor)] = GuestLoop(reactor)
@@ -130,5 +130,5 @@ def guest_of(reactor: Any) -> GuestLoop:
 
 
 def run(loop: GuestLoop, coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
-    """Run a coroutine there; cancelling the Deferred cancels it."""
+    """Run a coroutine on `loop`. Cancelling the Deferred cancels the coroutine."""
     return Deferred.fromFuture(loop.create_task(coroutine))

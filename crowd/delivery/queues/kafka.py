@@ -1,10 +1,8 @@
-"""The courier to Kafka.
+"""Sender for Kafka. ``crowd.delivery.queues.kafka_line`` wraps the client and its thread.
 
-Decides what a record is made of, and what the brokers' errors mean. Leaves the client, and the thread that it takes,
-to ``kafka_line``.
-
-A broker refuses a whole record batch for one of its records, and not every one says for which. So what was refused is
-sent once more within the same attempt, each record in a batch of its own; only that answer counts.
+A broker refuses a whole record batch because of one record, and not every broker says which. So
+refused records are sent again within the same attempt, one per batch, and only that second result
+counts.
 """
 
 from __future__ import annotations
@@ -40,17 +38,17 @@ if TYPE_CHECKING:
     from crowd.model.message import Message
 
 _RECORD_BYTES_MAX: Final = 64 << 20
-"""More than any message takes as an event: how large a record may be is for the topic to say."""
+"""Client-side size limit, above that of any encoded message, so that the topic's limit decides."""
 
 
 _EVENT: Final = re.compile(r"\Ace-")
 
 
 def record_of(parcel: Parcel) -> KafkaRecord:
-    """Return what is written of a parcel: value, key and headers.
+    """Convert a record to a Kafka value, key and headers.
 
-    Names are in small letters, as they differ by case in Kafka, and an event's attributes are called as CloudEvents'
-    binding to Kafka calls them.
+    Header names are lower-cased, because they are case-sensitive in Kafka. Event attributes are
+    named as in the CloudEvents Kafka binding.
     """
     headers: list[tuple[str, str | bytes | None]] = [
         ("crowd-message-id", parcel.id.encode()),
@@ -64,7 +62,7 @@ def record_of(parcel: Parcel) -> KafkaRecord:
 
 
 def settings_of(definition: ConsumerDefinition, login: tuple[str, str] | None) -> dict[str, Any]:
-    """Return how librdkafka is to work for a consumer, with crowd's user and password if there are any."""
+    """Return a consumer's librdkafka settings. `login` is the user and password, if any."""
     proof = definition.proof
     transport = "SSL" if definition.url.startswith(SECURE) else "PLAINTEXT"
     settings = {
@@ -74,19 +72,20 @@ def settings_of(definition: ConsumerDefinition, login: tuple[str, str] | None) -
         ),
         "client.id": f"crowd-{definition.name}",
         "acks": "all",
-        # crowd tries again, and its next leader may do so: nothing is to be written later than it was attempted.
+        # crowd does the retrying, possibly on a new leader, so no write may outlive its attempt.
         "message.send.max.retries": 0,
         "message.timeout.ms": definition.timeout_us // 1000,
-        # What comes together goes together: several times as many messages/s. Where each waits for the last, nothing comes.
+        # Lingering multiplies throughput, except in total order, where each message waits for the
+        # previous one.
         "linger.ms": 0 if definition.order == "all" else 1,
         "message.max.bytes": _RECORD_BYTES_MAX,
         "socket.connection.setup.timeout.ms": int(CONNECT_S * 1000),
-        # A topic that came by itself would have one replica, and partitions as it happens.
+        # An auto-created topic would have one replica and an arbitrary partition count.
         "allow.auto.create.topics": False,
-        "topic.metadata.propagation.max.ms": 0,  # or a missing one is waited for
-        "partitioner": "murmur2_random",  # so a key is where Java's producers put it
+        "topic.metadata.propagation.max.ms": 0,  # do not wait for a missing topic
+        "partitioner": "murmur2_random",  # same partitions as the Java producer
         "enable.metrics.push": False,
-        "log_level": 0,  # what it says is heard by `KafkaLine`
+        "log_level": 0,  # `KafkaLine` handles the errors
         "security.protocol": f"SASL_{transport}" if login else transport,
         "ssl.ca.location": proof.authority,
         "ssl.certificate.location": proof.certificate,
@@ -99,14 +98,14 @@ def settings_of(definition: ConsumerDefinition, login: tuple[str, str] | None) -
 
 
 def _refusal(brokers: Sequence[tuple[str, int]], bounds: ReachNetworks) -> str | None:
-    """Return why a broker may not be connected to, None if all may be. Waits for names to be looked up."""
+    """Return why the egress filter forbids one of `brokers`, or None. Blocks on DNS lookups."""
     for host, port in brokers:
         try:
             found = {
                 str(each[4][0]) for each in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
             }
         except OSError:
-            continue  # the client will say so
+            continue  # the client will report the lookup failure
         for address in sorted(found):
             words = bounds.refusal(ip_address(address))
             if words is not None:
@@ -115,15 +114,15 @@ def _refusal(brokers: Sequence[tuple[str, int]], bounds: ReachNetworks) -> str |
 
 
 class KafkaCourier:
-    """Brings messages to a topic; a `ports.Courier`."""
+    """A `ports.Courier` that produces to a Kafka topic."""
 
     def __init__(
         self, reactor: Any, definition: ConsumerDefinition,
         may_send: Callable[[], bool], spent: Callable[[float], None],
     ) -> None:  # fmt: skip
-        """Connect to nothing yet; ValueError if the definition makes no sense.
+        """Prepare without connecting. Raises ValueError if the definition is invalid.
 
-        `may_send` and `spent` are as :func:`crowd.delivery.couriers.courier_to` takes them.
+        See :func:`crowd.delivery.couriers.courier_to` for `may_send` and `spent`.
         """
         self._reactor, self._may_send, self._spent = reactor, may_send, spent
         self._definition, self._topic = definition, TOPIC.of(definition) or ""
@@ -132,23 +131,23 @@ class KafkaCourier:
         )
         self._packing = Packing(definition)
         self._login = QueueLogin(definition, reactor.seconds)
-        self._known: tuple[str, str] | None = None  # the login of the lines
-        self._lines: dict[bool, KafkaLine] = {}  # by whether each record is a batch of its own
+        self._known: tuple[str, str] | None = None  # the login that the clients use
+        self._lines: dict[bool, KafkaLine] = {}  # the key is whether it sends one record per batch
         self._is_closed = False
 
     def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
-        """Make one attempt; fires with its Answer and never fails."""
+        """Send one message. The Deferred fires with the result and never fails."""
         return self.attempt_batch(((message, naming),)).addCallback(itemgetter(0))
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
-        """Make one attempt with many messages; fires with an Answer for each, in their order."""
+        """Send a batch. The Deferred fires with one result per message, in order."""
         records = [record_of(self._packing.parcel(*item)) for item in items]
         return self._send(records, alone=False).addCallback(self._answered, records)
 
     def _answered(
         self, answers: list[Answer], records: list[KafkaRecord]
     ) -> list[Answer] | Deferred[list[Answer]]:
-        """Return the answers, once what was refused has been sent alone."""
+        """Resend refused records individually and return the final results."""
         refused = [
             number
             for number, answer in enumerate(answers)
@@ -159,7 +158,7 @@ class KafkaCourier:
 
         def heard(final: list[Answer]) -> list[Answer]:
             for number, answer in zip(refused, final, strict=True):
-                # Beside others that were taken, FENCED would say that none was sent.
+                # FENCED would claim that nothing was sent, but other records may have been.
                 answers[number] = STOPPED if answer is FENCED else answer
             return answers
 
@@ -176,7 +175,7 @@ class KafkaCourier:
         return answered
 
     def _line(self, *, alone: bool) -> KafkaLine:
-        """Return a client that is of use; SecretUnreadableError if it lacks the login."""
+        """Return a usable client. Raises SecretUnreadableError if the login cannot be read."""
         login = self._login.current()
         if login != self._known:
             self._known = login
@@ -195,12 +194,12 @@ class KafkaCourier:
         return line
 
     def close(self) -> None:
-        """Let attempts under way end, and start no more."""
+        """Close the clients once the attempts in flight have finished."""
         self._is_closed = True
         self._finish()
 
     def abort(self) -> None:
-        """End attempts under way at once."""
+        """Abort the attempts in flight and close the clients."""
         self.close()
         for line in self._lines.values():
             line.abort()

@@ -1,12 +1,11 @@
-"""One client of librdkafka, and the thread that hears it.
+"""A librdkafka producer, its polling thread, and the classification of its errors.
 
-Decides for how long a client is of use, and what each error means. librdkafka connects, writes and waits in threads of
-its own. It tells what came of that only to who polls it: a thread here, which hands the reactor all that it has heard
-at once.
+librdkafka does its I/O in its own threads and reports results only when polled. One thread polls it
+and passes the results to the reactor in batches.
 
-Invariants: everything but `_run`, and the callbacks that it has called, runs in the reactor. Each record that was sent
-has one report, within the client's ``message.timeout.ms``. What is not written yet once this node may no longer lead
-is never written: while anything is under way, that is looked at every `POLL_S`.
+Invariants: everything except `_run` and the callbacks that it triggers runs in the reactor thread.
+Each record sent gets one delivery report within ``message.timeout.ms``. Queued records are purged
+when the leader's lease expires, which is checked every `POLL_S` while any are in flight.
 """
 
 from __future__ import annotations
@@ -30,7 +29,9 @@ if TYPE_CHECKING:
     from crowd.delivery.planning.outcome import Answer
 
 POLL_S: Final = 0.1
-"""Well below the second by which a new leader waits longer than an old one may write (`crowd.delivery.lane.LEASE_S`)."""
+"""Polling interval: well below the one-second margin between the end of the old leader's lease and
+the new leader's first delivery (`crowd.delivery.lane.LEASE_S`).
+"""
 
 FENCED: Final = Failed(FailureKind.FENCED, "this node may no longer lead")
 STOPPED: Final = Failed(FailureKind.STOPPED, "this node stops sending")
@@ -47,17 +48,17 @@ _KINDS: Final = {
     FailureKind.TIMEOUT: ("_MSG_TIMED_OUT", "REQUEST_TIMED_OUT"),
     FailureKind.STOPPED: ("_PURGE_INFLIGHT",),
 }  # fmt: skip
-"""What an error means, by its name in librdkafka. After any other the record may have arrived."""
+"""librdkafka error names by failure kind. After any other error the record may have arrived."""
 
 _KIND_OF: Final = {name: kind for kind, names in _KINDS.items() for name in names}
 
 
 _ASIDE: Final = re.compile(r"^(Broker|Local): |/bootstrap|ipv[46]#| \(after [^)]*\)")
-"""What librdkafka says for who debugs it. Without it a cause has the same words each time."""
+"""Debugging details to strip from librdkafka's errors, so that one cause always has one text."""
 
 
 _TLS: Final = re.compile(r"^(\S+:) .*SSL routines:[^:]*:([^:]+)")
-"""Which broker it was, and OpenSSL's reason."""
+"""Extracts the broker and OpenSSL's reason from a TLS error."""
 
 _SILENT: Final = {
     "PLAINTEXT": "they may want TLS (kafka+ssl://), or a login",
@@ -65,18 +66,18 @@ _SILENT: Final = {
     "SSL": "there may be no TLS at that port, or they want a login",
     "SASL_SSL": "there may be no TLS at that port, or they want no login",
 }
-"""Why brokers end connections without a word, by how crowd came."""
+"""Likely reasons why brokers close connections silently, by the security protocol in use."""
 
 
 def words_of(error: KafkaError) -> str:
-    """Return what an error says for people."""
+    """Return a readable description of a librdkafka error."""
     words = _ASIDE.sub("", error.str())
     tls = _TLS.search(words)
     return f"{tls[1]} {tls[2]}" if tls else words
 
 
 class KafkaRecord(NamedTuple):
-    """What Kafka keeps of a message."""
+    """A message in Kafka's form."""
 
     value: bytes
     key: bytes | None
@@ -84,39 +85,39 @@ class KafkaRecord(NamedTuple):
 
 
 class KafkaLine:
-    """Writes records to a topic until something is wrong that is about all of them."""
+    """A producer for one topic, which is retired after an error that affects all records."""
 
     def __init__(
         self, reactor: Any, topic: str, settings: dict[str, Any], refusal: Callable[[], str | None],
         may_send: Callable[[], bool], spent: Callable[[float], None],
     ) -> None:  # fmt: skip
-        """Connect in a while. `refusal` says why that may not be, or None; it may wait, for names."""
+        """Start the thread. It calls `refusal`, the blocking egress check, before connecting."""
         self._reactor, self._topic, self._settings = reactor, topic, settings
         self._refusal, self._may_send, self._spent = refusal, may_send, spent
         self._producer: Producer | None = None
-        self._waiting: list[Shipment[KafkaRecord]] = []  # for the client to be there
-        self._left = 0  # records without an answer
-        self._end: Failed | None = None  # what is wrong
+        self._waiting: list[Shipment[KafkaRecord]] = []  # sent before the producer was created
+        self._left = 0  # records without a result
+        self._end: Failed | None = None  # the failure that stopped this client
         self._is_last = False
-        self._has_written = False  # anything: else what is late had no connection
+        self._has_written = False  # until then, a timeout means a connection failure
         self.made_s = reactor.seconds()
         protocol = settings["security.protocol"]
         self._trouble = Failed(
             FailureKind.CONNECT, f"no broker answers; {_SILENT[protocol]}"
-        )  # the last connection's
+        )  # the latest connection failure
         self._reports: list[
             tuple[Shipment[KafkaRecord], int, KafkaError | None]
-        ] = []  # the thread's own
+        ] = []  # used only by the polling thread
         self._errors: list[KafkaError] = []  # likewise
         threading.Thread(target=self._run, name="kafka", daemon=True).start()
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing more is to be sent here."""
+        """Whether this client is retired and must not be given more records."""
         return self._is_last
 
     def send(self, records: Sequence[KafkaRecord]) -> Deferred[list[Answer]]:
-        """Write records, at least one, as soon as that can be; fires with their answers."""
+        """Send one or more records. The Deferred fires with one result per record."""
         shipment = Shipment(records)
         self._left += len(records)
         if self._producer is None and self._end is None:
@@ -126,24 +127,24 @@ class KafkaLine:
         return shipment.answered
 
     def finish(self) -> None:
-        """End once nothing is under way."""
+        """Close the client once no record is in flight."""
         self._is_last = True
 
     def abort(self) -> None:
-        """End what is under way at once."""
+        """Abort all queued and in-flight records."""
         self._stop(STOPPED, in_flight=True)
 
     # --- In the reactor -------------------------------------------------------------------------------
 
     def _stop(self, answer: Failed, *, in_flight: bool = False) -> None:
-        """Write nothing more: `answer` is what is known of all that waits. What is `in_flight` may be given up, too."""
+        """Stop sending and fail queued records with `answer`; with `in_flight`, sent ones too."""
         self._is_last = True
         self._end = self._end or answer
-        if self._producer is not None and self._left:  # or the thread may have closed it
+        if self._producer is not None and self._left:  # otherwise the thread may have closed it
             self._producer.purge(in_queue=True, in_flight=in_flight, blocking=False)
 
     def _opened(self, producer: Producer | None, answer: Failed) -> None:
-        """Write what waited, or say why it cannot be."""
+        """Send the waiting batches, or fail them with `answer` if there is no producer."""
         self._producer = producer
         if producer is None:
             self._stop(answer)
@@ -174,7 +175,7 @@ class KafkaLine:
         reports: list[tuple[Shipment[KafkaRecord], int, KafkaError | None]],
         errors: list[KafkaError],
     ) -> None:
-        """Take what the client said since it was last asked."""
+        """Handle the delivery reports and errors of one poll."""
         began_s = self._reactor.seconds()
         for error in errors:
             self._hear_error(error)
@@ -187,19 +188,19 @@ class KafkaLine:
         self._spent(self._reactor.seconds() - began_s)
 
     def _hear_error(self, error: KafkaError) -> None:
-        """Take what is about no record: a connection that failed, of which the client makes another."""
+        """Handle a client-level error, such as a failed connection that librdkafka will retry."""
         name, said = error.name(), error.str()
         if name == "_ALL_BROKERS_DOWN":
             self._stop(self._trouble)
         elif _KIND_OF.get(name) is FailureKind.MISPLACED:
             self._stop(Failed(FailureKind.MISPLACED, words_of(error)))
         else:
-            is_tls = "SSL" in said  # its name is that of TLS, or of any connection, as it happens
+            is_tls = "SSL" in said  # the error name does not reliably identify TLS failures
             kind = FailureKind.TLS if is_tls else FailureKind.CONNECT
             self._trouble = Failed(kind, words_of(error))
 
     def _meaning(self, error: KafkaError) -> Failed:
-        """Return what an error says of a record."""
+        """Classify the error in a record's delivery report."""
         if error.name() == "_PURGE_QUEUE":
             return self._end or STOPPED
         kind = _KIND_OF.get(error.name(), FailureKind.BROKEN)
@@ -207,7 +208,7 @@ class KafkaLine:
             return self._trouble
         answer = Failed(kind, f"topic {self._topic}: {words_of(error)}")
         if kind is FailureKind.MISPLACED:
-            self._stop(answer)  # the client would remember it for minutes
+            self._stop(answer)  # librdkafka would cache this error for minutes
         return answer
 
     # --- In the thread --------------------------------------------------------------------------------
@@ -220,7 +221,7 @@ class KafkaLine:
             return
         try:
             producer = Producer(self._settings, error_cb=self._errors.append)
-        except KafkaException as error:  # a file that cannot be read, as all else was tried
+        except KafkaException as error:  # an unreadable TLS file; the rest was validated
             tell(self._opened, None, Failed(FailureKind.TLS, words_of(error.args[0])))
             return
         tell(self._opened, producer, STOPPED)

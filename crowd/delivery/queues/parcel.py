@@ -1,6 +1,6 @@
-"""What a queue or a table gets of a message: a `Parcel`, the same bytes at every attempt.
+"""Destination-independent encoding of a message as a record for a queue or table.
 
-Pure. Leaves how its parts are called there to each courier.
+The encoding is pure, so every attempt sends the same bytes.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 
 class Parcel(msgspec.Struct, frozen=True, gc=False):
-    """One message for a queue or a table.
+    """One message, encoded for a queue or table.
 
-    ``key`` is what its place in an order hangs on: of two with the same one, the later comes later. None if it
-    has none. ``headers`` are the producer's, as many as the definition passes on. ``replay`` says that it was had before, and is
-    wanted again.
+    ``key`` is the ordering key, if any: records with the same key are delivered in order.
+    ``headers`` are the producer's headers that the consumer's definition passes on. ``replay``
+    marks a requested redelivery.
     """
 
     id: str
@@ -36,7 +36,7 @@ class Parcel(msgspec.Struct, frozen=True, gc=False):
 
 
 def as_text(value: str) -> str:
-    """Return a header's value as text: its characters are octets, which mostly are UTF-8."""
+    """Reinterpret a Latin-1 header value as UTF-8, or return it unchanged if it is not UTF-8."""
     try:
         return value.encode("latin-1").decode()
     except UnicodeDecodeError:
@@ -44,10 +44,10 @@ def as_text(value: str) -> str:
 
 
 class Packing:
-    """How the messages of one consumer become parcels."""
+    """Encoder of one consumer's messages into records."""
 
     def __init__(self, definition: ConsumerDefinition) -> None:
-        """Follow a definition; ValueError if its order is none."""
+        """Read the consumer's settings. Raises ValueError if its ``order`` is invalid."""
         self._order = Order.from_text(definition.order)
         self._passed = {name.lower().encode() for name in options.PASS_HEADERS.of(definition)}
         self._event = {
@@ -56,7 +56,7 @@ class Packing:
         }.get(definition.form)
 
     def parcel(self, message: Message, naming: Naming) -> Parcel:
-        """Return what is sent of a message."""
+        """Encode a message as a record."""
         key = ALL if self._order.by == "all" else self._order.value(message)
         passed = self._passed
         if self._event is not None:

@@ -1,10 +1,10 @@
-"""The courier to a table of PostgreSQL, in which each message is once, however often it is sent.
+"""Sender for a PostgreSQL table, with idempotent inserts keyed by message id.
 
-Decides when a message is there: once its INSERT is committed, or found its id already in the table. And what the
-server's errors say, by their SQLSTATE (PostgreSQL's documentation, appendix A): something of this message, of the
-table, or of the server.
+A message is delivered once its INSERT has committed or has found the id already in the table.
+Errors are attributed to the message, the table or the server by their SQLSTATE (PostgreSQL
+documentation, appendix A).
 
-Leaves the protocol to asyncpg, and which of the host's addresses may be reached to ``crowd/http/client/endpoint``.
+asyncpg implements the protocol, and ``crowd.http.client.endpoint`` applies the egress filter.
 """
 
 from __future__ import annotations
@@ -45,11 +45,12 @@ if TYPE_CHECKING:
     from crowd.model.message import Message
 
 CONNECTIONS_MAX: Final = 8
-"""For each consumer. A server has a hundred for all its clients by default; and as commits are made together, more
-connections bring few more messages a second. Who needs those has `batch`."""
+"""Maximum connections per consumer. A server allows 100 in total by default, and with group commit
+more connections add little throughput. Use `batch` for that instead.
+"""
 
 CLOSE_S: Final = 1.0
-"""So long a server may take to end what it was doing for a connection."""
+"""Time allowed for the server to cancel a connection's work when it is closed."""
 
 _TEXT: Final = frozenset({"text", "varchar"})
 _JSON: Final = frozenset({"json", "jsonb"})
@@ -60,54 +61,55 @@ COLUMNS: Final = {
     "headers": _JSON,
     "body": _TEXT | _JSON | {"bytea"},
 }
-"""What is written, and of which types a column may be."""
+"""The columns that are written, and the types allowed for each."""
 
 _LASTING: Final = """
     CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"""
-"""Has this transaction's commit wait for the disk: else what is confirmed could be gone after a crash of the server's."""
+"""Forces a synchronous commit, so that a confirmed row survives a server crash."""
 
 _INSERT: Final = """
     INSERT INTO {} (id, position, key, headers, body) VALUES ($1, $2, $3, $4, $5)
     ON CONFLICT (id) DO NOTHING RETURNING {}"""
 
 _REPLICATED: Final = f"SELECT pg_logical_emit_message(true, 'crowd', ''), {_LASTING}"
-"""Writes a few bytes to the server's log, so that its commit waits for a synchronous standby, if there is one: until
-that has all that was written before."""
+"""Writes a few bytes of WAL, so that the commit waits until a synchronous standby, if there is one,
+has all earlier writes.
+"""
 
 _NEVER_FILLED: Final = """
     SELECT NOT atthasdef AND attidentity = '' FROM pg_attribute WHERE attrelid = $1::regclass AND attname = $2"""
-"""Whether a column is null in each row that does not name it."""
+"""Tests whether a column has neither a default nor an identity."""
 
 _IS_OWN: Final = "SELECT true WHERE pg_backend_pid() = {}"
-"""Whether the process that was logged in at is the one that carries statements out."""
+"""Tests whether statements run in the backend that handled the login, which a pooler breaks."""
 
 _NOBODY: Final = ("crowd", "")
-"""Who logs in where `auth` is not set: a server may believe that, or look at the certificate."""
+"""Login used without `auth`, for servers with trust or certificate authentication."""
 
 _KINDS: Final = {
-    "09": FailureKind.REFUSED,  # a trigger of the table's
-    "0A": FailureKind.MISPLACED,  # something that this kind of table cannot do
+    "09": FailureKind.REFUSED,  # triggered action exception
+    "0A": FailureKind.MISPLACED,  # feature not supported by this table
     "21": FailureKind.REFUSED,
-    "22": FailureKind.REFUSED,  # text that the column cannot hold
-    "2200H": FailureKind.MISPLACED,  # a sequence of the table's has no more numbers
-    "23": FailureKind.REFUSED,  # a constraint, but for the one on `id`
+    "22": FailureKind.REFUSED,  # invalid data for the column
+    "2200H": FailureKind.MISPLACED,  # sequence exhausted
+    "23": FailureKind.REFUSED,  # constraint violation, other than a duplicate `id`
     "25006": FailureKind.CONNECT,  # read-only: a standby, or a primary that became one
     "28": FailureKind.MISPLACED,  # login
     "38": FailureKind.REFUSED,  # a trigger in another language
     "39": FailureKind.REFUSED,
-    "3D": FailureKind.MISPLACED,  # no such database
-    "3F": FailureKind.MISPLACED,  # no such schema
+    "3D": FailureKind.MISPLACED,  # database does not exist
+    "3F": FailureKind.MISPLACED,  # schema does not exist
     "40": FailureKind.BUSY,  # deadlock
-    "42": FailureKind.MISPLACED,  # no such table or column, or no right to write there
-    "44": FailureKind.REFUSED,  # a view's condition
+    "42": FailureKind.MISPLACED,  # missing table, column or privilege
+    "44": FailureKind.REFUSED,  # a view's CHECK OPTION
     "53": FailureKind.BUSY,  # disk, memory or connections used up
     "54": FailureKind.REFUSED,  # too large, mostly for an index
     "55": FailureKind.BUSY,  # locked
     "57": FailureKind.CONNECT,  # starting up, or shutting down
-    "57014": FailureKind.TIMEOUT,  # by the server's own
-    "P0": FailureKind.REFUSED,  # a trigger that says RAISE
+    "57014": FailureKind.TIMEOUT,  # the server's statement timeout
+    "P0": FailureKind.REFUSED,  # RAISE in a trigger
 }
-"""What an SQLSTATE means, or else its class, the first two characters. Any other is something broken."""
+"""Failure kinds by SQLSTATE or its two-character class. Anything else is `BROKEN`."""
 
 
 _OF_POOLERS: Final = tuple(
@@ -124,14 +126,14 @@ _OF_POOLERS: Final = tuple(
         ),
     )
 )
-"""What PgBouncer means by its words: it has one SQLSTATE for all, of the class for broken connections (08)."""
+"""Failure kinds by PgBouncer's error text, since it uses one class 08 SQLSTATE for everything."""
 
 
 _OF_MESSAGE: Final = frozenset({FailureKind.REFUSED, FailureKind.FENCED})
-"""What says nothing against the connection."""
+"""Failures after which the connection can be reused."""
 
 _UNENCRYPTED: Final = re.compile("no encryption$|^SSL (is )?required")
-"""What PostgreSQL and PgBouncer say to who came without TLS."""
+"""Matches the errors with which PostgreSQL and PgBouncer refuse a connection without TLS."""
 
 _READ_ONLY: Final = "the server is read-only"
 
@@ -141,18 +143,19 @@ _ERRORS: Final[tuple[tuple[Any, FailureKind, str], ...]] = (
     (OSError, FailureKind.CONNECT, ""),
     (Exception, FailureKind.BROKEN, ""),
 )
-"""What errors mean that are not the server's, and in which words if not their own; the first that fits."""
+"""Client-side errors: exception type, failure kind and replacement text. The first match wins."""
 
 
 def failed(error: Exception) -> Failed:
-    """Return what an error says of an attempt.
+    """Convert an exception to a delivery failure.
 
-    Not its details, in which PostgreSQL repeats the row: answers are shown where messages are not.
+    The error's DETAIL is omitted: it repeats the row, and failures are shown in places where
+    message contents must not be.
     """
     if isinstance(error, asyncpg.ConnectionDoesNotExistError) and isinstance(
         error.__cause__, asyncpg.PostgresError | ssl.SSLError
     ):
-        return failed(error.__cause__)  # the last that was said before the connection ended
+        return failed(error.__cause__)  # the last error before the disconnect
     if isinstance(error, asyncpg.PostgresError):
         state = error.sqlstate or ""
         words = _READ_ONLY if state == "25006" else error.args[0]
@@ -168,12 +171,12 @@ def failed(error: Exception) -> Failed:
         return Failed(FailureKind.TLS, _tls_words(error))
     kind, words = next((kind, words) for type_, kind, words in _ERRORS if isinstance(error, type_))
     if kind is FailureKind.CONNECT and isinstance(error, OSError) and error.errno:
-        words = os.strerror(error.errno)  # asyncio's own words are for who wrote the program
+        words = os.strerror(error.errno)  # asyncio's own text is meant for developers
     return Failed(kind, words or str(error))
 
 
 def _tls_words(error: ssl.SSLError) -> str:
-    """Return what went wrong with TLS, as it is said of other consumers (docs/deliver.md)."""
+    """Describe a TLS error in the same terms as for HTTP consumers (docs/deliver.md)."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return (error.reason or str(error)).lower().replace("_", " ")
     other = re.search("not valid for '(.*)'", error.verify_message)
@@ -181,28 +184,28 @@ def _tls_words(error: ssl.SSLError) -> str:
 
 
 class _TLSContext(ssl.SSLContext):
-    """TLS whose server has to be `host`, whatever address the connection goes to."""
+    """A TLS context that verifies the name `host`, whichever address is connected to."""
 
     host: str
 
     def wrap_bio(self, *args: Any, **others: Any) -> ssl.SSLObject:
-        """Begin a handshake."""
+        """Create a TLS session with `host` as the server name."""
         others["server_hostname"] = self.host
         return super().wrap_bio(*args, **others)
 
 
 def _changes(proof: Proof) -> tuple[int, ...]:
-    """Return when each file last changed, 0 for one that is not there."""
+    """Return the modification time of each TLS file, or 0 if it is missing."""
     named = (proof.authority, proof.certificate, proof.private_key)
     paths = [Path(each) for each in named if each is not None]
     return tuple(path.stat().st_mtime_ns if path.exists() else 0 for path in paths)
 
 
-@lru_cache(64)  # the system's authorities take OpenSSL 70 ms
+@lru_cache(64)  # loading the system's CAs takes OpenSSL 70 ms
 def secure(host: str, proof: Proof, changes: tuple[int, ...]) -> _TLSContext:
-    """Return TLS with a host, from files that last changed then.
+    """Return a cached TLS context for `host`. The file times `changes` invalidate the cache.
 
-    Raises AttemptFailedError, which names the key, if one of them is of no use.
+    Raises AttemptFailedError, naming the configuration key, if a file is unusable.
     """
     del changes
     context = _TLSContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -241,11 +244,12 @@ def _row(parcel: Parcel, *, as_bytes: bool) -> tuple[Any, ...]:
 
 
 class _Session:
-    """A connection that is logged in, and the table as it is found over it.
+    """An authenticated connection and the table's column types as seen through it.
 
-    It may lead to a pooler, such as PgBouncer, that gives each transaction any of the server's connections: `is_lent`.
-    What was prepared on one of those is missing on the next, or is another client's of the same name, whose table would
-    get the rows. So nothing is left there: each INSERT is prepared, without a name, in the transaction that carries it out.
+    `is_lent` means that it goes through a pooler such as PgBouncer, which may run each transaction
+    on a different server connection. A named prepared statement could then be missing, or be
+    another client's and insert into the wrong table. So each INSERT is prepared unnamed, in the
+    transaction that executes it.
     """
 
     def __init__(
@@ -258,18 +262,18 @@ class _Session:
         self.login = login
         self.made_s = made_s
         self._insert: Any = None
-        self._prepared = 0  # how often
+        self._prepared = 0  # counter for statement names
         self._types: list[str] = []
 
     @property
     def is_over(self) -> bool:
-        """Whether the server, or this side, has ended it."""
+        """Whether either side has closed the connection."""
         return bool(self._connection.is_closed())
 
     async def _prepare(self) -> None:
-        """Learn of which types the table's columns are; raises if one is missing, or cannot hold what it is for.
+        """Prepare the INSERT and check the column types. Raises if one is missing or unsuitable.
 
-        That begins a transaction, which holds the table until something is carried out.
+        This starts a transaction, which locks the table until a statement is executed.
         """
         self._prepared += 1
         name = "" if self._is_lent else f"crowd_{self._prepared}"
@@ -283,7 +287,7 @@ class _Session:
                 raise AttemptFailedError(FailureKind.MISPLACED, words)
 
     async def insert(self, parcels: Sequence[Parcel]) -> None:
-        """Have all of them in the table, or raise and have none."""
+        """Insert all records atomically, or raise."""
         try:
             await self._write(parcels)
         except (asyncpg.DataError, AttemptFailedError):
@@ -292,7 +296,7 @@ class _Session:
             await self._connection.execute("SELECT true")
             if self._types == before:
                 raise
-            await self._write(parcels)  # somebody made the column one that takes it
+            await self._write(parcels)  # the column types have changed, so retry
         except asyncpg.NotNullViolationError as error:
             name = error.column_name
             if name in COLUMNS or not await self._connection.fetchval(
@@ -307,34 +311,35 @@ class _Session:
             await self._prepare()
         rows = [_row(parcel, as_bytes=self._types[-1] == "bytea") for parcel in parcels]
         if len(await self._insert.fetchmany(rows)) < len(rows):
-            # Some were there. If nobody waited for the standby then, as that attempt was cut off, it may lack them.
+            # Some rows already existed. The attempt that wrote them may have been cut off before
+            # the standby had them, so wait for it now.
             await self._connection.execute(_REPLICATED)
 
     def end(self) -> None:
-        """End it where nothing is under way."""
+        """Close an idle connection."""
         self._connection.terminate()
 
     async def give_up(self) -> None:
-        """Have the server leave what it may still be doing, and end it."""
+        """Cancel any running statement and close the connection."""
         try:
             await self._connection.close(timeout=CLOSE_S)
-        except Exception:  # noqa: BLE001  it is cut off then
+        except Exception:  # noqa: BLE001  asyncpg then aborts the connection
             return
 
 
 class PostgreSQLCourier:
-    """Brings messages to one table; a `ports.Courier`.
+    """A `ports.Courier` that inserts into one PostgreSQL table.
 
-    A batch is one transaction, so what comes of it is true of all its messages.
+    A batch is one transaction, so all its messages have the same result.
     """
 
     def __init__(
         self, reactor: Any, definition: ConsumerDefinition,
         may_send: Callable[[], bool], spent: Callable[[float], None],
     ) -> None:  # fmt: skip
-        """Connect to nothing yet; ValueError if the definition makes no sense.
+        """Prepare without connecting. Raises ValueError if the definition is invalid.
 
-        `may_send` and `spent` are as :func:`crowd.delivery.couriers.courier_to` takes them.
+        See :func:`crowd.delivery.couriers.courier_to` for `may_send` and `spent`.
         """
         self._host, self._port, self._database = address(definition.url)
         self._table = TABLE.of(definition) or ""
@@ -355,11 +360,11 @@ class PostgreSQLCourier:
         self._is_closed = False
 
     def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
-        """Make one attempt; fires with its Answer and never fails."""
+        """Insert one message. The Deferred fires with the result and never fails."""
         return self.attempt_batch(((message, naming),)).addCallback(itemgetter(0))
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
-        """Make one attempt with many messages; fires with the same Answer for each."""
+        """Insert a batch. The Deferred fires with the same result for each message."""
         answered = run(self._loop, self._attempt(items))
         self._under_way.add(answered)
 
@@ -370,12 +375,12 @@ class PostgreSQLCourier:
         return answered.addCallback(done)
 
     def close(self) -> None:
-        """Let attempts under way end, and start no more."""
+        """Close idle connections now, and the others when their attempts finish."""
         self._is_closed = True
         self._end_idle()
 
     def abort(self) -> None:
-        """End attempts under way at once."""
+        """Abort the attempts in flight and close all connections."""
         self.close()
         for answered in [*self._under_way]:
             answered.cancel()
@@ -389,7 +394,7 @@ class PostgreSQLCourier:
                 late = Failed(FailureKind.CONNECT, "no connection in time")
                 session = await self._session()
                 late = Failed(FailureKind.TIMEOUT, "no answer in time")
-                if self._may_send():  # connecting took a while, or this process was stopped
+                if self._may_send():  # the lease may expire during a connect or a process pause
                     await session.insert([self._packing.parcel(*item) for item in items])
                     answer = CONFIRMED
                 else:
@@ -398,24 +403,24 @@ class PostgreSQLCourier:
             answer = Failed(FailureKind.STOPPED, "this node stops sending")
         except TimeoutError:
             answer = late
-        except Exception as error:  # noqa: BLE001  whatever it is, the message is not known to be there
+        except Exception as error:  # noqa: BLE001  any error leaves the insert unconfirmed
             answer = failed(error)
         if session is None:
             if isinstance(answer, Failed) and answer.kind is FailureKind.BROKEN:
-                # The server's alert may be lost, as whoever refuses a certificate closes the connection with it.
+                # A server that refuses a certificate closes at once, so its TLS alert may be lost.
                 hint = "; it may ask for another tls.certificate" if self._is_secure else ""
                 words = f"{answer.words}; the server's log may say why{hint}"
                 return Failed(FailureKind.CONNECT, words)
             return answer
         if isinstance(answer, Failed) and answer.kind not in _OF_MESSAGE:
             run(self._loop, session.give_up())
-            self._end_idle()  # what is wrong with one connection mostly is with all
+            self._end_idle()  # a problem with one connection usually affects all
         else:
             self._keep(session)
         return answer
 
     async def _session(self) -> _Session:
-        """Return a connection that is logged in as the secrets are now."""
+        """Return an idle or new connection that uses the current credentials."""
         login = self._login.current() or _NOBODY
         while self._idle:
             session = self._idle.pop()
@@ -424,7 +429,7 @@ class PostgreSQLCourier:
                 return session
             session.end()
         hosts = await self._endpoint.addresses().asFuture(self._loop)
-        # All that asyncpg would look for in PG... variables and in files of the home directory is said here.
+        # Pass every setting that asyncpg would otherwise read from PG* variables or dotfiles.
         connection = await asyncpg.connect(
             host=hosts,
             port=self._port,
@@ -435,8 +440,8 @@ class PostgreSQLCourier:
             direct_tls=False,
             target_session_attrs="read-write"
             if len(hosts) > 1
-            else "any",  # a single one says so itself
-            statement_cache_size=0,  # or it would name what it prepares
+            else "any",  # a single read-only host fails the INSERT
+            statement_cache_size=0,  # avoids named prepared statements
             krbsrvname="postgres",
             gsslib="gssapi",
             server_settings={"application_name": "crowd"},
@@ -465,7 +470,7 @@ class PostgreSQLCourier:
             self._tidying = self._loop.call_later(AGE_S, self._tidy)
 
     def _tidy(self) -> None:
-        """End what is old."""
+        """Close idle connections older than `AGE_S`."""
         self._tidying = None
         late_s = self._loop.time() - AGE_S
         for session in self._idle:

@@ -1,4 +1,4 @@
-"""What a client of a queue has under way, each message of which it hears of by itself: a `Shipment`."""
+"""Collection of per-message results for a batch that is in flight to a queue."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Shipment(Generic[T]):
-    """Messages that are attempted together, as a client takes them: `answered` fires once each has its answer."""
+    """A batch in flight. `answered` fires once every item has a result."""
 
     __slots__ = ("_answers", "_left", "answered", "due_s", "items")
 
@@ -29,13 +29,13 @@ class Shipment(Generic[T]):
         self._left = len(items)
 
     def answer(self, number: int, answer: Answer) -> None:
-        """Take the answer to one message."""
+        """Record the result of the item at index `number`."""
         self._answers[number] = answer
         self._left -= 1
         if not self._left:
             self.answered.callback(self._answers)
 
     def answer_all(self, answer: Answer) -> None:
-        """Take the one answer to all of them, none of which has any."""
+        """Record the same result for all items, none of which may have one yet."""
         for number in range(len(self.items)):
             self.answer(number, answer)

@@ -1,9 +1,8 @@
-"""The courier to Amazon SQS, over the same connections as deliveries over HTTP.
+"""Sender for Amazon SQS, using the same HTTP client as other deliveries.
 
-Decides what a message looks like there, how many go in one request, and what its answers mean. Every request
-is a ``SendMessageBatch``, also for one message, so there is one kind of answer. Leaves who asks to ``aws``.
-
-What is bounded how is in SQS's "message quotas", what it answers in its API reference.
+Every request is a ``SendMessageBatch``, even for one message, so there is only one response format.
+``crowd.delivery.queues.aws`` signs the requests. The limits come from the SQS "message quotas", and
+the responses from its API reference.
 """
 
 from __future__ import annotations
@@ -42,18 +41,20 @@ if TYPE_CHECKING:
 
 COUNT_MAX: Final = 10
 BYTES_MAX: Final = 1 << 20
-"""Of one request, and of a message alone: its body, and its attributes with their names and types."""
+"""Size limit of a request and of one message: bodies plus attribute names, types and values."""
 
 ANSWER_BYTES_MAX: Final = 64 << 10
-"""Some 300 bytes for each message, and words if one is refused."""
+"""Response size limit: about 300 bytes per message, plus error text for refused ones."""
 
 _NO_TEXT: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
-"""Characters that SQS does not take: those that XML 1.0 does not (section 2.2)."""
+"""Characters that SQS forbids, which are those that XML 1.0 forbids (section 2.2)."""
 
 _GROUP: Final = re.compile(rb"[\x21-\x7e]{1,128}\Z")
 
 _CODE: Final = re.compile(r"(\w+?)(?:Exception)?(?::|\Z)")
-"""In ``com.amazonaws.sqs#QueueDoesNotExist``, ``KMS.ThrottlingException`` and the like."""
+"""Extracts the name from codes such as ``com.amazonaws.sqs#QueueDoesNotExist`` and
+``KMS.ThrottlingException``.
+"""
 
 _OF_MESSAGE: Final = frozenset(
     {"BatchRequestTooLong", "InvalidMessageContents", "InvalidParameterValue"}
@@ -71,31 +72,31 @@ class _Refused(_Taken):
 
 
 class _Result(msgspec.Struct):
-    """What a 200 says of each message."""
+    """Body of a 200 response, with a result for each message."""
 
     taken: list[_Taken] = msgspec.field(name="Successful", default_factory=list)
     refused: list[_Refused] = msgspec.field(name="Failed", default_factory=list)
 
 
 class _Error(msgspec.Struct):
-    """What any other answer says of the request."""
+    """Body of an error response, which applies to the whole request."""
 
     code: str = msgspec.field(name="__type")
     message: str = ""
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A message as SQS takes it: its ``fields`` there, and what it counts."""
+    """One ``SendMessageBatch`` entry: its ``fields``, and its ``size`` as SQS counts it."""
 
     fields: dict[str, Any]
     size: int
 
 
 def entry_of(parcel: Parcel, *, is_fifo: bool, replay: str) -> Entry:
-    """Return what is sent of a message; `replay` names who wants a message again that may be there already."""
+    """Convert a record to an SQS entry. `replay` makes a replay's deduplication id distinct."""
     attributes: dict[str, str] = {}
     for name, octets in parcel.headers:
-        if value := _NO_TEXT.sub("\ufffd", as_text(octets)):  # an attribute has one
+        if value := _NO_TEXT.sub("\ufffd", as_text(octets)):  # attribute values must not be empty
             there = attributes.get(name.lower())
             attributes[name.lower()] = value if there is None else f"{there}, {value}"
     attributes["crowd-message-id"] = parcel.id
@@ -105,7 +106,7 @@ def entry_of(parcel: Parcel, *, is_fifo: bool, replay: str) -> Entry:
     except UnicodeDecodeError:
         text = ""
     if not text or _NO_TEXT.search(text):
-        # No body is empty there. A line's end means nothing in base64 (RFC 2045, 6.8).
+        # SQS forbids empty bodies, and base64 decoders ignore a newline (RFC 2045, 6.8).
         text = b64encode(parcel.body).decode("ascii") or "\n"
         attributes["crowd-encoding"] = "base64"
     if parcel.replay:
@@ -117,7 +118,7 @@ def entry_of(parcel: Parcel, *, is_fifo: bool, replay: str) -> Entry:
         },
     }
     if is_fifo:
-        # What has the same id within five minutes is dropped.
+        # SQS drops messages that repeat a deduplication id within five minutes.
         fields["MessageDeduplicationId"] = f"{parcel.id}-{replay}" if parcel.replay else parcel.id
         fields["MessageGroupId"] = _group(parcel)
     counted = "".join((text, *attributes, *attributes.values())).encode("utf-8")
@@ -125,13 +126,13 @@ def entry_of(parcel: Parcel, *, is_fifo: bool, replay: str) -> Entry:
 
 
 def _group(parcel: Parcel) -> str:
-    """Return within what a FIFO queue keeps the order: the key, as far as SQS takes it for a name."""
+    """Return the FIFO message group: the ordering key or id, hashed if SQS would refuse it."""
     key = parcel.id.encode("ascii") if parcel.key is None else parcel.key
     return key.decode("ascii") if _GROUP.match(key) else sha256(key).hexdigest()
 
 
 def requests_of(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
-    """Yield the entries in their order, as many together as one request takes; one that is too large alone."""
+    """Split entries, in order, into requests within the limits. An oversized one goes alone."""
     request: list[Entry] = []
     size = 0
     for entry in entries:
@@ -144,9 +145,9 @@ def requests_of(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
 
 
 def failure_of(status: int, code: str, words: str) -> Failed:
-    """Return what it means that SQS did not take a message, or a request.
+    """Classify an SQS error for a message or a request.
 
-    What is not known is taken to be wrong with the consumer, so that no message dies of it.
+    Unknown errors are attributed to the consumer, so that they never dead-letter a message.
     """
     found = _CODE.search(code)
     name = found[1] if found else code
@@ -155,21 +156,18 @@ def failure_of(status: int, code: str, words: str) -> Failed:
         kind = FailureKind.REFUSED
     elif status >= 500 or status == 429 or _NOT_NOW.search(name):
         kind = FailureKind.BUSY
-    # A wrong signature's next lines repeat what was signed, a session token too.
+    # Keep only the first line: signature errors echo the request, including the session token.
     return Failed(kind, ": ".join(filter(None, (name, words.partition("\n")[0].rstrip(".")))))
 
 
 class SQSCourier:
-    """Brings messages to one queue; a `ports.Courier`."""
+    """A `ports.Courier` that sends to one SQS queue."""
 
     def __init__(
         self, pool: Pool, definition: ConsumerDefinition, queue: Queue, host: str, path: str,
         key: AccessKey, wall_s: Callable[[], float],
     ) -> None:  # fmt: skip
-        """Make a courier that posts to `path` at `host`, as the header says it.
-
-        `wall_s` is the wall clock, in seconds since 1970; signatures tell it.
-        """
+        """Post to `path`, with `host` as the Host header. `wall_s` gives Unix time for signing."""
         self._pool = pool
         self._client = Client(pool)
         self._packing = Packing(definition)
@@ -181,11 +179,11 @@ class SQSCourier:
         self._wall_s = wall_s
 
     def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
-        """Make one attempt; fires with its Answer and never fails."""
+        """Send one message. The Deferred fires with the result and never fails."""
         return self.attempt_batch([(message, naming)]).addCallback(lambda answers: answers[0])
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
-        """Make one attempt with many messages, in as many requests as it takes."""
+        """Send a batch in as many requests as needed, and fire with one result per message."""
         entries = [
             entry_of(self._packing.parcel(*item), is_fifo=self._queue.is_fifo, replay=self._name)
             for item in items
@@ -194,7 +192,7 @@ class SQSCourier:
         return gatherResults(asked).addCallback(lambda answers: list(chain(*answers)))
 
     async def _send(self, entries: list[Entry]) -> list[Answer]:
-        """Send one request; return what became of each of its messages."""
+        """Send one request and return the result of each entry."""
         if entries[0].size > BYTES_MAX:
             words = f"{entries[0].size} bytes, with attributes; SQS takes {BYTES_MAX}"
             return [Failed(FailureKind.REFUSED, words)]
@@ -210,7 +208,7 @@ class SQSCourier:
             return [Failed(FailureKind(error.kind), error.words)] * len(entries)
         answers = _answers(response.original.code, response.original.body, len(entries))
         if len(entries) > 1 and answers[0] is answers[-1] and _is_refused(answers[0]):
-            # One is to blame, or all together were more than this queue takes.
+            # One entry is invalid or the total is too large for this queue: send them singly.
             return [answer for entry in entries for answer in await self._send([entry])]
         return answers
 
@@ -227,16 +225,16 @@ class SQSCourier:
         return head.encode("latin-1")
 
     def close(self) -> None:
-        """Let attempts under way end, and start no more."""
+        """Refuse new attempts and let those in flight finish."""
         self._pool.close()
 
     def abort(self) -> None:
-        """End attempts under way at once."""
+        """Abort the attempts in flight."""
         self._pool.abort()
 
 
 def _answers(status: int, body: bytes, count: int) -> list[Answer]:
-    """Return what an answer says of each of so many messages; the same object if it is everyone's."""
+    """Parse a response into `count` results. A request-level error repeats one object."""
     try:
         if status != 200:
             error = msgspec.json.decode(body, type=_Error)
@@ -263,7 +261,7 @@ def make_courier(
     spent: Callable[[float], None],
     wall_s: Callable[[], float] = time.time,
 ) -> SQSCourier:
-    """Return a courier for a consumer, as `crowd.delivery.couriers.courier_to` does."""
+    """Return an SQS sender. See `crowd.delivery.couriers.courier_to` for the arguments."""
     queue = queue_of(definition)
     destination = parse_destination(queue.endpoint, None)
     pool = pool_to(reactor, destination, definition, may_send, spent)

@@ -1,4 +1,4 @@
-"""The courier to ``void:``, who says of every message that it is delivered."""
+"""Sender for the ``void:`` destination, which discards messages."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ if TYPE_CHECKING:
 
 
 class VoidCourier:
-    """Delivers to nobody; a `ports.Courier`."""
+    """A `ports.Courier` that reports every message as delivered without sending it."""
 
     def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
-        """Say that the message is delivered."""
+        """Report the message as delivered."""
         del message, naming
         return succeed(CONFIRMED)
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
-        """Say it of each."""
+        """Report every message as delivered."""
         return succeed([CONFIRMED] * len(items))
 
     def close(self) -> None:
-        """Do nothing: no attempt takes time."""
+        """Do nothing, since no attempt is ever in flight."""
 
     def abort(self) -> None:
         """Do nothing."""

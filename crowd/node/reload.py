@@ -62,7 +62,7 @@ class Reload:
         """Number of problems found, and logged, by the last reload."""
 
     def start(self) -> None:
-        """Install the SIGHUP handler. Call from the main thread; the reactor need not be running."""
+        """Install the SIGHUP handler. Call from the main thread, even before the reactor runs."""
         signal.signal(signal.SIGHUP, self._hangup)
 
     def stop(self) -> None:

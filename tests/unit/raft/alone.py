@@ -1,4 +1,4 @@
-"""One guarded member alone: a disk that the test holds, and no links."""
+"""Test harness for a single Raft member, with a fake journal and no network."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from crowd.raft.wire import AppendEntries, NextIndex, PreVote, PreVoteAnswer, Re
 
 
 class FakeJournal:
-    """The log's surface over lists; durable only when the test says `sync`."""
+    """In-memory journal; entries become durable only when the test calls `sync`."""
 
     def __init__(self):
         self.first_index = 1
@@ -70,7 +70,7 @@ class FakeJournal:
         self.durable_index = 0
 
     def cut_below(self, index):
-        """Have the log begin at this entry, as after compaction."""
+        """Drop the entries before `index`, as compaction does."""
         del self.log[: index - self.first_index]
         self.first_index = index
 
@@ -97,13 +97,13 @@ class FakeJournal:
         pass
 
     def sync(self):
-        """One write and one fdatasync for all that gathered."""
+        """Make all pending entries and the vote durable."""
         self.durable_index = self.last_index
         self.vote_pending = False
 
 
 class Member:
-    """A guarded member `a` of a, b, c (d, e), with what it sent, applied and asked for."""
+    """Raft member `a`, recording the messages it sends and the callbacks it makes."""
 
     def __init__(
         self, others=("b", "c"), *, journal=None, applied_index=1, roster=(0, 0), gather_s=0.0
@@ -125,7 +125,7 @@ class Member:
         for other in others:
             self.raft.connected(other)
 
-    # the outbox
+    # Outbox interface
     def send(self, name, message):
         self.sent.append((name, message))
         return True
@@ -133,7 +133,7 @@ class Member:
     def writable(self, name):
         return name not in self.full
 
-    # the host
+    # Host interface
     def apply(self, index, term, command):
         self.applied.append(index)
 
@@ -179,10 +179,10 @@ class Member:
     def role_changed(self):
         pass
 
-    # what tests do with it
+    # Test controls
     @property
     def state(self):
-        """All that a message could have changed."""
+        """All state that a received message could change."""
         raft = self.raft
         return (
             raft.term, raft.role, raft.leader, raft.commit_index, raft.applied_index,
@@ -197,7 +197,7 @@ class Member:
         return self
 
     def take(self, kind, name=None):
-        """Return, and forget, the messages of one kind that were sent (to one member)."""
+        """Remove and return the sent messages of one type, optionally only those to `name`."""
 
         def fits(one):
             return isinstance(one[1], kind) and name in {None, one[0]}
@@ -212,7 +212,7 @@ class Member:
         return self
 
     def expel(self, name):
-        """Have a change of members be in force by which this one is none any more."""
+        """Apply a configuration change that removes `name`."""
         self.members.discard(name)
         self.roster += 1
         self.raft.members_changed()
@@ -228,7 +228,7 @@ class Member:
         return self
 
     def stand(self):
-        """Pass the pre-vote and become a candidate, its own vote on disk."""
+        """Win the pre-vote and become a candidate whose own vote is durable."""
         self.wait(2)
         for name, question in self.take(PreVote):
             answer = PreVoteAnswer(question.term, granted=True, commit_index=1, commit_term=0)

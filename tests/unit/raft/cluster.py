@@ -1,8 +1,7 @@
-"""A cluster in one process: real engines, ledgers and storage; disks and links that tests hold.
+"""In-process test cluster: real engines, ledgers and storage on fake disks and a fake network.
 
-Nothing moves by itself. A member's writers do their jobs, and `Wires.deliver` hands over what
-was sent, when `Cluster.run` lets them, as a good machine would while the clock advances. A
-link, a disk or a member can be stopped at any point.
+Nothing runs on its own. `Cluster.run` delivers messages, runs disk jobs and advances the clock. A
+test can stop any connection, disk or member at any point.
 """
 
 from __future__ import annotations
@@ -45,12 +44,12 @@ REST_API = ConsumerDefinition(
     backlog_bytes=1 << 30, when_full="refuse",
 )  # fmt: skip
 BRISK = Pace(entries=10, size_bytes=1 << 20)
-"""Checkpoints often enough for a short test."""
+"""Checkpoint frequency that is high enough for a short test."""
 CHANGES = (Enroll, Promote, Demote, Expel)
 
 
 class FakeLinks:
-    """One member's end of the wires."""
+    """One member's transport on the fake network."""
 
     def __init__(self, wires, engine, hello):
         self.wires, self.engine, self.hello = wires, engine, hello
@@ -78,10 +77,10 @@ class FakeLinks:
 
 
 class Wires:
-    """Links between members of whom one calls the other: FIFO each, until they break.
+    """Fake network of FIFO connections, established when either member dials the other.
 
-    As with real ones, an engine hears of an end in a later turn, and what was sent to one who is
-    followed no more still arrives.
+    As with the real transport, a disconnection is reported in a later reactor turn, and messages
+    already sent to a removed peer still arrive.
     """
 
     def __init__(self):
@@ -94,7 +93,7 @@ class Wires:
         self.ended = deque()
 
     def connect(self):
-        """Connect every pair that may be."""
+        """Connect every eligible pair of members."""
         self._tell()
         names = sorted(self.ends)
         for one in names:
@@ -141,11 +140,11 @@ class Wires:
                 self.ends[me].engine.peer_disconnected(peer, why)
 
     def part(self, one, names):
-        """End a member's links with these when what was sent has arrived."""
+        """Close the connections from `one` to `names` after queued messages are delivered."""
         self.closing |= self.up & {frozenset((one, two)) for two in names}
 
     def partition(self, *names):
-        """Cut these members off from the others."""
+        """Partition the named members from the others."""
         for one in names:
             for two in self.ends:
                 if two not in names:
@@ -177,9 +176,9 @@ class Wires:
 
 
 class Cluster:
-    """Members a, b, c … on one clock, one chance, one set of wires.
+    """Members a, b, c, ... that share one clock, random source and network.
 
-    `size` of them found it, and are in each other's files.
+    The first `size` members bootstrap the cluster and list each other in their configuration files.
     """
 
     def __init__(self, size=3, seed=1, *, pace=Pace(), retention_us=0, segment_bytes=1 << 14):  # noqa: B008
@@ -203,7 +202,7 @@ class Cluster:
         return {name: engine.journal for name, engine in self.engines.items()}
 
     def start(self, *names, peers=None):
-        """Start members; `peers` are the names in their files, by default all."""
+        """Start members whose configuration files list `peers` (by default, all members)."""
         for name in names or self.names:
             self._start(name, peers or self.names)
         return self
@@ -245,7 +244,7 @@ class Cluster:
         self.engines[name] = engine
 
     def crash(self, *names):
-        """The power goes: what was not durable is gone, or torn."""
+        """Simulate power loss: unsynced writes are lost or torn."""
         for name in names:
             engine = self.engines.pop(name)
             del self.writers[name]
@@ -255,11 +254,11 @@ class Cluster:
             self.disks[name].crash(self.chance)
 
     def wipe(self, name):
-        """Give a member that is down an empty disk."""
+        """Give a stopped member an empty disk."""
         self.disks[name] = FaultyFileSystem()
 
     def add(self, name):
-        """Start a node that is no member yet; its file names the members and itself."""
+        """Start a non-member whose configuration file lists the members and itself."""
         self.disks[name] = FaultyFileSystem()
         self.names.append(name)
         return self.start(name)
@@ -273,7 +272,7 @@ class Cluster:
         return self
 
     def work(self):
-        """Have every disk that is not slow do what it was asked for."""
+        """Run the pending jobs of every disk that is not marked slow."""
         for name, writers in list(self.writers.items()):
             for place, writer in enumerate(writers):
                 if name in self.slow or (name in self.slow_letters and place == 2):
@@ -282,7 +281,7 @@ class Cluster:
                     writer.finish()
 
     def run(self, seconds, step=0.01):
-        """Let time pass on a machine where everything works but what was stopped."""
+        """Advance the clock, delivering messages and running disk jobs at each step."""
         for _ in range(round(seconds / step)):
             self.wires.connect()
             self.wires.deliver()
@@ -291,7 +290,7 @@ class Cluster:
         return self
 
     def run_until(self, holds, seconds=10, step=0.01):
-        """Run until something holds, or fail."""
+        """Run until `holds()` is true; fail after `seconds`."""
         for _ in range(round(seconds / step)):
             if holds():
                 return self
@@ -300,7 +299,7 @@ class Cluster:
 
     @property
     def leader(self):
-        """The name of the one that leads fully, and that a majority follows."""
+        """Name of the only leader that may deliver messages, or None."""
         leaders = [n for n, e in self.engines.items() if e.may_attempt()]
         return leaders[0] if len(leaders) == 1 else None
 
@@ -309,13 +308,13 @@ class Cluster:
         return [name for name in self.engines if name != self.leader]
 
     def post(self, name, body=b"x", route=1):
-        """Accept one message on a member; return a list that its outcome is put into."""
+        """Submit a message to a member and return a list that will receive the outcome."""
         heard = []
         self.engines[name].proposer.accept(route, body).addBoth(heard.append)
         return heard
 
     def fill(self, count, body=b"y" * 500):
-        """Have the leader take so many messages, each in an entry of its own."""
+        """Commit `count` messages through the leader, each in its own entry."""
         for _ in range(count):
             heard = self.post(self.leader, body)
             self.run_until(lambda heard=heard: heard)
@@ -323,7 +322,7 @@ class Cluster:
         return self
 
     def settle(self, *, wait=True):
-        """Have the consumer be done with all messages so far; wait until every member knows."""
+        """Settle all messages for the consumer; with `wait`, until every member applies that."""
         ledger = self.engines[self.leader].ledger
         first, last = ledger.watermark(1) + 1, ledger.tip
         if first <= last:
@@ -335,7 +334,7 @@ class Cluster:
         return self
 
     def bury(self, *positions):
-        """Have the consumer's messages at these positions become letters, as the leader does."""
+        """Propose dead-lettering the consumer's messages at `positions`."""
         leader = self.engines[self.leader]
         burials = []
         for position in positions:
@@ -346,7 +345,7 @@ class Cluster:
         return self
 
     def bury_new(self, count, body=b"letter" * 50, *, wait=True):
-        """Accept so many messages and have them become letters; return their numbers."""
+        """Commit and dead-letter `count` messages, and return their letter numbers."""
         leader = self.leader
         ledger = self.engines[leader].ledger
         first, before = ledger.tip + 1, len(ledger.letters)
@@ -357,7 +356,7 @@ class Cluster:
         return sorted(ledger.letters)[-count:]
 
     def read(self, name, number, seconds=5):
-        """Return a letter's bytes as a member's delivery gets them."""
+        """Return a letter's payload as delivery on member `name` reads it."""
         found = []
 
         def here():
@@ -368,7 +367,7 @@ class Cluster:
         return found[0]
 
     def compact(self):
-        """Fill and settle until the log of every living member has lost its beginning."""
+        """Commit and settle messages until every running member has compacted its log."""
         for _ in range(20):
             self.fill(12).settle().run(1.5)
             if all(journal.first_index > 1 for journal in self.journals.values()):
@@ -376,7 +375,7 @@ class Cluster:
         raise AssertionError("nothing was compacted")
 
     def changes(self, name):
-        """Return the changes of members in a member's log, with their indices."""
+        """Return (index, command) for each membership change in a member's log."""
         found = []
         journal = self.journals[name]
         for command, index, _ in journal[:]:
@@ -390,7 +389,7 @@ class Cluster:
         return {n: (e.ledger.applied_index, e.ledger.digest()) for n, e in self.engines.items()}
 
     def converge(self, seconds=4):
-        """Run on, and hold all members to one history (I5)."""
+        """Run for `seconds`, then assert that all members have the same ledger (I5)."""
         self.run(seconds)
         assert self.leader
         assert len(set(self.digests().values())) == 1

@@ -1,4 +1,4 @@
-"""Clusters in memory for the tests of this folder."""
+"""In-memory cluster fixture for the Raft tests."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.unit.raft.cluster import Cluster
 
 @pytest.fixture
 def cluster():
-    """Three members, born and led, on a simulated clock."""
+    """A bootstrapped three-member cluster with a leader, on a simulated clock."""
     made = Cluster().start().run(4)
     assert made.leader
     return made

@@ -1,4 +1,4 @@
-"""Changes of members in a running cluster: one at a time, durable before they hold (D14)."""
+"""Membership changes in a running cluster: one at a time, and effective only when durable (D14)."""
 
 import itertools
 
@@ -12,7 +12,7 @@ from tests.unit.raft.cluster import BRISK, Cluster
 
 
 def voters(cluster):
-    """Return who votes, as every member says; one that was expelled may not have heard of it."""
+    """Return the voters, asserting that all running members agree; removed nodes are ignored."""
     members = cluster.engines[cluster.leader].membership.roster.names
     said = {
         name: cluster.engines[name].membership.voters for name in members & set(cluster.engines)
@@ -22,12 +22,12 @@ def voters(cluster):
 
 
 def add(cluster, name, through=None):
-    """Add a node and have it enrolled."""
+    """Start a node and request its addition to the cluster."""
     return cluster.add(name).enroll(name, through or cluster.leader)
 
 
 def under_load(cluster, seconds):
-    """Run while every member takes messages; return what their producers heard."""
+    """Submit messages to members a, b and c for `seconds`, and return the outcomes."""
     heard = []
     for _ in range(round(seconds / 0.05)):
         heard += [cluster.post(name, b"z" * 200) for name in cluster.engines if name in "abc"]
@@ -77,7 +77,6 @@ def test_a_fourth_member_joins_under_load(cluster):
 
 
 def test_who_is_not_enrolled_stays_outside(cluster):
-    """It is linked with nobody, whatever its file says."""
     cluster.add("d").run(5)
     assert cluster.engines["d"].role == "unborn"
     assert voters(cluster) == {"a", "b", "c"}
@@ -111,7 +110,6 @@ def test_a_member_is_removed_and_knows_it(cluster):
 
 
 def test_the_leader_is_removed_after_it_handed_over(cluster):
-    """Its producers see no pause longer than a hand-over, and none of their messages is lost."""
     leader, before = cluster.leader, len(cluster.wires.sent)
     cluster.expel(leader, cluster.followers[0])
     heard = under_load(cluster, 3)
@@ -170,11 +168,11 @@ def test_a_member_moves_to_another_address(cluster):
     assert voters(cluster) == set(cluster.names)
 
 
-# --- One at a time --------------------------------------------------------------------------------
+# --- One change at a time ---
 
 
 def steps(cluster):
-    """Return the sets of voters in the order of the log, from the founders on."""
+    """Return the successive voter sets in log order, starting with the initial one."""
     now = {"a", "b", "c"}
     found = [set(now)]
     effective = 0
@@ -204,7 +202,6 @@ def test_d14_two_operators_changes_at_once_are_made_one_after_the_other(cluster)
 
 
 def test_d14_opposite_orders_end(cluster):
-    """Who wants a member in and who wants it out do not go on for ever: each is done once."""
     one, two = cluster.followers
     cluster.add("d").enroll("d", one)
     cluster.expel("d", two)
@@ -215,7 +212,7 @@ def test_d14_opposite_orders_end(cluster):
 
 
 def stall_rosters(cluster, names):
-    """Have these members' disks keep rosters back; return the calls that let them go."""
+    """Block configuration writes on these members; return the calls that resume them."""
     kept = []
     for name in names:
         journal = cluster.journals[name]
@@ -237,7 +234,7 @@ def test_d14_the_next_change_waits_until_a_majority_has_the_last_one(cluster):
 
 
 def test_d14_a_roster_holds_when_it_is_on_disk_and_not_before(cluster):
-    """Whatever a member counts by, it would count by after a crash too."""
+    """A member must use the same quorum after a crash as before it."""
     slow = cluster.followers[0]
     engine = cluster.engines[slow]
     kept = stall_rosters(cluster, [slow])
@@ -265,7 +262,6 @@ def test_d14_a_restart_counts_by_the_roster_that_was_durable(cluster):
 
 
 def test_an_order_is_carried_out_once(cluster):
-    """Who was expelled and is enrolled again by a later order stays."""
     one, two = cluster.followers
     add(cluster, "d").run(3)
     cluster.expel("d", one)
@@ -278,7 +274,6 @@ def test_an_order_is_carried_out_once(cluster):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_d14_all_restart_in_the_middle_of_a_change(seed):
-    """Whenever the power goes, the members that come back agree, and the change is completed."""
     cluster = Cluster(seed=seed).start().run(4).fill(3)
     cluster.add("d").enroll("d", cluster.leader)
     for _ in range(4):
@@ -293,7 +288,7 @@ def test_d14_all_restart_in_the_middle_of_a_change(seed):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_d14_members_come_and_go_under_faults(seed):
-    """I1, I5 while members are added and removed, links break, disks stall and power goes."""
+    """Checks I1 and I5 under partitions, stalled disks and power loss."""
     cluster = Cluster(seed=seed, pace=BRISK).start().run(4)
     chance, acknowledged = cluster.chance, []
     cluster.add("d")
@@ -342,7 +337,7 @@ def test_d14_members_come_and_go_under_faults(seed):
                 assert engine.messages(place.index)[place.offset] == body
 
 
-# --- Who may lead: one member alone -----------------------------------------------------------------
+# --- Elections, tested on a single member ---
 
 
 def test_d14_a_voter_refuses_a_candidate_with_an_older_roster():
@@ -366,7 +361,7 @@ def test_d14_a_voter_grants_no_pre_vote_to_an_older_roster():
 
 
 def test_d14_a_refused_candidate_learns_what_is_committed():
-    """So it applies the change that it lacks, and counts by it the next time."""
+    """It can then apply the missing change and campaign with the new configuration."""
     journal = FakeJournal()
     for index in range(2, 6):
         journal.add(b"\x00change", index, 2)
@@ -402,13 +397,13 @@ def test_d14_a_leader_that_does_not_vote_any_more_follows():
 
 @pytest.mark.parametrize(("voter", "gone"), [("d", "d"), ("b", "a"), ("b", "c")])
 def test_d14_votes_belong_to_the_roster_that_they_were_asked_for_by(voter, gone):
-    """Two of four become two of three by an expulsion: of one who voted, of itself, of a third."""
+    """Removing any member would otherwise turn two votes of four into a majority of three."""
     member = Member(("b", "c", "d")).stand()
     member.raft.receive(voter, ResponseVote(term=member.raft.term))
     assert member.raft.role is Role.CANDIDATE
     member.expel(gone).sync()
     assert member.raft.role is Role.FOLLOWER
-    member.raft.receive("b", ResponseVote(term=member.raft.term))  # it was under way
+    member.raft.receive("b", ResponseVote(term=member.raft.term))  # already in flight
     member.raft.receive("c", ResponseVote(term=member.raft.term))
     assert member.sync().raft.role is Role.FOLLOWER
 
@@ -440,7 +435,7 @@ def test_d14_pre_votes_belong_to_a_roster_too(gone):
 
 
 def test_d14_a_leader_counts_a_promoted_member_as_heard():
-    """It answered as a learner, and what is known of it as a voter is from before."""
+    """Its last recorded contact as a voter predates its time as a learner."""
     member = Member(("b",)).lead()
     member.learners = {"b"}
     member.raft.members_changed()
@@ -448,11 +443,11 @@ def test_d14_a_leader_counts_a_promoted_member_as_heard():
     member.learners = set()
     member.raft.members_changed()
     assert member.wait(0.1).raft.role is Role.LEADER
-    assert member.wait(5).raft.role is Role.FOLLOWER  # it is not heard as a voter either
+    assert member.wait(5).raft.role is Role.FOLLOWER  # it then fails to respond as a voter
 
 
 def test_d14_a_transfer_is_over_with_the_roster_that_it_was_made_by():
-    """Who was asked to lead and does not vote must not stand unasked once it votes again."""
+    """A demoted transfer target must not start an election when it is promoted again."""
     member = Member(("b", "c")).append(stamp=1)
     member.raft.receive("b", TimeoutNow(term=5))
     member.learners = {"a"}

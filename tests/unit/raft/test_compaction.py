@@ -1,4 +1,4 @@
-"""When a checkpoint is due, what may be released, and where the log is cut (I3, I7)."""
+"""Checkpoint scheduling, release and log compaction (I3, I7)."""
 
 import errno
 
@@ -25,7 +25,7 @@ def checkpoint(index, *, tip=None, log_time_us=0, size_bytes=100):
 
 
 class Store:
-    """What compaction asks of the checkpoints."""
+    """Fake checkpoint store."""
 
     def __init__(self, *checkpoints):
         self.checkpoints, self.floor, self.busy, self.taken = checkpoints, None, False, []
@@ -42,7 +42,7 @@ class Store:
 
 
 class State:
-    """What compaction asks of the ledger."""
+    """Fake ledger."""
 
     def __init__(self):
         self.applied_index, self.released_index, self.lowest_watermark = 100, 0, 0
@@ -56,7 +56,7 @@ class State:
 
 
 class Log:
-    """What compaction asks of the journal."""
+    """Fake journal."""
 
     first_index, durable_index = 1, 0
 
@@ -68,7 +68,7 @@ def compaction(*checkpoints, pace=Pace(10, 1000), retention_us=0):  # noqa: B008
     return Compaction(State(), Log(), Store(*checkpoints), pace=pace, retention_us=retention_us)
 
 
-# --- When one is due ----------------------------------------------------------------------------
+# --- Checkpoint scheduling ---
 
 
 def test_a_checkpoint_is_due_after_so_many_entries():
@@ -89,7 +89,6 @@ def test_a_checkpoint_is_due_after_so_many_bytes():
 
 
 def test_a_large_ledger_is_not_written_more_than_its_log():
-    """The log grows by twice the last checkpoint's size first, whatever the pace."""
     made = compaction(checkpoint(50, size_bytes=5000))
     for _ in range(SIZE_FACTOR * 5000 // 100 - 1):
         made.applied(100)
@@ -99,7 +98,7 @@ def test_a_large_ledger_is_not_written_more_than_its_log():
 
 
 def test_without_a_floor_checkpoints_are_due_at_once_until_one_can_become_it():
-    """A damaged one is replaced soon, but a large ledger is not written without end."""
+    """A corrupt base is replaced quickly, but a large ledger is not rewritten endlessly."""
     for count, due in ((0, True), (1, True), (2, False), (3, False)):
         made = compaction(*(checkpoint(20 + n, size_bytes=5000) for n in range(count)))
         made._ledger.released_index = 10
@@ -124,7 +123,7 @@ def test_one_is_taken_at_a_time_and_then_it_is_counted_anew():
     assert durable()
 
 
-# --- What may be released -----------------------------------------------------------------------
+# --- Release ---
 
 
 def test_i3_nothing_is_released_that_a_consumer_needs():
@@ -146,7 +145,7 @@ def test_i3_nothing_is_released_before_its_retention_is_over():
 
 
 def test_what_is_retained_has_a_bound_of_bytes_too():
-    """Whichever is met first: time, or so much behind it. What a consumer needs stays anyway."""
+    """The first limit reached applies, but messages that a consumer needs are always kept."""
     made = compaction(
         checkpoint(10, tip=20), checkpoint(30, tip=40), checkpoint(90, tip=95), retention_us=10**7
     )
@@ -175,7 +174,7 @@ def test_i3_without_a_consumer_everything_is_kept():
 
 
 def test_the_newest_checkpoint_is_never_the_floor():
-    """Should it be damaged, an older one and the log bring the same ledger back."""
+    """If it is corrupt, an older checkpoint and the log can rebuild the same ledger."""
     made = compaction(checkpoint(10))
     made._ledger.lowest_watermark = 100
     assert made.release() is None
@@ -220,7 +219,7 @@ def test_retention_keeps_what_is_settled():
     cluster = Cluster(pace=BRISK, retention_us=60_000_000).start().run(4)
     cluster.fill(30).settle().fill(30).settle().run(2)
     assert {journal.first_index for journal in cluster.journals.values()} == {1}
-    # The first checkpoint becomes the floor then; one that is newer has to grow as old.
+    # The first checkpoint then becomes the base; a newer one must also outlive the retention.
     cluster.run(60).fill(12).settle().run(60).compact()
 
 
@@ -237,7 +236,6 @@ def test_i7_the_log_and_the_ledger_stay_small_however_many_messages_pass(cluster
 
 
 def test_i5_checkpoints_change_no_digest():
-    """Members that take them at different times have one history."""
     cluster = Cluster()
     for name, pace in (("a", BRISK), ("b", Pace(17, 1 << 20)), ("c", Pace())):
         cluster.pace = pace
@@ -248,7 +246,7 @@ def test_i5_checkpoints_change_no_digest():
 
 
 def test_a_checkpoint_waits_for_the_log_that_it_covers(cluster):
-    """A restart never finds a ledger that is ahead of its log."""
+    """A restart must never find a ledger that is ahead of its log."""
     slow = cluster.followers[0]
     engine = cluster.engines[slow]
     cluster.fill(30).run(1)
@@ -257,7 +255,7 @@ def test_a_checkpoint_waits_for_the_log_that_it_covers(cluster):
     cluster.fill(40)
     for _ in range(50):
         cluster.run(0.01)
-        cluster.writers[slow][1].finish()  # all but the log's own disk work
+        cluster.writers[slow][1].finish()  # run background jobs only; log writes stay blocked
     assert engine.ledger.applied_index > engine.journal.durable_index
     assert engine.store.busy
     assert engine.store.newest == before
@@ -267,11 +265,11 @@ def test_a_checkpoint_waits_for_the_log_that_it_covers(cluster):
     cluster.converge()
 
 
-# --- On a disk that is short ----------------------------------------------------------------------
+# --- Low disk space ---
 
 
 def test_on_a_short_disk_checkpoints_come_until_every_node_has_one_that_is_released():
-    """What a leader released first may be older than a follower's checkpoint, or it came later."""
+    """The leader's first release may precede a follower's checkpoint in index or in time."""
     made = compaction(checkpoint(90, tip=100), checkpoint(95, tip=100))
     ledger, store = made._ledger, made._store
     ledger.lowest_watermark = ledger.tip
@@ -306,7 +304,7 @@ SHORT = Space(1 << 20, 200 << 30)
 
 
 def short_cluster(**more):
-    """A cluster whose disks have no more room, and whose logs have grown too little to be cut."""
+    """Return a cluster that is low on disk space, with logs too small for normal compaction."""
     cluster = Cluster(**more).start().run(4)
     cluster.fill(60).run(1)
     cluster.space = SHORT
@@ -314,7 +312,7 @@ def short_cluster(**more):
 
 
 def is_cut(engine):
-    """Whether all is released, and every segment gone that holds nothing else."""
+    """Return whether everything is released and the released segments are removed."""
     ledger = engine.ledger
     return (
         ledger.beginning == ledger.tip and engine.journal.first_index > ledger.released_index - 20
@@ -323,7 +321,7 @@ def is_cut(engine):
 
 @pytest.mark.long
 def test_i7_on_a_short_disk_the_log_is_cut_once_all_is_settled():
-    """The door is closed there and the log does not grow: nothing else would ever make room."""
+    """Messages are rejected, so the log does not grow and nothing else would trigger compaction."""
     cluster = short_cluster()
     cluster.run(30)
     assert {journal.first_index for journal in cluster.journals.values()} == {1}
@@ -350,7 +348,7 @@ def test_i7_a_restart_on_a_short_disk_goes_on_with_it():
 
 @pytest.mark.long
 def test_on_a_short_disk_what_is_retained_stays_until_its_time():
-    """The log's time moves with entries alone: one comes now and then."""
+    """Log time advances only with entries, so one is appended periodically."""
     cluster = short_cluster(retention_us=60_000_000)
     cluster.settle().run(40)
     assert {journal.first_index for journal in cluster.journals.values()} == {1}
@@ -369,7 +367,6 @@ def test_a_disk_with_room_is_cut_as_the_log_grows_alone():
 
 
 def test_while_messages_come_a_short_disk_is_cut_as_the_log_grows_alone():
-    """A member whose own disk is short takes no checkpoint with each of them."""
     cluster = short_cluster().settle()
     for _ in range(20):
         cluster.space = Space(100 << 30, 200 << 30)
@@ -381,7 +378,7 @@ def test_while_messages_come_a_short_disk_is_cut_as_the_log_grows_alone():
 
 @pytest.mark.parametrize("size", [1, 3])
 def test_i7_a_disk_without_one_free_byte_is_cut_to_the_newest_checkpoint(size):
-    """No further one finds room, so nothing would ever make any. Also after a restart."""
+    """No further checkpoint fits, so there is no other way to free space, even after a restart."""
     cluster = Cluster(size=size, pace=BRISK).start().run(4)
     cluster.fill(60).run(1)
     cluster.space = Space(0, 200 << 30)
@@ -394,7 +391,7 @@ def test_i7_a_disk_without_one_free_byte_is_cut_to_the_newest_checkpoint(size):
         assert engine.store.floor == newest
         assert engine.journal.first_index > newest.index - 30 > 20
     for disk in cluster.disks.values():
-        disk.faults.clear()  # what the log gave back
+        disk.faults.clear()  # compaction has freed space
     cluster.run(60)
     for engine in cluster.engines.values():
         assert len(engine.store.checkpoints) > 1

@@ -1,4 +1,4 @@
-"""The engine's promises on members in one process: who acknowledges what, and when."""
+"""Engine guarantees in an in-process cluster: acknowledgement, failover and backpressure."""
 
 import msgspec
 import pytest
@@ -60,7 +60,7 @@ def test_messages_that_come_together_share_an_entry(cluster):
 
 @pytest.mark.parametrize("where", ["leader", "followers"])
 def test_i1_nothing_is_acknowledged_before_a_majority_has_it_on_disk(cluster, where):
-    """I1: with the leader's disk, or both followers', at rest, no producer hears a 200."""
+    """I1: no producer is acknowledged while the leader's disk, or both followers', is stalled."""
     slow = [cluster.leader] if where == "leader" else cluster.followers
     cluster.slow.update(slow)
     heard = {name: cluster.post(name) for name in cluster.names}
@@ -79,7 +79,6 @@ def test_i1_one_slow_follower_delays_nobody(cluster):
 
 
 def test_i1_a_follower_never_claims_more_than_its_disk_holds(cluster):
-    """Every acknowledgement on the wire is at or below what was durable when it left."""
     claims = []
     send = cluster.wires.send
 
@@ -98,7 +97,7 @@ def test_i1_a_follower_never_claims_more_than_its_disk_holds(cluster):
 
 
 def test_votes_leave_only_after_term_and_vote_are_on_disk(cluster):
-    """D7, D8: with its disk at rest a member neither stands nor votes."""
+    """D7, D8: a member with a stalled disk neither campaigns nor votes."""
     send = cluster.wires.send
     early = []
 
@@ -122,7 +121,7 @@ def test_votes_leave_only_after_term_and_vote_are_on_disk(cluster):
 
 
 def test_i2_a_leaders_death_is_a_pause_and_each_message_is_accepted_once(cluster):
-    """I2: what was offered to the dead leader is proposed again, and has one position."""
+    """I2: proposals forwarded to the failed leader are proposed again and get one position."""
     leader = cluster.leader
     living = cluster.followers
     heard = [cluster.post(name, b"%d" % turn) for turn, name in enumerate(living * 20)]
@@ -138,7 +137,6 @@ def test_i2_a_leaders_death_is_a_pause_and_each_message_is_accepted_once(cluster
 
 
 def test_a_repeated_offer_is_accepted_once(cluster):
-    """The same proposal in the log many times is one acceptance."""
     node = cluster.followers[0]
     send = cluster.wires.send
 
@@ -158,7 +156,7 @@ def test_a_repeated_offer_is_accepted_once(cluster):
 
 
 def test_others_hear_at_once_that_the_members_changed(cluster):
-    """D14: should the leader end before its next heartbeat, they count by those that are members now."""
+    """D14: followers need the new configuration even if the leader fails before its next heartbeat."""
     engine = cluster.engines[cluster.leader]
     other = next(name for name in cluster.engines if name != cluster.leader)
     changed = engine.ledger.members_index
@@ -168,7 +166,7 @@ def test_others_hear_at_once_that_the_members_changed(cluster):
 
 
 def test_a_leader_that_is_cut_off_acknowledges_nothing(cluster):
-    """D2: its producers hear that the outcome is unknown, and it no longer delivers."""
+    """D2: its producers get an unknown outcome, and it stops delivering."""
     leader = cluster.leader
     cluster.wires.partition(leader)
     heard = cluster.post(leader, b"lost?")
@@ -215,7 +213,7 @@ def test_a_follower_that_was_away_catches_up(cluster):
 
 
 def test_a_conflicting_tail_is_replaced_and_nothing_else(cluster):
-    """D1: an old leader's unacknowledged tail goes; what it shares with the others stays."""
+    """D1: the old leader keeps the prefix that it shares with the new one."""
     leader = cluster.leader
     shared = cluster.journals[leader].last_index
     cluster.wires.partition(leader)
@@ -238,7 +236,7 @@ def test_a_conflicting_tail_is_replaced_and_nothing_else(cluster):
 
 
 def test_a_resend_truncates_nothing(cluster):
-    """D1: entries that a follower already has leave its log as it is."""
+    """Covers D1."""
     node = cluster.followers[0]
     for _ in range(3):
         cluster.post(node)
@@ -254,7 +252,7 @@ def test_a_resend_truncates_nothing(cluster):
 
 
 def test_an_acknowledgement_of_another_term_does_not_count(cluster):
-    """D3: a late answer to an older leadership changes nothing in this one."""
+    """Covers D3."""
     leader = cluster.leader
     raft = cluster.engines[leader].raft
     peer = cluster.followers[0]
@@ -278,7 +276,7 @@ def test_an_acknowledgement_of_another_term_does_not_count(cluster):
 
 
 def test_a_wiped_node_is_a_learner_until_it_has_everything(cluster):
-    """D8: it forgot its votes, so it gives none before a committed entry readmits it."""
+    """D8: it lost its vote record, so it does not vote until a committed entry promotes it."""
     wiped, other = cluster.followers
     for _ in range(5):
         cluster.post(other)
@@ -322,7 +320,7 @@ def test_a_stopping_leader_hands_over_and_loses_no_request(cluster):
 
 
 def test_d13_a_leader_appends_nothing_that_could_not_be_applied(cluster):
-    """Its own commands are checked like those of others: an entry would end every node."""
+    """An entry that cannot be applied would stop every node."""
     engine = cluster.engines[cluster.leader]
     before = cluster.journals[cluster.leader].last_index
     with pytest.raises(MalformedError):
@@ -333,7 +331,7 @@ def test_d13_a_leader_appends_nothing_that_could_not_be_applied(cluster):
 
 
 def test_a_leader_hands_over_all_that_it_proposed_last(cluster):
-    """A stopping node settles its last outcomes: the heir needs them in its log to be elected."""
+    """The successor needs the stopping leader's final entries in its log to be elected."""
     leader, stopped = cluster.leader, []
     term = cluster.engines[leader].raft.term
     assert cluster.engines[leader].propose(Settle(ConsumerId(1), ((1, 1),)))
@@ -341,11 +339,11 @@ def test_a_leader_hands_over_all_that_it_proposed_last(cluster):
     cluster.run(0.4)
     assert stopped == [None]
     assert cluster.leader not in {None, leader}
-    assert cluster.engines[cluster.leader].raft.term == term + 1  # at the first attempt
+    assert cluster.engines[cluster.leader].raft.term == term + 1  # elected in the first round
 
 
 def test_a_leader_that_hands_over_lets_others_speak_last(cluster):
-    """Delivery says what it knows before another leads, and the heir has it in its log."""
+    """Delivery uses the hook to record its progress in the successor's log."""
     leader = cluster.leader
     engine, said = cluster.engines[leader], []
     command = Control(ConsumerId(1), "pause")
@@ -361,7 +359,7 @@ def test_a_leader_that_hands_over_lets_others_speak_last(cluster):
 
 
 def test_a_node_on_its_own_has_its_last_words_in_the_log_before_it_ends():
-    """Nobody else has heard them, and what was delivered would come again."""
+    """No peer has them, so losing them would cause redelivery."""
     cluster = Cluster(size=1).start().run(2).fill(3)
     (name,) = cluster.names
     engine = cluster.engines[name]
@@ -378,7 +376,6 @@ def test_a_node_on_its_own_has_its_last_words_in_the_log_before_it_ends():
 
 
 def test_a_leader_that_hands_over_does_not_lead_again(cluster):
-    """Should its heir fail to be elected, the others decide, and not the one that leaves."""
     leader = cluster.leader
     engine, stopped = cluster.engines[leader], []
     engine.stopService().addBoth(stopped.append)
@@ -386,14 +383,14 @@ def test_a_leader_that_hands_over_does_not_lead_again(cluster):
 
 
 def test_a_dead_leaders_followers_elect_within_a_second(cluster):
-    """Its broken links tell them; they need not wait for a whole election timeout."""
+    """The closed connections trigger the election before the full election timeout."""
     cluster.crash(cluster.leader)
     cluster.run(0.9)
     assert cluster.leader
 
 
 def test_i4_an_elected_leader_waits_out_the_lease_of_the_one_before(cluster):
-    """Its links may be what failed: it goes on for half a second, and delivers, unknowing."""
+    """A partitioned old leader may keep delivering for half a second."""
     engines = [cluster.engines[name] for name in cluster.followers]
     cluster.wires.partition(cluster.leader)
     cluster.run_until(lambda: any(engine.raft.leads_fully for engine in engines))
@@ -404,7 +401,7 @@ def test_i4_an_elected_leader_waits_out_the_lease_of_the_one_before(cluster):
 
 
 def test_who_was_handed_the_lead_delivers_at_once(cluster):
-    """The one before has stopped already."""
+    """The previous leader has already stopped delivering."""
     leader, others = cluster.leader, cluster.followers
     cluster.engines[leader].stopService()
     cluster.run_until(lambda: any(cluster.engines[name].raft.is_leader for name in others))
@@ -413,7 +410,7 @@ def test_who_was_handed_the_lead_delivers_at_once(cluster):
 
 
 def test_i4_who_asked_for_an_heir_in_vain_leads_no_more(cluster):
-    """The one that was asked may be late, and deliver at once."""
+    """The target may still be elected late, and would then deliver immediately."""
     leader = cluster.leader
     engine, term = cluster.engines[leader], cluster.engines[leader].raft.term
     send = cluster.wires.send
@@ -429,7 +426,7 @@ def test_i4_who_asked_for_an_heir_in_vain_leads_no_more(cluster):
 
 
 def test_a_partitioned_follower_does_not_disturb_the_leader(cluster):
-    """L5: pre-vote keeps the term where it is."""
+    """L5: pre-vote keeps the term unchanged."""
     leader, term = cluster.leader, cluster.engines[cluster.leader].raft.term
     cluster.wires.partition(cluster.followers[0])
     cluster.run(5)
@@ -471,7 +468,7 @@ def test_i7_a_full_consumer_closes_its_routes_on_every_node_until_it_has_room(cl
 
 
 def test_i7_the_door_closes_with_the_entry_that_fills_a_backlog(cluster):
-    """Not half a second later, when thousands more may have come."""
+    """Waiting for the periodic check could admit thousands more messages."""
     leader = cluster.leader
     small = msgspec.structs.replace(REST_API, routes=(), backlog_messages=10)
     cluster.engines[leader].propose(Define(leader, bytes(32), (), (small,)))
@@ -489,7 +486,7 @@ def test_i7_the_door_closes_with_the_entry_that_fills_a_backlog(cluster):
 
 
 def test_an_offer_that_is_no_command_never_enters_the_log(cluster):
-    """D13: the leader ends the link to its sender and goes on."""
+    """D13: the leader disconnects the sender and keeps running."""
     leader, peer = cluster.leader, cluster.followers[0]
     before = cluster.journals[leader].last_index
     cluster.engines[leader].peer_message(peer, Offer(command=b"\xff\x00garbage"))
@@ -500,7 +497,7 @@ def test_an_offer_that_is_no_command_never_enters_the_log(cluster):
 
 @pytest.mark.parametrize("seed", range(25))
 def test_kills_partitions_and_slow_disks_lose_nothing(seed):
-    """I1, I2, I5 over a seeded minute of faults; every position acknowledged is there at the end."""
+    """Checks I1, I2 and I5 under seeded faults; every acknowledged position must survive."""
     cluster = Cluster(seed=seed).start().run(4)
     chance, acknowledged = cluster.chance, []
     for turn in range(150):

@@ -1,4 +1,4 @@
-"""A node's checkpoints on a faulty disk, with all that a test wants to hold of them."""
+"""Test harness for a checkpoint store on a fault-injecting file system."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ DIRECTORY = "/node"
 
 
 def content(index: int) -> tuple[CapturePoint, tuple[bytes, int, int], tuple[bytes, ...]]:
-    """What a ledger at this index looks like: the same for an index each time."""
+    """Return deterministic checkpoint content for `index`."""
     seed = hashlib.sha256(b"%d" % index).digest()
     head = CapturePoint(index, 1 + index // 10, 3 * index, 1_000_000 + index)
     sections = (seed * 3, b"", seed[: index % 32])
@@ -24,7 +24,7 @@ def loaded(index: int) -> Loaded:
 
 
 class Rig:
-    """One node's store; `open` starts it again on what the disk holds."""
+    """One node's checkpoint store; `open` restarts it from the disk's contents."""
 
     def __init__(self, *, piece_bytes: int = 64, system: FaultyFileSystem | None = None) -> None:
         self.system = system or FaultyFileSystem()
@@ -52,7 +52,7 @@ class Rig:
         return self.open()
 
     def begin(self, index: int) -> None:
-        """Begin to take one; its fate comes in `done`."""
+        """Start writing a checkpoint; the result is appended to `done`."""
         head, entry, sections = content(index)
         self.store.take(
             head,
@@ -89,7 +89,7 @@ class Rig:
         return self.system.inodes[f"{DIRECTORY}/{name}"]
 
     def damage(self, name: str, offset: int, data: bytes) -> None:
-        """Let the disk hold other bytes than were written."""
+        """Overwrite bytes on disk to simulate corruption."""
         inode = self.inode(name)
         inode.disk[:] = inode.seen
         inode.disk[offset : offset + len(data)] = data
@@ -97,18 +97,18 @@ class Rig:
         inode.changes.clear()
 
     def flip(self, name: str, bit: int) -> None:
-        """Let one bit on the disk be another."""
+        """Flip one bit on disk."""
         self.damage(name, bit // 8, bytes([self.inode(name).seen[bit // 8] ^ 1 << bit % 8]))
 
     def file(self, checkpoint: Checkpoint) -> bytes:
-        """All bytes of one, as a sender reads them."""
+        """Return the checkpoint's bytes as a snapshot sender reads them."""
         self.store.pin(checkpoint)
         data = self.store.read(checkpoint, 0, checkpoint.size_bytes)
         self.store.unpin(checkpoint)
         return data
 
     def receive(self, digest: bytes, data: bytes, *, piece_bytes: int = 64) -> list[object]:
-        """Take in all of `data` as the checkpoint `digest`; return what `finish` said."""
+        """Receive `data` as checkpoint `digest` and return the results that `finish` reported."""
         incoming = self.store.receive(digest, len(data))
         for offset in range(0, len(data), piece_bytes):
             incoming.add(offset, data[offset : offset + piece_bytes], lambda _: None)

@@ -1,4 +1,4 @@
-"""Power cuts: at every step, whatever of it reached the disk."""
+"""Crash recovery of the checkpoint store, with power loss at every I/O step."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def source(index: int, files: dict) -> tuple[Checkpoint, bytes]:
 
 
 class Story:
-    """What a node does with its checkpoints; and what it was promised, step by step."""
+    """Runs checkpoint operations and tracks the indices that were reported durable."""
 
     def __init__(self, system: FaultyFileSystem, files: dict) -> None:
         self.rig = Rig(system=system)
@@ -39,7 +39,7 @@ class Story:
             self.floor = max(self.floor, store.floor.index)
 
     def run(self) -> None:
-        """Do all that is begun, a step at a time, noting what is promised after each."""
+        """Run pending jobs one at a time, recording the durable indices after each."""
         while self.rig.writer.waiting:
             self.rig.writer.work()
             self.promise()
@@ -77,7 +77,7 @@ class Story:
             store.installed(received)
 
     def check(self) -> None:
-        """Start again: what was promised is there, and whatever is listed is whole."""
+        """Restart; assert that durable checkpoints survived and all listed ones are intact."""
         store = self.rig.open()
         assert not store.damaged
         assert len(store.checkpoints) <= 3
@@ -89,8 +89,8 @@ class Story:
             assert store.load(checkpoint) == loaded(checkpoint.index)
         newest = listed[-1].index if listed else -1
         assert newest >= self.newest
-        # An installed one whose name was not durable yet is `received` again, and the log
-        # begins there: then it is the floor when the engine installs it.
+        # If the rename of an installed checkpoint was not durable, it reappears as `received`. The
+        # log starts there, so it becomes the base checkpoint when the engine installs it again.
         floor = store.floor.index if store.floor else -1
         assert floor >= self.floor or (store.received is not None and newest >= self.floor)
         self.rig.writer.finish()
@@ -109,7 +109,6 @@ OPERATIONS = st.lists(
 @settings(deadline=None, max_examples=150)
 @given(OPERATIONS, st.integers(0, 400), st.integers(0, 1 << 30))
 def test_what_was_promised_survives_a_power_cut(operations, steps, seed):
-    """After any crash the newest checkpoint that was told of is there, and all listed are whole."""
     system = FaultyFileSystem()
     story = Story(system, {})
     for left in (steps % 97, steps % 41):
@@ -130,7 +129,7 @@ SCRIPT = [
 
 
 def test_a_power_cut_at_each_step_loses_nothing():
-    """One life with everything in it, cut at every single step, four ways each."""
+    """One script covers all operations; each step is interrupted with four random seeds."""
     files: dict = {}
     for steps in range(1000):
         for seed in range(4):
@@ -152,7 +151,7 @@ def test_a_power_cut_at_each_step_loses_nothing():
 
 
 def test_a_killed_process_loses_nothing_either():
-    """The system keeps what it was given; names that are not durable yet are made so."""
+    """The page cache survives a kill, and the restart syncs pending directory changes."""
     for steps in range(60):
         system = FaultyFileSystem()
         story = Story(system, {})

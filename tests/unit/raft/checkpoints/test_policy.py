@@ -1,4 +1,4 @@
-"""Which checkpoints are kept: never many, never the wrong ones, and the floor moves."""
+"""Checkpoint retention: the count is limited and the base checkpoint (floor) advances."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from crowd.raft.checkpoints.policy import KEPT_MAX, next_floor, superfluous
 
 
 class Kept:
-    """The policy as the store uses it, without a disk."""
+    """Applies the retention policy as the store does, without a disk."""
 
     def __init__(self) -> None:
         self.indices: list[int] = []
@@ -42,7 +42,6 @@ class Kept:
     )
 )
 def test_three_at_most_and_never_beyond_what_was_released(operations):
-    """Floor, newest and what is below the released mark survive anything."""
     kept = Kept()
     for kind, number in operations:
         before = (list(kept.indices), kept.floor)
@@ -58,7 +57,7 @@ def test_three_at_most_and_never_beyond_what_was_released(operations):
             assert kept.floor == kept.indices[0]
             assert before[1] is None or kept.floor >= before[1]
         assert not [i for i in kept.indices if (kept.floor or -1) < i <= kept.released]
-        # The one that is next does not make way for a newer one.
+        # The next base checkpoint is not evicted by a newer checkpoint.
         above = [i for i in before[0] if before[1] is None or i > before[1]]
         if above and above[0] > kept.released:
             assert above[0] in kept.indices
@@ -66,7 +65,7 @@ def test_three_at_most_and_never_beyond_what_was_released(operations):
 
 @given(st.integers(1, 200), st.lists(st.integers(1, 9), min_size=30, max_size=60))
 def test_the_floor_follows_a_backlog_that_never_drains(lag, steps):
-    """Released stays `lag` behind for ever: the floor is at most two waits behind that."""
+    """If the released index trails by `lag`, the base trails it by at most `lag` + two steps."""
     kept = Kept()
     for step in steps * 8:
         kept.take(step)
@@ -78,7 +77,6 @@ def test_the_floor_follows_a_backlog_that_never_drains(lag, steps):
 
 @given(st.lists(st.integers(1, 9), min_size=3, max_size=60))
 def test_the_floor_is_two_checkpoints_behind_when_releases_keep_up(steps):
-    """Each checkpoint is released before the next but one is taken."""
     kept = Kept()
     taken = [0, 0]
     for step in steps:

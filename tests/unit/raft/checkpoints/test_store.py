@@ -1,4 +1,4 @@
-"""What a node keeps of its ledger: taken, loaded, kept, sent, received and checked."""
+"""Checkpoint store: writing, loading, retention, receiving and verification."""
 
 from __future__ import annotations
 
@@ -25,11 +25,10 @@ def rig():
     return Rig()
 
 
-# --- Taking and loading ---------------------------------------------------------------------------
+# --- Writing and loading ---
 
 
 def test_a_checkpoint_is_there_after_a_restart(rig):
-    """What was taken is listed, and gives back entry and sections, before and after a start."""
     taken = rig.take(7)
     head = content(7)[0]
     assert (taken.index, taken.term, taken.tip) == (head.index, head.term, head.tip)
@@ -43,7 +42,7 @@ def test_a_checkpoint_is_there_after_a_restart(rig):
 
 
 def test_a_step_writes_no_more_than_a_piece(rig):
-    """However large the ledger, the thread is never held for more than a piece."""
+    """A large ledger must not occupy the I/O thread for long."""
     entry = (b"x" * 1000, 5, 1)
     sizes = []
     rig.store.take(
@@ -63,7 +62,7 @@ def test_a_step_writes_no_more_than_a_piece(rig):
 
 
 def test_a_checkpoint_waits_for_the_log(rig):
-    """A ledger is never durable before the entries that made it (a restart would be ahead)."""
+    """Otherwise the ledger would be ahead of the log after a restart."""
     rig.durable_index = 6
     rig.begin(7)
     rig.writer.finish()
@@ -83,7 +82,6 @@ def test_a_checkpoint_waits_for_the_log(rig):
 
 @pytest.mark.parametrize("kind", ["create", "allocate", "write", "rename"])
 def test_no_space_abandons_a_checkpoint_and_nothing_else(rig, kind):
-    """A full disk costs the checkpoint; what was there stays, and the next one may succeed."""
     rig.take(3)
     rig.system.fail(kind, errno.ENOSPC, after=2 if kind == "write" else 0)
     rig.begin(7)
@@ -107,7 +105,6 @@ def test_no_space_abandons_a_checkpoint_and_nothing_else(rig, kind):
     ],
 )
 def test_i8_a_failed_fsync_is_the_end(rig, kind, code):
-    """After a failed sync or write nothing is promised and nothing is written any more."""
     rig.take(3)
     rig.system.fail(kind, code)
     rig.begin(7)
@@ -121,7 +118,6 @@ def test_i8_a_failed_fsync_is_the_end(rig, kind, code):
 
 
 def test_what_a_crash_left_half_written_is_removed(rig):
-    """Parts are no checkpoints."""
     rig.begin(7)
     rig.writer.work()
     rig.kill_and_open()
@@ -130,11 +126,11 @@ def test_what_a_crash_left_half_written_is_removed(rig):
     assert not rig.store.damaged
 
 
-# --- The floor ------------------------------------------------------------------------------------
+# --- Base checkpoint (floor) ---
 
 
 def test_the_floor_follows_what_is_released(rig):
-    """Newest, floor and next floor are kept; the rest goes."""
+    """Only the base, the next base and the newest checkpoint are kept."""
     for index in (10, 20, 30):
         rig.take(index)
     assert (rig.indices, rig.floor) == ([10, 30], None)
@@ -154,11 +150,11 @@ def test_the_floor_follows_what_is_released(rig):
     assert (rig.indices, rig.floor) == ([50], 50)
     rig.take(60)
     rig.writer.finish()
-    assert (rig.indices, rig.floor) == ([60], 60)  # released before it was taken
+    assert (rig.indices, rig.floor) == ([60], 60)  # released before it was written
 
 
 def test_the_floor_moves_when_it_is_durable(rig):
-    """Before that a crash could bring back an older floor, with the log cut below the new one."""
+    """Otherwise a crash could restore an older base after the log was compacted past it."""
     rig.take(10)
     rig.store.released(10)
     assert rig.floor is None
@@ -167,7 +163,6 @@ def test_the_floor_moves_when_it_is_durable(rig):
 
 
 def test_a_checkpoint_on_its_way_to_be_the_floor_is_not_in_the_way(rig):
-    """A newer one that comes while the floor moves does not push it out."""
     rig.take(10)
     rig.take(20)
     rig.durable_index = 0
@@ -182,7 +177,7 @@ def test_a_checkpoint_on_its_way_to_be_the_floor_is_not_in_the_way(rig):
 
 
 def test_the_floor_stays_while_it_is_sent(rig):
-    """A follower that got it needs the log from there on."""
+    """The follower that receives it needs the log from that index on."""
     first = rig.take(10)
     rig.release(10)
     rig.take(20)
@@ -198,12 +193,11 @@ def test_the_floor_stays_while_it_is_sent(rig):
     assert (rig.indices, rig.floor) == ([20], 20)
 
 
-# --- Damage ---------------------------------------------------------------------------------------
+# --- Corruption ---
 
 
 @pytest.mark.parametrize("found_by", ["load", "scrub"])
 def test_a_flipped_bit_is_found_wherever_it_is(found_by):
-    """Header, command, lengths, sections, checksums, digest: no bit of them is trusted."""
     rig = Rig(piece_bytes=100)
     rig.take(3)
     size_bytes = rig.take(7).size_bytes
@@ -233,7 +227,6 @@ def test_a_flipped_bit_is_found_wherever_it_is(found_by):
 
 @pytest.mark.parametrize("byte", range(HEADER_BYTES))
 def test_a_bad_header_is_reported_at_start(rig, byte):
-    """A checkpoint that cannot be trusted is named and not used; the older one is."""
     rig.take(3)
     rig.take(7)
     rig.flip("0000000000000007.checkpoint", 8 * byte)
@@ -249,7 +242,6 @@ def test_a_bad_header_is_reported_at_start(rig, byte):
 
 @pytest.mark.parametrize("size_bytes", [0, 10, HEADER_BYTES, 200, -1, None])
 def test_a_wrong_length_is_reported_at_start(rig, size_bytes):
-    """A file that was cut short or that grew is no checkpoint."""
     rig.take(7)
     inode = rig.inode("0000000000000007.checkpoint")
     inode.seen[:] = inode.seen + b"x" if size_bytes is None else inode.seen[:size_bytes]
@@ -259,7 +251,6 @@ def test_a_wrong_length_is_reported_at_start(rig, size_bytes):
 
 
 def test_a_checkpoint_under_a_wrong_name_is_not_used(rig):
-    """A file that somebody renamed or copied does not count."""
     rig.take(7)
     path = f"{DIRECTORY}/0000000000000007.checkpoint"
     rig.system.rename(path, f"{DIRECTORY}/0000000000000008.checkpoint")
@@ -268,7 +259,6 @@ def test_a_checkpoint_under_a_wrong_name_is_not_used(rig):
 
 
 def test_another_clusters_checkpoint_is_not_used(rig):
-    """Whatever brought it here."""
     rig.take(7)
     rig.system.kill()
     rig.open(cluster="others")
@@ -277,7 +267,6 @@ def test_another_clusters_checkpoint_is_not_used(rig):
 
 
 def test_a_later_format_is_no_damage(rig):
-    """A checkpoint of a newer crowd is left alone, and the node says what it needs."""
     from google_crc32c import value as crc32c
 
     rig.take(7)
@@ -291,7 +280,6 @@ def test_a_later_format_is_no_damage(rig):
 
 
 def test_the_only_checkpoint_is_kept_though_damaged_until_there_is_another(rig):
-    """It is not listed; its file goes when a good one is there."""
     rig.take(7)
     rig.release(7)
     rig.flip("0000000000000007.floor", 8 * 150)
@@ -304,13 +292,13 @@ def test_the_only_checkpoint_is_kept_though_damaged_until_there_is_another(rig):
     rig.take(9)
     rig.writer.finish()
     assert rig.names == ["0000000000000009.checkpoint"]
-    assert rig.floor is None  # nothing says that 9 was released
+    assert rig.floor is None  # index 9 has not been released
     rig.release(9)
     assert rig.floor == 9
 
 
 def test_a_scrub_looks_at_each_in_its_turn(rig):
-    """And at the disk, not at what the system remembers of it; an unreadable file is damage."""
+    """The scrub bypasses the page cache, and an unreadable file counts as corrupt."""
     rig.take(3)
     rig.take(7)
     said: list = []
@@ -327,7 +315,6 @@ def test_a_scrub_looks_at_each_in_its_turn(rig):
 
 
 def test_a_scrub_without_checkpoints_says_so(rig):
-    """Nothing is damaged where there is nothing."""
     said: list = []
     rig.store.scrub(said.append)
     assert not said
@@ -340,14 +327,14 @@ def test_a_scrub_without_checkpoints_says_so(rig):
 
 @pytest.fixture
 def sent():
-    """A floor as another node has it: the checkpoint and its bytes."""
+    """A checkpoint from another node, and its bytes."""
     other = Rig()
     taken = other.take(50)
     return taken, other.file(taken)
 
 
 def test_a_received_checkpoint_is_the_floor_when_installed(rig, sent):
-    """It replaces all that the node had; a restart in between finds it not yet installed."""
+    """It replaces all other checkpoints; a restart before that finds it still uninstalled."""
     checkpoint, data = sent
     rig.take(3)
     rig.take(7)
@@ -360,7 +347,7 @@ def test_a_received_checkpoint_is_the_floor_when_installed(rig, sent):
     assert rig.store.received == received
     assert rig.store.load(received) == loaded(50)
     installed = rig.store.installed(received)
-    assert rig.store.load(installed) == loaded(50)  # before its new name is durable, too
+    assert rig.store.load(installed) == loaded(50)  # even before the rename is durable
     rig.writer.finish()
     for _ in range(2):
         assert installed == rig.store.newest == rig.store.floor == checkpoint
@@ -370,7 +357,7 @@ def test_a_received_checkpoint_is_the_floor_when_installed(rig, sent):
 
 
 def test_a_checkpoint_being_taken_is_given_up_for_an_installed_one(sent):
-    """At whatever step it is: the ledger that it shows is not the node's any more."""
+    """The checkpoint being written describes a ledger that has been replaced."""
     for steps in range(12):
         rig = Rig()
         (received,) = rig.receive(sent[0].digest, sent[1])
@@ -391,7 +378,6 @@ def test_a_checkpoint_being_taken_is_given_up_for_an_installed_one(sent):
 
 
 def test_a_received_checkpoint_that_is_not_wanted_goes(rig, sent):
-    """By discarding it; or at a start that finds it overtaken."""
     checkpoint, data = sent
     rig.receive(checkpoint.digest, data)
     rig.store.discard()
@@ -405,7 +391,7 @@ def test_a_received_checkpoint_that_is_not_wanted_goes(rig, sent):
 
 
 def test_pieces_come_in_order_and_few_at_a_time(rig, sent):
-    """Another piece than the next one, or one too many, is ignored; the wanted one is named."""
+    """`add` returns the offset of the next expected chunk."""
     checkpoint, data = sent
     incoming = rig.store.receive(checkpoint.digest, len(data))
     written: list = []
@@ -425,13 +411,11 @@ def test_pieces_come_in_order_and_few_at_a_time(rig, sent):
 
 @pytest.mark.parametrize("total", [0, 100, (4 << 30) + 1])
 def test_an_absurd_length_is_refused(rig, total):
-    """Before a byte is kept."""
     with pytest.raises(MalformedError):
         rig.store.receive(bytes(32), total)
 
 
 def test_a_received_checkpoint_with_a_flaw_is_refused(rig, sent):
-    """Any flipped byte, another digest, another cluster: nothing of it stays."""
     checkpoint, data = sent
     for byte in range(0, len(data), 3):
         bad = data[:byte] + bytes([data[byte] ^ 4]) + data[byte + 1 :]
@@ -453,7 +437,6 @@ def test_a_received_checkpoint_with_a_flaw_is_refused(rig, sent):
 
 @pytest.mark.parametrize("kind", ["create", "allocate", "write"])
 def test_no_space_ends_a_transfer_and_nothing_else(rig, sent, kind):
-    """It is told once, what came is removed, and it may begin again."""
     checkpoint, data = sent
     rig.system.fail(kind, errno.ENOSPC, after=1 if kind == "write" else 0)
     incoming = rig.store.receive(checkpoint.digest, len(data))
@@ -468,7 +451,6 @@ def test_no_space_ends_a_transfer_and_nothing_else(rig, sent, kind):
 
 
 def test_a_cancelled_transfer_leaves_nothing(sent):
-    """At whatever step it is cancelled, and whatever began after it."""
     checkpoint, data = sent
     for steps in range(30):
         rig = Rig(piece_bytes=128)
@@ -492,7 +474,6 @@ def test_a_cancelled_transfer_leaves_nothing(sent):
 
 
 def test_a_damaged_received_one_is_dropped(rig, sent):
-    """A flaw that came after it was verified."""
     (received,) = rig.receive(sent[0].digest, sent[1])
     rig.flip("0000000000000050.install", 1000)
     with pytest.raises(DamagedError):
@@ -502,11 +483,10 @@ def test_a_damaged_received_one_is_dropped(rig, sent):
     assert rig.names == []
 
 
-# --- The end, and the real disk -------------------------------------------------------------------
+# --- Closing, and the real disk ---
 
 
 def test_a_closed_store_reports_nothing(rig):
-    """Neither a checkpoint that is being taken nor a scrub."""
     rig.take(3)
     rig.begin(7)
     rig.store.scrub(rig.done.append)
@@ -518,7 +498,7 @@ def test_a_closed_store_reports_nothing(rig):
 
 
 class Loop:
-    """A reactor of one queue, turned by the test."""
+    """Minimal reactor: a queue of calls that the test runs."""
 
     def __init__(self) -> None:
         import queue
@@ -539,7 +519,6 @@ class Loop:
 
 
 def test_on_the_real_disk(tmp_path):
-    """Taken, made the floor, sent, received, installed, scrubbed, with files and a thread."""
     stores, loops, writers = [], [], []
     for name in ("a", "b"):
         loop = Loop()
@@ -565,7 +544,7 @@ def test_on_the_real_disk(tmp_path):
         written: list = []
         piece = a.read(a.floor, incoming.offset, 256 << 10)
         incoming.add(incoming.offset, piece, written.append)
-        other.until(lambda: written)  # noqa: B023  it is looked at here
+        other.until(lambda: written)  # noqa: B023  called within this iteration
     a.unpin(a.floor)
     said: list = []
     incoming.finish(said.append)

@@ -1,4 +1,4 @@
-"""A snapshot between two nodes whose links drop messages, end, and change leaders."""
+"""Snapshot transfer under message loss, disconnection and leader changes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PIECE_BYTES = 32
 
 
 class Pair:
-    """A leader with a floor and a follower, and a link that the test moves by hand."""
+    """A leader with a base checkpoint, a follower, and a manually driven connection."""
 
     def __init__(self, *, index: int = 50, term: int = 9) -> None:
         self.leader, self.follower = Rig(), Rig()
@@ -45,13 +45,13 @@ class Pair:
         return Sending(store, store.floor, term, piece_bytes=PIECE_BYTES)
 
     def send(self) -> list[tuple[int, int]]:
-        """Put what is due on the link."""
+        """Queue the chunks that are due and return their offsets and sizes."""
         due = self.sending.pieces_due(self.now_s)
         self.there += [self.sending.piece(*place) for place in due]
         return due
 
     def arrive(self) -> None:
-        """All that is under way arrives, and the disk does its work."""
+        """Deliver all chunks in flight and run the follower's disk jobs."""
         while self.there:
             self.receiving.take(self.there.pop(0))
         self.follower.writer.finish()
@@ -86,7 +86,6 @@ def pair():
 
 
 def test_a_snapshot_arrives(pair):
-    """Whole, verified, not yet installed; with few pieces under way at a time."""
     rounds = 0
     while not pair.completed:
         due = pair.send()
@@ -102,7 +101,7 @@ def test_a_snapshot_arrives(pair):
 
 
 def test_nothing_more_is_sent_than_is_answered(pair):
-    """A follower with a slow disk slows the sender; the leader's memory holds four pieces."""
+    """A slow follower disk applies backpressure; the leader buffers at most four chunks."""
     assert len(pair.send()) == PIECES_UNDER_WAY_MAX
     assert pair.send() == []
     for message in pair.there:
@@ -115,7 +114,6 @@ def test_nothing_more_is_sent_than_is_answered(pair):
 
 
 def test_after_a_second_of_silence_a_piece_is_sent_again(pair):
-    """From the offset that the follower named last."""
     pair.round()
     pair.send()
     del pair.there[1]
@@ -135,7 +133,6 @@ def test_after_a_second_of_silence_a_piece_is_sent_again(pair):
 
 
 def test_a_slow_disk_is_not_taken_for_loss_twice(pair):
-    """Pieces that come again while they are being written do no harm, and answers never go back."""
     pair.send()
     for message in pair.there:
         pair.receiving.take(message)
@@ -152,7 +149,6 @@ def test_a_slow_disk_is_not_taken_for_loss_twice(pair):
 @settings(deadline=None, max_examples=60)
 @given(st.integers(0, 1 << 30), st.floats(0, 0.5))
 def test_it_arrives_whatever_is_lost(seed, loss):
-    """Pieces and answers drop, links end, the follower restarts: in the end it is there."""
     chance = random.Random(seed)
     pair = Pair()
     for number in range(400):
@@ -163,13 +159,13 @@ def test_it_arrives_whatever_is_lost(seed, loss):
         pair.answer()
         if pair.completed:
             break
-        fate = chance.random() if number < 100 else 1.0  # then the links hold
-        if fate < loss / 10:  # the link ends
+        fate = chance.random() if number < 100 else 1.0  # no disconnections after 100 rounds
+        if fate < loss / 10:  # the connection drops
             pair.there.clear()
             pair.back.clear()
             pair.receiving.cancel()
             pair.sending.start()
-        elif fate < loss / 5:  # the follower alone forgets
+        elif fate < loss / 5:  # only the follower loses its state
             pair.receiving.cancel()
         pair.now_s += RESEND_S / 2
     pair.check()
@@ -178,7 +174,6 @@ def test_it_arrives_whatever_is_lost(seed, loss):
 
 
 def test_a_new_link_begins_anew(pair):
-    """What was under way on the old one is forgotten by both sides."""
     pair.round()
     pair.send()
     pair.there.clear()
@@ -192,7 +187,6 @@ def test_a_new_link_begins_anew(pair):
 
 
 def test_a_new_leader_in_the_middle(pair):
-    """Its snapshot takes the place of the old one's, whose late pieces are ignored."""
     pair.round()
     pair.send()
     late, pair.there = pair.there, []
@@ -216,7 +210,6 @@ def test_a_new_leader_in_the_middle(pair):
 
 
 def test_the_same_leader_again_in_a_later_term(pair):
-    """A change of term begins anew: nobody knows what was under way."""
     pair.round()
     pair.sending.stop()
     pair.sending = pair.new_sending(10)
@@ -226,7 +219,6 @@ def test_the_same_leader_again_in_a_later_term(pair):
 
 
 def test_a_foreign_answer_changes_nothing(pair):
-    """Another term's, another checkpoint's, or one past the end."""
     pair.round()
     offset, digest = pair.sending.offset, pair.sending.checkpoint.digest
     pair.sending.wanted(SnapshotWanted(8, digest, 0))
@@ -236,7 +228,7 @@ def test_a_foreign_answer_changes_nothing(pair):
 
 
 def test_a_snapshot_damaged_at_its_source_is_refused(pair):
-    """The follower keeps nothing of it; the leader hears so, and can look at its own copy."""
+    """The leader is notified so that it can verify its own copy."""
     pair.leader.flip("0000000000000050.floor", 8 * 200)
     with pytest.raises(AssertionError, match="never arrived"):
         pair.finish(rounds=12)
@@ -246,7 +238,6 @@ def test_a_snapshot_damaged_at_its_source_is_refused(pair):
 
 
 def test_a_snapshot_damaged_on_the_way_is_sent_again(pair):
-    """One flipped bit in one piece: refused by its checksum, then received whole."""
     pair.send()
     first = pair.there[1]
     pair.there[1] = SnapshotPiece(
@@ -264,7 +255,6 @@ def test_a_snapshot_damaged_on_the_way_is_sent_again(pair):
 
 
 def test_a_snapshot_that_is_not_what_it_says_is_refused(pair):
-    """Its file must be of the index and term that the pieces name."""
     for _ in range(10):
         due = pair.send()
         for offset, size_bytes in due:
@@ -284,14 +274,12 @@ def piece_rest(piece: SnapshotPiece) -> tuple:
 
 
 def test_an_absurd_total_is_ignored(pair):
-    """Nothing is kept of it, and nothing answered."""
     pair.receiving.take(SnapshotPiece(9, 1, 1, bytes(32), 1 << 62, 0, b"x"))
     assert not pair.receiving.active
     assert not pair.back
 
 
 def test_without_space_it_comes_again_until_there_is_some(pair):
-    """A full disk costs time, and nothing else."""
     pair.follower.system.fail("allocate", errno.ENOSPC, times=3)
     pair.finish()
     pair.check()
@@ -299,7 +287,7 @@ def test_without_space_it_comes_again_until_there_is_some(pair):
 
 
 def test_a_complete_snapshot_is_asked_after_and_not_sent_again(pair):
-    """While the follower verifies and installs it; and it is not received twice."""
+    """The leader only probes while the follower verifies and installs the snapshot."""
     pair.finish()
     assert pair.send() == []
     for _ in range(4):
@@ -318,7 +306,7 @@ def test_a_complete_snapshot_is_asked_after_and_not_sent_again(pair):
 
 
 def test_a_silent_follower_is_given_up(pair):
-    """It must not hold the leader's floor for ever."""
+    """The follower must not pin the leader's base checkpoint forever."""
     assert not pair.sending.given_up(pair.now_s)
     while not pair.sending.given_up(pair.now_s):
         pair.send()

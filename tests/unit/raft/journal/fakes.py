@@ -1,9 +1,8 @@
-"""A disk that forgets, tears and fails, and a writer whose jobs run when the test says.
+"""Fault-injecting file system, and a writer whose jobs the test runs manually.
 
-`FaultyFileSystem` keeps what the system's memory holds apart from what the disk holds.
-`crash` ends in one of the states that a power cut may leave: of what was not synced, any
-sectors may have reached the disk, others hold garbage; any of the directory's changes may
-have happened. It passes the same contract tests as the real file system.
+`FaultyFileSystem` models the page cache separately from the disk. `crash` picks a state that power
+loss could leave: each unsynced sector is old, new or garbage, and each unsynced directory change
+may or may not have happened. The fake passes the same contract tests as the real file system.
 """
 
 from __future__ import annotations
@@ -23,22 +22,22 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 SECTOR_BYTES = 16
-"""Far smaller than a disk's, so that a small batch tears in many places."""
+"""Much smaller than a real sector, so that a small batch can tear in many places."""
 
 
 class PowerCutError(BaseException):
-    """The machine is off. Nothing of crowd's may catch it."""
+    """Simulated power loss. Code under test must not catch it."""
 
 
 @dataclass
 class Inode:
-    """A file: what a reader sees, what the disk has, and the changes between the two."""
+    """A file's cached contents (`seen`), disk contents and unsynced changes."""
 
     seen: bytearray = field(default_factory=bytearray)
     disk: bytearray = field(default_factory=bytearray)
     changes: list[tuple[str, int, bytes]] = field(default_factory=list)
     bad: set[int] = field(default_factory=set)
-    """Blocks that cannot be read before they are written whole."""
+    """Blocks that are unreadable until they are completely overwritten."""
 
 
 def change(content: bytearray, kind: str, number: int, data: bytes) -> None:
@@ -67,7 +66,7 @@ class FaultyFile:
 
     @property
     def is_removed(self) -> bool:
-        """Whether no name leads to it: its room comes back when it is closed."""
+        """Whether the file is unlinked, so that closing it frees its space."""
         return all(inode is not self._inode for inode in self._system.inodes.values())
 
     def is_at(self, path: str) -> bool:
@@ -80,7 +79,7 @@ class FaultyFile:
         return bytes(self._inode.seen[offset : offset + size_bytes])
 
     def write(self, data: bytes, offset: int) -> None:
-        if self._inode.bad:  # the system reads a block before it writes a part of it
+        if self._inode.bad:  # a partial block write must read the block first
             end = offset + len(data)
             first, last = -(-offset // sectors.BLOCK_BYTES), end // sectors.BLOCK_BYTES
             whole = set(range(first, last))
@@ -101,7 +100,7 @@ class FaultyFile:
         try:
             self._system.step("sync")
         except OSError:
-            # What Linux does: the pages stay, marked clean, and the disk never gets them.
+            # As on Linux: the pages stay cached, marked clean, and never reach the disk.
             self._inode.changes.clear()
             raise
         for kind, number, data in self._inode.changes:
@@ -125,7 +124,7 @@ class FaultyFile:
         try:
             self._system.step(kind)
         except (OSError, PowerCutError):
-            if kind == "write":  # a part of it was written
+            if kind == "write":  # partial write
                 part = data[: len(data) // 2]
                 change(inode.seen, kind, number, part)
                 inode.changes.append((kind, number, part))
@@ -144,7 +143,7 @@ class FaultyLock:
 
 
 class FaultyFileSystem:
-    """One directory tree in memory."""
+    """In-memory file system with fault injection."""
 
     def __init__(self) -> None:
         self.inodes: dict[str, Inode] = {}
@@ -155,21 +154,21 @@ class FaultyFileSystem:
         self._held: set[str] = set()
         self.log: list[str] = []
         self.letters: dict = {}
-        """What the table of letters on this disk has committed."""
+        """Committed rows of the letter table on this disk."""
         self.letters_damaged = False
-        """Whether that table can be read no more."""
+        """Whether the letter table is unreadable."""
         self.steps_left: int | None = None
-        """Steps until the power goes; None: it stays."""
+        """I/O steps until power loss, or None for no power loss."""
         self.faults: dict[str, deque[OSError | None]] = {}
-        """By kind of step: what the next ones raise."""
+        """For each type of step, the errors that its next calls raise (None succeeds)."""
 
     def fail(self, kind: str, code: int, *, after: int = 0, times: int = 1) -> None:
-        """Let steps of this kind fail, after so many that do not."""
+        """Make `times` steps of this type fail with errno `code`, after `after` successes."""
         self.faults[kind] = deque([None] * after + [OSError(code, os.strerror(code))] * times)
 
     def step(self, kind: str) -> None:
         self.log.append(kind)
-        if self.steps_left is not None and kind != "read":  # to read changes nothing
+        if self.steps_left is not None and kind != "read":  # reads change no state
             if self.steps_left == 0:
                 raise PowerCutError
             self.steps_left -= 1
@@ -224,16 +223,16 @@ class FaultyFileSystem:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         return self.inodes[path]
 
-    # --- What tests do with it ----------------------------------------------------------------
+    # --- Test controls ---
 
     def kill(self) -> None:
-        """End the process, not the machine: the system keeps all that was written."""
+        """Simulate a process kill: the page cache keeps everything that was written."""
         self._held.clear()
         self.steps_left = None
         self.faults.clear()
 
     def damage(self, path: str, offset: int, data: bytes) -> None:
-        """Let the disk hold other bytes than were written; what was not synced is on it then."""
+        """Overwrite bytes on disk to simulate corruption; also flushes unsynced writes."""
         inode = self.inodes[path]
         inode.disk[:] = inode.seen
         inode.disk[offset : offset + len(data)] = data
@@ -241,16 +240,16 @@ class FaultyFileSystem:
         inode.changes.clear()
 
     def spoil(self, path: str, offset: int) -> None:
-        """Have the block at this place be unreadable from now on."""
+        """Make the block at `offset` unreadable."""
         self.inodes[path].bad.add(offset // sectors.BLOCK_BYTES)
 
     def flip(self, path: str, bit: int) -> None:
-        """Let one bit on the disk be another."""
+        """Flip one bit on disk."""
         before = self.inodes[path].seen[bit // 8]
         self.damage(path, bit // 8, bytes([before ^ 1 << bit % 8]))
 
     def crash(self, chance: random.Random) -> None:
-        """End in one of the states that a power cut may leave."""
+        """Simulate power loss, choosing at random which unsynced changes survive."""
         self.kill()
         likely = chance.choice([0.0, 0.5, 1.0])
         self._settle_names(lambda: chance.random() < likely)
@@ -259,7 +258,7 @@ class FaultyFileSystem:
             self._tear(inode, chance)
 
     def _settle_names(self, happens: Callable[[], bool]) -> None:
-        """Let changes of names reach the disk, each if it `happens`: none waits for another."""
+        """Persist each pending directory change independently, if `happens()` is true."""
         names = self._on_disk
         for kind, path, new, inode in self._name_changes:
             if not happens():
@@ -284,7 +283,7 @@ class FaultyFileSystem:
                 change(inode.disk, kind, number, data)
                 continue
             start = 0
-            while start < len(data):  # by sectors, as they lie on the disk
+            while start < len(data):  # one aligned sector at a time
                 end = min(len(data), start + SECTOR_BYTES - (number + start) % SECTOR_BYTES)
                 piece = data[start:end]
                 state = chance.choice(["old", "new", "new", "garbage"])
@@ -322,36 +321,36 @@ class ManualWriter:
 
     @property
     def busy(self) -> bool:
-        """Whether there is anything left to do."""
+        """Whether any job or call is pending."""
         return bool(self._soon or self._jobs)
 
     @property
     def waiting(self) -> int:
-        """The jobs that were submitted and not begun."""
+        """Number of jobs submitted but not started."""
         return len(self._jobs)
 
     def turn(self) -> None:
-        """The reactor's next turn."""
+        """Run the calls scheduled for the next reactor turn."""
         for _ in range(len(self._soon)):
             self._soon.popleft()()
 
     def work(self) -> None:
-        """Do one job in the "thread" and report it in the "reactor"."""
+        """Run one job and report its result."""
         self.report(*self.do())
 
     def do(self):
-        """Do one job; return its report, which the test makes later."""
+        """Run one job and return the arguments for a later `report`."""
         job, done = self._jobs.popleft()
         try:
             return done, job()
-        except Exception as error:  # noqa: BLE001  a result like any other
+        except Exception as error:  # noqa: BLE001  reported as the job's result
             return done, error
 
     def report(self, done, result) -> None:
         done(result)
 
     def finish(self) -> None:
-        """Go on until there is nothing left to do."""
+        """Run calls and jobs until none are pending."""
         while self._soon or self._jobs:
             self.turn()
             if self._jobs:

@@ -1,8 +1,8 @@
-"""Measures the journal on a real disk: ``python -m tests.unit.raft.journal.measure [--reserved]``.
+"""Journal benchmark on a real disk: ``python -m tests.unit.raft.journal.measure [--reserved]``.
 
-Prints what the reactor pays for an entry, and what a batch of ten costs from its first
-`add` to the engine's hearing of it; with ``--reserved`` on a segment that was only
-reserved, not filled with zeros ahead. The disk is that of TMPDIR.
+Prints the reactor time per entry, and the latency of a ten-entry batch from the first `add` to
+`on_durable`. With ``--reserved``, segments are allocated but not zero-filled in advance. Files are
+written under TMPDIR.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ COMMAND = bytes(range(200)) * 2
 
 
 class Run:
-    """One journal, filled a batch at a time; ends the reactor."""
+    """Fills a journal one batch at a time, then stops the reactor."""
 
     def __init__(self, directory: str) -> None:
         self.journal = open_journal(

@@ -1,4 +1,4 @@
-"""A journal on a faulty disk, with all that a test wants to hold of it."""
+"""Test harness for a journal on a fault-injecting file system."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ DIRECTORY = "/node"
 
 
 class Rig:
-    """One node's journal; `reopen` starts it again on what the disk holds."""
+    """One node's journal; `open` restarts it from the disk's contents."""
 
     def __init__(
         self, *, segment_bytes: int = 1 << 12, cache_bytes: int = 1 << 12, reserve: bool = True
@@ -23,7 +23,7 @@ class Rig:
         self.segment_bytes = segment_bytes
         self.cache_bytes = cache_bytes
         self._numbers = itertools.count(1)
-        if not reserve:  # the first one is the first segment's
+        if not reserve:  # the first allocation is for the first segment
             self.system.fail("allocate", errno.ENOSPC, after=1)
         self.open()
 
@@ -60,17 +60,17 @@ class Rig:
             self.journal.add(command, self.journal.last_index + 1, term)
 
     def write(self) -> None:
-        """Everything that gathered reaches the disk."""
+        """Write and sync all buffered entries."""
         self.writer.finish()
 
     def settle(self) -> None:
-        """Everything is done, in the background as well."""
+        """Run all pending jobs, including background jobs."""
         while self.writer.busy or self.background.busy:
             self.writer.finish()
             self.background.finish()
 
     def start(self) -> None:
-        """The write of what gathered is under way."""
+        """Submit the write of the buffered entries without running it."""
         self.writer.turn()
 
     @property
@@ -87,15 +87,15 @@ class Rig:
         return self.system.inodes[f"{DIRECTORY}/{name}"]
 
     def damage(self, name: str, offset: int, data: bytes) -> None:
-        """Let the disk hold other bytes than were written."""
+        """Overwrite bytes on disk to simulate corruption."""
         self.system.damage(f"{DIRECTORY}/{name}", offset, data)
 
     def flip(self, name: str, bit: int) -> None:
-        """Let one bit on the disk be another."""
+        """Flip one bit on disk."""
         self.system.flip(f"{DIRECTORY}/{name}", bit)
 
     def cut_off(self) -> None:
-        """Lose the power between the write of what gathered and its sync."""
+        """Stop the process after the buffered entries are written but before they are synced."""
         self.start()
         self.system.steps_left = 1
         with pytest.raises(PowerCutError):

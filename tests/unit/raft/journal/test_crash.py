@@ -1,4 +1,4 @@
-"""Power cuts, flipped bits and foreign bytes: what the journal makes of them."""
+"""Journal recovery from power loss, flipped bits and foreign files."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ OPERATIONS = st.one_of(
 
 
 class History:
-    """The model: every log and every vote that ever was, and the promises made of them."""
+    """Reference model: every past log and vote, and which of them were reported durable."""
 
     def __init__(self, rig: Rig) -> None:
         self.rig = rig
@@ -109,7 +109,7 @@ class History:
         assert result.flaws == ()
 
     def check(self, *, settled: bool) -> None:
-        """What was durable is there; what else is there was there at some time."""
+        """Assert that durable state survived and that the recovered state once existed."""
         journal = self.rig.journal
         found = list(journal[:])
         assert journal.durable_index == journal.last_index
@@ -129,7 +129,7 @@ class History:
         assert vote[0] > self.durable_vote[0] or vote == self.durable_vote
 
     def adopt(self) -> None:
-        """Go on from what was found."""
+        """Reset the model to the recovered state."""
         journal = self.rig.journal
         self.log = list(journal[:])
         self.vote = (journal.getCurrentTerm(), journal.getVotedForNodeId())
@@ -152,7 +152,7 @@ def tail(log: list, first_index: int) -> list:
     st.integers(0, 1 << 32),
 )
 def test_i1_what_was_durable_survives_a_crash_at_any_point(first, cut, second, cut_2, kills, seed):
-    """I1: whatever is done, and wherever the power goes, no promise is broken; twice over."""
+    """I1: checked over two consecutive crashes with arbitrary operations before each."""
     rig = Rig(segment_bytes=350, cache_bytes=500)
     history = History(rig)
     chance = random.Random(seed)
@@ -184,7 +184,6 @@ def test_i1_what_was_durable_survives_a_crash_at_any_point(first, cut, second, c
     st.integers(0, 1 << 32),
 )
 def test_a_crash_during_recovery_is_recovered_from(cut, again, seed):
-    """The process or the power may go while the last crash is being mended."""
     rig = Rig(segment_bytes=250)
     chance = random.Random(seed)
     rig.system.steps_left = cut
@@ -213,7 +212,7 @@ def test_a_crash_during_recovery_is_recovered_from(cut, again, seed):
 
 @pytest.mark.parametrize("cut", range(60))
 def test_a_node_that_was_killed_and_goes_on_survives_a_power_cut(cut):
-    """What a killed process left unsynced, names of files included, is synced by the next one."""
+    """The restart syncs data and directory changes that the killed process left unsynced."""
     for seed in range(8):
         rig = Rig(segment_bytes=250)
         rig.system.steps_left = cut
@@ -233,7 +232,6 @@ def test_a_node_that_was_killed_and_goes_on_survives_a_power_cut(cut):
 
 @pytest.mark.parametrize("cut", range(20))
 def test_a_crash_at_birth_leaves_a_new_journal_or_none(cut):
-    """A directory whose making was interrupted is made anew, not called damaged."""
     for seed in range(40):
         rig = Rig()
         rig.system = FaultyFileSystem()
@@ -246,7 +244,7 @@ def test_a_crash_at_birth_leaves_a_new_journal_or_none(cut):
 
 
 def closed_journal() -> tuple[Rig, list]:
-    """A small journal of several segments, with a cut in it, closed."""
+    """Return a closed journal with several segments and a truncation, and its entries."""
     rig = Rig(segment_bytes=220)
     for number in range(6):
         rig.add(b"%d" % number * 20, b"")
@@ -263,7 +261,7 @@ def closed_journal() -> tuple[Rig, list]:
 
 
 def test_every_flipped_bit_of_an_entry_is_found():
-    """D9: one flipped bit anywhere in what was stored is damage with its place, never a tear."""
+    """D9: it is reported as corruption with its location, never treated as a torn write."""
     rig, model = closed_journal()
     names = rig.segments()
     assert len(names) > 3
@@ -283,7 +281,7 @@ def test_every_flipped_bit_of_an_entry_is_found():
                 assert "offset" in error.place
                 assert "index" in error.place
             else:
-                # In the confirmation at the very end, or behind it: no entry is touched.
+                # The bit is in or after the final confirmation, so no entry is affected.
                 assert rig.log == model
                 assert name == names[-1]
                 assert bit // 8 >= used - BATCH_HEADER_BYTES
@@ -294,7 +292,7 @@ def test_every_flipped_bit_of_an_entry_is_found():
 
 
 def test_every_flipped_bit_of_term_and_vote_is_mended():
-    """D8: one flipped bit in one copy never brings back an older vote."""
+    """D8: a flipped bit in one copy never restores an older vote."""
     rig, _ = closed_journal()
     whole = bytes(rig.inode("memory").seen)
     chance = random.Random(7)
@@ -311,7 +309,7 @@ def test_every_flipped_bit_of_term_and_vote_is_mended():
 
 
 def test_both_copies_of_the_vote_damaged_is_damage():
-    """Without a sure term and vote the node does not start: it might vote twice."""
+    """A node that is unsure of its term and vote could vote twice."""
     rig, _ = closed_journal()
     for offset in (30, 8192 + 30):
         rig.flip("memory", 8 * offset)
@@ -321,7 +319,6 @@ def test_both_copies_of_the_vote_damaged_is_damage():
 
 @pytest.mark.parametrize("place", [0, 1, -1])
 def test_a_missing_segment_is_damage(place):
-    """A file that vanished is named, be it the first, one in the middle, or the last."""
     rig, _ = closed_journal()
     name = rig.segments()[place]
     del rig.system.inodes[f"{DIRECTORY}/{name}"]
@@ -330,7 +327,7 @@ def test_a_missing_segment_is_damage(place):
 
 
 def test_a_segment_that_lost_its_end_is_damage():
-    """Batches that became zeros before a later segment are missed, though no checksum is false."""
+    """No checksum fails, but the next segment reveals that batches are missing."""
     rig, _ = closed_journal()
     first, second = rig.segments()[:2]
     whole = bytes(rig.inode(first).seen)
@@ -342,7 +339,7 @@ def test_a_segment_that_lost_its_end_is_damage():
 
 @pytest.mark.parametrize("shift", range(-BATCH_HEADER_BYTES - 2, 3))
 def test_a_batch_after_a_bad_one_is_found_wherever_it_lies(shift):
-    """Damage is told from a tear also where a later header lies across two pieces that are read."""
+    """Corruption is distinguished from a torn write even if the header spans two reads."""
     rig = Rig(segment_bytes=3 << 20)
     (name,) = rig.segments()
     start = len(rig.inode(name).seen.rstrip(b"\0"))
@@ -358,7 +355,7 @@ def test_a_batch_after_a_bad_one_is_found_wherever_it_lies(shift):
 
 
 def test_a_missing_memory_beside_a_log_is_damage():
-    """A log without its term and vote is not taken for a new node's."""
+    """A log without its term and vote must not be mistaken for a new node."""
     rig, _ = closed_journal()
     del rig.system.inodes[f"{DIRECTORY}/memory"]
     with pytest.raises(DamagedError, match="memory"):
@@ -366,7 +363,6 @@ def test_a_missing_memory_beside_a_log_is_damage():
 
 
 def test_a_segment_with_anothers_place_or_of_another_journal_is_damage():
-    """A file that was copied over another, or from another node, does not pass for it."""
     rig, _ = closed_journal()
     other, _ = closed_journal()
     other.system = FaultyFileSystem()
@@ -381,7 +377,7 @@ def test_a_segment_with_anothers_place_or_of_another_journal_is_damage():
 
 
 def test_a_cold_read_verifies():
-    """D9: an entry that is read long after the start is checked then, too."""
+    """D9: an entry is verified when it is read, not only at startup."""
     rig = Rig(segment_bytes=1 << 14, cache_bytes=0)
     rig.add(*(b"%03d" % n * 10 for n in range(30)))
     rig.write()
@@ -398,7 +394,6 @@ def test_a_cold_read_verifies():
 
 
 def test_a_torn_tail_is_cut_and_stays_cut():
-    """A bad last batch goes, what is before it stays, and new entries follow."""
     rig = Rig()
     rig.add(b"kept")
     rig.write()
@@ -418,13 +413,13 @@ def test_a_torn_tail_is_cut_and_stays_cut():
 
 
 def test_a_message_cannot_forge_a_batch():
-    """A torn write is a torn write, even with another journal's batches in a message's body."""
+    """A torn write is still recognized if a message body contains another journal's batches."""
     other = Rig(segment_bytes=1 << 14)
     other.add(*(b"%d" % n for n in range(20)))
     other.write()
     forged = bytes(other.inode(other.segments()[0]).disk).rstrip(b"\0")
     rig = Rig(segment_bytes=1 << 14)
-    rig.add(b"a")  # its next segment, too, has another salt than the other journal's
+    rig.add(b"a")  # its next segment's salt also differs from the other journal's
     rig.journal.clear()
     rig.system = FaultyFileSystem()
     rig.open()
@@ -440,7 +435,6 @@ def test_a_message_cannot_forge_a_batch():
 @settings(deadline=None, max_examples=150)
 @given(st.integers(0, 10), st.binary(max_size=400), st.integers(0, 3000), st.booleans())
 def test_any_bytes_are_a_journal_or_one_error(file, data, offset, cut):
-    """Fuzz: whatever stands in the files, opening ends with a journal or a FatalError."""
     rig, _ = closed_journal()
     names = [*rig.segments(), "memory"]
     name = names[file % len(names)]
@@ -457,7 +451,7 @@ def test_any_bytes_are_a_journal_or_one_error(file, data, offset, cut):
 
 @pytest.mark.parametrize("seed", range(40))
 def test_what_found_no_space_stays_away_when_the_next_segment_follows(seed):
-    """A power cut does not bring back a write that was undone, where it would be taken for damage."""
+    """If it reappeared before the next segment, it would be mistaken for corruption."""
     rig = Rig(segment_bytes=2000)
     rig.add(b"a" * 800)
     rig.write()
@@ -465,7 +459,7 @@ def test_what_found_no_space_stays_away_when_the_next_segment_follows(seed):
     rig.add(b"b" * 400)
     rig.write()
     assert rig.journal.full
-    rig.add(b"c" * 900)  # with the one that waits it is too much for this segment
+    rig.add(b"c" * 900)  # together with the pending entry, too large for this segment
     rig.journal.retry()
     rig.write()
     assert len(rig.segments()) == 2

@@ -1,4 +1,4 @@
-"""What `crowd journal` tells a person."""
+"""Output of `crowd journal`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ def stopped() -> Rig:
 
 
 def test_a_good_journal_is_told_batch_by_batch():
-    """Whose it is, each batch with its entries and terms, and that it is good."""
     rig = stopped()
     changes = len(rig.system.log)
     lines = list(describe(DIRECTORY, rig.system))
@@ -43,7 +42,6 @@ def test_a_good_journal_is_told_batch_by_batch():
 
 
 def test_a_damaged_journal_is_told_up_to_the_damage():
-    """The good batches are shown, and then what is wrong and where."""
     rig = stopped()
     rig.flip(rig.segments()[0], 8 * 150)
     lines = list(describe(DIRECTORY, rig.system))
@@ -67,7 +65,7 @@ def test_a_damaged_journal_is_told_up_to_the_damage():
 
 
 def test_a_bad_index_file_and_a_bad_header_are_told():
-    """Neither keeps the log from being good: the next start mends both."""
+    """The log still counts as good, because the next start repairs both."""
     rig = stopped()
     rig.flip(rig.segments()[0], 0)
     lines = list(describe(DIRECTORY, rig.system))
@@ -81,7 +79,6 @@ def test_a_bad_index_file_and_a_bad_header_are_told():
 
 
 def test_a_torn_write_is_told():
-    """What the next start will cut is said before."""
     rig = Rig()
     rig.add(b"torn")
     rig.cut_off()
@@ -95,7 +92,6 @@ def test_a_torn_write_is_told():
 
 
 def test_a_journal_that_was_cleared_is_told():
-    """A log that begins anew says so."""
     rig = Rig()
     rig.journal.clear()
     rig.journal.add(b"x", 70, 2)
@@ -108,7 +104,6 @@ def test_a_journal_that_was_cleared_is_told():
 
 
 def test_a_directory_that_cannot_be_read_is_an_error():
-    """Not a journal, or one that the disk does not give."""
     with pytest.raises(StorageFailedError, match="could not read"):
         list(describe("/nowhere"))
     rig = stopped()

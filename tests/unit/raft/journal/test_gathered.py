@@ -1,4 +1,4 @@
-"""What gathers for the next write, and what later cuts make of it."""
+"""The journal's write buffer: batching, truncation and requeueing."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ def gathered(first: int, last: int, size: int = 1) -> Gathered:
 
 
 def test_a_batch_is_all_that_gathered():
-    """What fits one write goes in one write."""
     made = gathered(5, 9)
     batch = made.take(4)
     assert ([entry[1] for entry in batch.entries], batch.commit_index) == ([5, 6, 7, 8, 9], 4)
@@ -24,7 +23,6 @@ def test_a_batch_is_all_that_gathered():
 
 
 def test_a_batch_is_bounded():
-    """More than one write should take is left for the next ones; one entry always goes."""
     size = BATCH_BYTES_MAX // 2
     made = gathered(1, 5, size)
     made.cut = Cut(RecordKind.CUT, 0)
@@ -35,7 +33,6 @@ def test_a_batch_is_bounded():
 
 
 def test_a_cut_within_what_gathered_needs_no_record():
-    """Entries that go before they were handed over leave no trace."""
     made = gathered(5, 9)
     made.cut_above(7)
     assert (made.cut, len(made.entries), made.size_bytes) == (None, 3, 3)
@@ -48,7 +45,6 @@ def test_a_cut_within_what_gathered_needs_no_record():
 
 
 def test_a_reset_outlives_a_cut():
-    """A log that begins anew is cut within itself only."""
     made = Gathered()
     made.reset_to(50)
     made.entries = [(b"", 50, 1)]
@@ -57,7 +53,7 @@ def test_a_reset_outlives_a_cut():
 
 
 def test_what_is_put_back_keeps_its_order_and_the_deeper_cut():
-    """An undone write goes first again, less what was cut off meanwhile."""
+    """An undone batch returns to the front, without the entries truncated in the meantime."""
     cut, deeper, reset = Cut(RecordKind.CUT, 4), Cut(RecordKind.CUT, 2), Cut(RecordKind.RESET, 5)
     entries = [(b"x", index, 1) for index in (5, 6, 7)]
     for before, after, expected in (

@@ -1,4 +1,4 @@
-"""The journal as pysyncobj and the engine use it."""
+"""The journal's interface to pysyncobj and the engine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ NO_OP = (b"\x01", 1, 0)
 
 
 def test_a_new_journal_holds_pysyncobjs_first_entry():
-    """A new log begins as pysyncobj would begin it, and that entry is durable."""
     rig = Rig()
     assert rig.log == [NO_OP]
     assert rig.journal.durable_index == rig.journal.last_index == rig.journal.first_index == 1
@@ -29,7 +28,6 @@ def test_a_new_journal_holds_pysyncobjs_first_entry():
 
 
 def test_entries_are_read_as_pysyncobj_reads_them():
-    """Places from the front and the back, slices, and the length agree with a list."""
     rig = Rig(segment_bytes=300, cache_bytes=600)
     rig.add(*(b"%d" % n * 10 for n in range(40)), term=3)
     rig.write()
@@ -52,7 +50,7 @@ def test_entries_are_read_as_pysyncobj_reads_them():
 
 
 def test_entries_by_index():
-    """A follower's next entries: at least one, within the bytes asked for, across segments."""
+    """At least one entry is returned, whatever the limit."""
     rig = Rig(segment_bytes=700, cache_bytes=900)
     rig.add(*(bytes([n]) * 50 for n in range(40)), term=3)
     rig.write()
@@ -74,7 +72,7 @@ def test_entries_by_index():
 
 
 def test_another_process_is_told_where_entries_lie():
-    """Those that were cut off are none of them, and none is that is not durable."""
+    """Another process uses the extents to read entries from the segment files."""
     rig = Rig()
     for k in range(40):
         rig.add(b"%d" % k * 99)
@@ -102,7 +100,7 @@ def test_another_process_is_told_where_entries_lie():
 
 
 def test_one_write_for_all_that_gathered():
-    """Entries of one turn are one batch; those that come during a write are the next one."""
+    """Entries of one reactor turn form a batch; those added during its write form the next."""
     rig = Rig()
     before = rig.system.log.count("sync")
     rig.add(b"a", b"b", b"c")
@@ -122,7 +120,7 @@ def test_one_write_for_all_that_gathered():
 
 
 def test_i1_nothing_is_durable_before_its_sync_returned():
-    """I1: the engine hears of an entry after the disk has it, never from within a call."""
+    """I1: `on_durable` fires after the sync, and never synchronously from `add`."""
     rig = Rig()
     rig.add(b"a")
     assert rig.journal.durable_index == 1
@@ -137,7 +135,6 @@ def test_i1_nothing_is_durable_before_its_sync_returned():
 
 
 def test_a_cut_voids_a_write_that_is_under_way():
-    """An entry that was cut off while it was written is not durable, whatever the disk says."""
     rig = Rig()
     rig.add(b"a", b"b", b"c")
     rig.start()
@@ -153,7 +150,6 @@ def test_a_cut_voids_a_write_that_is_under_way():
 
 
 def test_a_cut_of_what_is_durable_is_on_the_disk_before_what_follows():
-    """After a restart the old tail is gone, and what came after it is there."""
     rig = Rig(segment_bytes=200)
     rig.add(*(b"old%d" % n for n in range(20)), term=1)
     rig.write()
@@ -169,7 +165,6 @@ def test_a_cut_of_what_is_durable_is_on_the_disk_before_what_follows():
 
 
 def test_a_cut_of_what_only_gathered_never_reaches_the_disk():
-    """Entries that were not handed to the writer just go."""
     rig = Rig()
     rig.add(b"a", b"b")
     rig.journal.deleteEntriesFrom(2)
@@ -183,7 +178,6 @@ def test_a_cut_of_what_only_gathered_never_reaches_the_disk():
 
 
 def test_the_whole_log_can_be_cut():
-    """An empty log has a length of none and takes the first index again."""
     rig = Rig()
     rig.add(b"a")
     rig.write()
@@ -199,7 +193,7 @@ def test_the_whole_log_can_be_cut():
 
 
 def test_d5_a_cleared_log_begins_anew_in_one_step():
-    """D5: after a crash there is the old log or the new one's beginning, never neither."""
+    """D5: a crash leaves either the old log or the start of the new one."""
     rig = Rig(segment_bytes=200)
     rig.add(*(b"old%d" % n for n in range(20)))
     rig.write()
@@ -222,7 +216,6 @@ def test_d5_a_cleared_log_begins_anew_in_one_step():
 
 
 def test_a_log_is_cleared_while_a_write_is_under_way():
-    """What was being written makes nothing durable in the new log."""
     rig = Rig()
     rig.add(b"a", b"b")
     rig.start()
@@ -236,7 +229,6 @@ def test_a_log_is_cleared_while_a_write_is_under_way():
 
 
 def test_old_segments_go_and_their_disk_comes_back():
-    """The head is given back by whole files; the log then starts at a later entry."""
     rig = Rig(segment_bytes=300, cache_bytes=500)
     rig.add(*(bytes(40) for n in range(60)))
     for _ in range(30):
@@ -263,7 +255,6 @@ def test_old_segments_go_and_their_disk_comes_back():
 
 
 def test_what_is_not_durable_is_never_given_back():
-    """Compaction stops below the first entry that is not on the disk."""
     rig = Rig(segment_bytes=200)
     for _ in range(10):
         rig.add(bytes(100))
@@ -277,7 +268,6 @@ def test_what_is_not_durable_is_never_given_back():
 
 
 def test_an_entry_out_of_order_is_refused():
-    """A gap, a term that falls and a command without bound are mistakes of the caller's."""
     rig = Rig()
     rig.add(b"a", term=5)
     for command, index, term in ((b"", 4, 5), (b"", 2, 5), (b"", 3, 4), (bytes(1 << 27), 3, 5)):
@@ -287,7 +277,7 @@ def test_an_entry_out_of_order_is_refused():
 
 
 def test_term_and_vote_become_durable_and_the_engine_hears_it():
-    """D7, D8: a vote is durable when both copies are; until then it is pending."""
+    """Covers D7 and D8."""
     rig = Rig()
     rig.journal.setCurrentTerm(4, "b")
     assert rig.journal.vote_pending
@@ -306,7 +296,6 @@ def test_term_and_vote_become_durable_and_the_engine_hears_it():
 
 
 def test_terms_that_follow_quickly_are_written_as_one():
-    """While one term is written, only the newest of the later ones matters."""
     rig = Rig()
     rig.journal.setCurrentTerm(4, None)
     for term in range(5, 50):
@@ -321,7 +310,6 @@ def test_terms_that_follow_quickly_are_written_as_one():
 
 
 def test_an_entry_of_a_later_term_brings_its_term_back_without_a_vote():
-    """The term is never below the log's last one, and an older term's vote is not carried over."""
     rig = Rig()
     rig.journal.setCurrentTerm(4, "b")
     rig.write()
@@ -333,7 +321,6 @@ def test_an_entry_of_a_later_term_brings_its_term_back_without_a_vote():
 
 
 def test_what_the_engine_remembers():
-    """The founding record is there once it is durable, and after a restart."""
     rig = Rig()
     done = []
     rig.journal.setCurrentTerm(1, "a")
@@ -349,7 +336,7 @@ def test_what_the_engine_remembers():
 
 
 def test_the_commit_index_is_kept_with_the_next_batch_or_within_a_second():
-    """A restart begins at most a second before where it was, and never above the log."""
+    """The recovered commit index never exceeds the last log index."""
     rig = Rig()
     rig.add(b"a", b"b")
     rig.write()
@@ -368,7 +355,6 @@ def test_the_commit_index_is_kept_with_the_next_batch_or_within_a_second():
 
 
 def test_a_full_disk_is_waited_for():
-    """No space: nothing is lost, nothing above it is acknowledged, and it goes on afterwards."""
     rig = Rig(segment_bytes=400, reserve=False)
     rig.add(bytes(200))
     rig.system.fail("allocate", errno.ENOSPC)
@@ -398,11 +384,10 @@ def test_a_full_disk_is_waited_for():
         ("create", 0, 1),  # the next segment
         ("allocate", 0, 1),
         ("write", 1, 1),  # its header
-        ("write", 4, 1),  # a batch, after the header and both copies of the memory
+        ("write", 4, 1),  # a batch, after the header and both metadata copies
     ],
 )
 def test_no_space_in_the_middle_is_undone(step, after, times):
-    """Whatever was begun is taken back; the one second timer tries again."""
     rig = Rig(segment_bytes=400, reserve=False)
     rig.add(bytes(200))
     rig.system.fail(step, errno.ENOSPC, after=after, times=times)
@@ -421,7 +406,7 @@ def test_no_space_in_the_middle_is_undone(step, after, times):
 
 
 def test_the_next_segment_is_made_ready_ahead():
-    """Its room is kept at once; its zeros are written in pieces, and a failure stops nothing."""
+    """Space is allocated at once and zero-filled in chunks; a failure to fill is harmless."""
     rig = Rig(segment_bytes=4 * PIECE_BYTES)
     assert rig.journal.reserved
     spare = rig.inode("spare.new")
@@ -451,7 +436,6 @@ def test_the_next_segment_is_made_ready_ahead():
 
 
 def test_a_full_disk_has_a_reserve():
-    """The next segment needs no new room; when that comes back the reserve does, too."""
     rig = Rig(segment_bytes=400)
     for step in ("create", "allocate"):
         rig.system.fail(step, errno.ENOSPC, times=100)
@@ -476,7 +460,6 @@ def test_a_full_disk_has_a_reserve():
 
 
 def test_a_record_too_large_for_the_reserve_does_not_lose_it():
-    """A segment longer than the room that is kept may find none; the room stays kept."""
     rig = Rig(segment_bytes=400)
     rig.system.fail("allocate", errno.ENOSPC)
     rig.add(bytes(600))
@@ -488,7 +471,6 @@ def test_a_record_too_large_for_the_reserve_does_not_lose_it():
 
 
 def test_what_was_cut_off_while_it_found_no_space_is_not_written():
-    """A cut during a write that fails for space takes its entries away as well."""
     rig = Rig()
     rig.add(b"a")
     rig.write()
@@ -512,7 +494,6 @@ def test_what_was_cut_off_while_it_found_no_space_is_not_written():
 
 
 def test_a_log_cleared_on_a_full_disk():
-    """What waited for space is forgotten with the log that it belonged to."""
     rig = Rig(segment_bytes=400)
     rig.system.fail("write", errno.ENOSPC)
     rig.add(b"a")
@@ -529,7 +510,7 @@ def test_a_log_cleared_on_a_full_disk():
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 def test_i8_a_failed_fsync_is_the_end(code):
-    """I8: whatever the error, the node is told once, and nothing becomes durable any more."""
+    """I8: any errno is reported once, and nothing becomes durable afterwards."""
     rig = Rig()
     rig.system.fail("sync", code)
     rig.add(b"a")
@@ -550,7 +531,6 @@ def test_i8_a_failed_fsync_is_the_end(code):
 
 @pytest.mark.parametrize("step", ["write", "rename", "sync_directory", "remove"])
 def test_i8_an_error_of_the_disk_is_the_end(step):
-    """I8: an input or output error anywhere is told, and ends all writing."""
     rig = Rig(segment_bytes=200)
     for _ in range(3):
         rig.add(bytes(100))
@@ -564,7 +544,6 @@ def test_i8_an_error_of_the_disk_is_the_end(step):
 
 
 def test_i8_after_a_failed_fsync_only_the_disk_is_believed():
-    """I8: what the system still shows, but the disk never got, is gone after a restart."""
     rig = Rig()
     rig.add(b"safe")
     rig.write()
@@ -576,7 +555,6 @@ def test_i8_after_a_failed_fsync_only_the_disk_is_believed():
 
 
 def test_a_write_that_a_killed_process_left_is_made_durable_first():
-    """Entries that only the system's memory holds are synced before they are called durable."""
     rig = Rig()
     rig.add(b"a")
     rig.start()
@@ -591,7 +569,6 @@ def test_a_write_that_a_killed_process_left_is_made_durable_first():
 
 
 def test_a_vote_that_the_disk_half_has_is_made_whole_at_the_start():
-    """After a failed sync of one copy both copies are written again, not believed in memory."""
     rig = Rig()
     rig.journal.setCurrentTerm(3, "b")
     rig.system.fail("sync", errno.EIO, after=1)
@@ -604,7 +581,6 @@ def test_a_vote_that_the_disk_half_has_is_made_whole_at_the_start():
 
 
 def test_what_a_crash_left_behind_is_removed():
-    """Half-made files, and old ones whose removal the crash undid, go at the next start."""
     rig = Rig(segment_bytes=200)
     for _ in range(4):
         rig.add(bytes(100))
@@ -623,7 +599,6 @@ def test_what_a_crash_left_behind_is_removed():
 
 
 def test_a_start_on_a_full_disk():
-    """A torn tail is cut also where there is no room to keep for what comes next."""
     rig = Rig()
     rig.add(b"torn")
     rig.cut_off()
@@ -639,7 +614,6 @@ def test_a_start_on_a_full_disk():
 
 
 def test_close_writes_what_gathered_and_frees_the_directory():
-    """A clean end keeps everything, and the next start finds a confirmed log."""
     rig = Rig()
     rig.add(b"a")
     rig.journal.close()
@@ -652,7 +626,7 @@ def test_close_writes_what_gathered_and_frees_the_directory():
 
 
 def test_close_on_a_full_disk_calls_nothing_committed_that_the_disk_has_otherwise():
-    """The disk still has the tail that memory replaced; the commit index is of the replacement."""
+    """The disk still has the replaced tail, but the commit index refers to its replacement."""
     rig = Rig(segment_bytes=400, reserve=False)
     rig.add(b"stale", b"stale")
     rig.write()
@@ -663,7 +637,7 @@ def test_close_on_a_full_disk_calls_nothing_committed_that_the_disk_has_otherwis
     rig.write()
     assert rig.journal.full
     rig.journal.setRaftCommitIndex(3)
-    rig.system.faults.clear()  # there is room again, just before the end
+    rig.system.faults.clear()  # space becomes available just before closing
     rig.journal.close()
     rig.open()
     assert rig.log[1:] == [(b"stale", 2, 1), (b"stale", 3, 1)]
@@ -671,7 +645,7 @@ def test_close_on_a_full_disk_calls_nothing_committed_that_the_disk_has_otherwis
 
 
 def test_a_failure_during_close_is_raised():
-    """I8: a failed fsync in the last write is not lost with the closed journal."""
+    """I8 also holds for the final write."""
     rig = Rig()
     rig.add(b"a")
     rig.system.fail("sync", errno.EIO)
@@ -681,14 +655,13 @@ def test_a_failure_during_close_is_raised():
 
 
 def test_two_processes_cannot_share_a_directory():
-    """The second one is told which process has the directory."""
+    """The error names the process that holds the lock."""
     rig = Rig()
     with pytest.raises(DirectoryError, match="process"):
         rig.open()
 
 
 def test_a_directory_belongs_to_one_node_of_one_cluster():
-    """Another node's or cluster's journal is refused, with what was found and expected."""
     rig = Rig()
     rig.journal.close()
     for cluster, node in (("leads", "b"), ("orders", "a")):
@@ -698,7 +671,6 @@ def test_a_directory_belongs_to_one_node_of_one_cluster():
 
 
 def test_a_large_entry_gets_a_segment_of_its_size():
-    """An entry longer than a segment is written, and read back."""
     rig = Rig(segment_bytes=300)
     rig.add(b"small", b"x" * 5000, b"small")
     rig.write()
@@ -712,7 +684,6 @@ def test_a_large_entry_gets_a_segment_of_its_size():
 
 @pytest.mark.long
 def test_i7_a_million_entries_cost_twelve_bytes_each():
-    """I7: what is on the disk takes a few bytes of memory an entry, none for its content."""
     rig = Rig(segment_bytes=1 << 24, cache_bytes=1 << 16)
     journal = rig.journal
     command = b"x"
@@ -737,7 +708,6 @@ def test_i7_a_million_entries_cost_twelve_bytes_each():
 
 
 def test_a_missing_directory_is_an_error_of_the_directory():
-    """A path that cannot be made is reported as such."""
     rig = Rig()
     rig.journal.close()
 

@@ -1,4 +1,4 @@
-"""Somebody cleans up in a node's directory while the node runs."""
+"""Journal files that are deleted or truncated while the node is running."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ def looked(rig):
 
 
 def test_the_newest_segment_and_the_memory_are_written_again(rig):
-    """What was acknowledged survives a crash right after it, and what comes later, too."""
     log = rig.log
     for name in (rig.segments()[-1], MEMORY):
         rig.system.remove(f"{DIRECTORY}/{name}")
@@ -39,7 +38,7 @@ def test_the_newest_segment_and_the_memory_are_written_again(rig):
 
 
 def test_what_comes_later_is_read_from_the_new_file():
-    """A reader that has the old one open gets no more entries there."""
+    """A reader that kept the deleted file open would not find them."""
     rig = Rig(cache_bytes=0)
     rig.add(b"first")
     rig.settle()
@@ -52,7 +51,7 @@ def test_what_comes_later_is_read_from_the_new_file():
 
 
 def test_nothing_is_acknowledged_in_a_file_without_a_name(rig):
-    """It is written again before the next batch, not only when somebody looks."""
+    """The segment is rewritten before the next batch, not only by the periodic check."""
     rig.system.remove(f"{DIRECTORY}/{rig.segments()[-1]}")
     rig.add(b"later")
     rig.write()
@@ -63,7 +62,7 @@ def test_nothing_is_acknowledged_in_a_file_without_a_name(rig):
 
 
 def test_an_older_segment_that_is_gone_ends_the_node(rig):
-    """It says which file it was. One that the node let go itself is not missed."""
+    """The error names the file. Segments removed by compaction are not reported."""
     rig.journal.deleteEntriesTo(5)
     rig.settle()
     looked(rig)
@@ -82,7 +81,7 @@ def test_a_newest_segment_that_was_cut_ends_the_node(rig):
 
 
 def test_without_room_for_it_nothing_is_acknowledged_and_nothing_lost(rig):
-    """The node lives on, as only what it has open is left, and tries again."""
+    """The node keeps running and retries, because its open file is the only copy."""
     rig.system.remove(f"{DIRECTORY}/{rig.segments()[-1]}")
     rig.system.fail("allocate", errno.ENOSPC, times=2)
     looked(rig)

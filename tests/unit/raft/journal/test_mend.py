@@ -1,4 +1,4 @@
-"""Damage in old segments: found by reads and by the scrub, mended in place."""
+"""Corruption in sealed segments: detection by reads and the scrub, and in-place repair."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.raft.journal.rig import DIRECTORY, Rig
 
 
 def old_log() -> tuple[Rig, list]:
-    """Segments of several batches, some with cuts and confirmations in them."""
+    """Build segments of several batches, some with truncations and confirmations."""
     rig = Rig(segment_bytes=700, cache_bytes=0)
     for number in range(14):
         rig.add(*(b"%d/%d" % (number, place) * 5 for place in range(3)), term=1 + number)
@@ -29,14 +29,14 @@ def old_log() -> tuple[Rig, list]:
             rig.settle()
         if number % 5 == 3:
             rig.journal.deleteEntriesFrom(len(rig.journal) - 2)
-    for _ in range(2):  # a cut first, then that all is durable
+    for _ in range(2):  # first the truncation, then the confirmation
         rig.journal.onOneSecondTimer()
         rig.settle()
     return rig, rig.log
 
 
 def scrub(rig: Rig, *, passes: int = 1) -> list:
-    """Scrub so many times through everything; return the flaws."""
+    """Run `passes` full scrubs and return the corrupt ranges."""
     flaws, reported = [], []
     counters = rig.journal.upkeep_counters
     until = counters.passes + passes
@@ -64,7 +64,6 @@ def layout(rig: Rig, name: str) -> list:
 
 
 def test_a_scrub_of_a_good_log_finds_nothing_and_goes_round():
-    """All finished segments are read, again and again, and counted."""
     rig, model = old_log()
     assert scrub(rig, passes=2) == []
     counters = rig.journal.upkeep_counters
@@ -76,7 +75,7 @@ def test_a_scrub_of_a_good_log_finds_nothing_and_goes_round():
 
 
 def test_i7_a_segment_that_was_dropped_is_open_nowhere():
-    """Its room comes back with its last open file; the scrub was in the middle of it."""
+    """Its disk space is freed only when the last descriptor is closed."""
     rig = Rig(segment_bytes=4 * PIECE_BYTES, cache_bytes=0)
     while len(rig.segments()) < 2:
         rig.add(b"x" * (PIECE_BYTES // 2))
@@ -92,7 +91,6 @@ def test_i7_a_segment_that_was_dropped_is_open_nowhere():
 
 
 def test_nothing_to_scrub():
-    """A log of one segment has no finished one; the caller hears so in the next turn."""
     rig = Rig()
     reported = []
     rig.journal.scrub(reported.append)
@@ -102,7 +100,6 @@ def test_nothing_to_scrub():
 
 
 def test_a_piece_is_bounded_and_a_long_record_is_read_whole():
-    """However long a segment is, one call reads about a piece."""
     rig = Rig(segment_bytes=4 * PIECE_BYTES, cache_bytes=0)
     rig.add(*(bytes(1000) for _ in range(1100)), bytes(2 * PIECE_BYTES))
     rig.write()
@@ -119,7 +116,7 @@ def test_a_piece_is_bounded_and_a_long_record_is_read_whole():
 
 
 def test_every_flaw_of_a_finished_segment_is_found_and_mended():
-    """One flipped bit anywhere: the scrub names the entries, or mends by itself; then all is as it was."""
+    """The scrub either reports the affected entries or repairs the corruption itself."""
     rig, model = old_log()
     by_index = {entry[1]: entry for entry in model}
     name = rig.segments()[1]
@@ -146,7 +143,8 @@ def test_every_flaw_of_a_finished_segment_is_found_and_mended():
                 assert mend(rig, by_index[index])
             assert len(damaged) <= 1
             assert scrub(rig) == []
-            if bytes(rig.inode(name).disk) != whole:  # a batch header has another commit index
+            if bytes(rig.inode(name).disk) != whole:
+                # a rebuilt batch header has a different commit index
                 rig.damage(name, 0, whole)
                 assert not damaged
         assert rig.log == model
@@ -156,7 +154,6 @@ def test_every_flaw_of_a_finished_segment_is_found_and_mended():
 
 
 def test_a_bad_header_is_mended_beside_a_bad_entry():
-    """Flaws in different batches do not stand in each other's way."""
     rig, model = old_log()
     name = rig.segments()[1]
     whole = bytes(rig.inode(name).seen)
@@ -182,7 +179,6 @@ def test_a_bad_header_is_mended_beside_a_bad_entry():
     st.lists(st.tuples(st.integers(0, 5), st.integers(60, 760), st.binary(max_size=90)), max_size=4)
 )
 def test_any_damage_is_walked_past(places):
-    """Fuzz: the scrub of any bytes ends, and what it does not name reads as it was."""
     rig, model = old_log()
     names = rig.segments()[:-1]
     for place, offset, data in places:
@@ -200,12 +196,11 @@ def test_any_damage_is_walked_past(places):
         mend(rig, model[index - 1])
     scrub(rig)
     for entry in model:
-        with contextlib.suppress(DamagedEntryError):  # two flaws side by side
+        with contextlib.suppress(DamagedEntryError):  # two adjacent corruptions
             assert rig.journal.entry(entry[1]) == entry
 
 
 def test_a_lost_end_of_a_file_is_found_and_mended():
-    """A segment that is shorter than it was has lost the entries there."""
     rig, model = old_log()
     name = rig.segments()[0]
     segment = rig.journal._holdings._places.segments[0]
@@ -222,7 +217,6 @@ def test_a_lost_end_of_a_file_is_found_and_mended():
 
 @pytest.mark.parametrize("size_bytes", [64, 128, 400])
 def test_a_bad_sector_is_mended_whatever_lay_there(size_bytes):
-    """Records and headers, of several batches, that went together."""
     rig = Rig(segment_bytes=2000, cache_bytes=0)
     for number in range(40):
         rig.add(*(b"%d" % number * 9 for _ in range(1 + number % 3)))
@@ -246,7 +240,7 @@ def test_a_bad_sector_is_mended_whatever_lay_there(size_bytes):
 
 
 def test_entries_end_before_a_damaged_one():
-    """What is good is handed out; the damaged one is an error of its own, with its index."""
+    """A read that starts at the corrupt entry raises an error with its index."""
     rig, model = old_log()
     name, segment = rig.segments()[1], rig.journal._holdings._places.segments[1]
     index = segment.base + 4
@@ -262,7 +256,6 @@ def test_entries_end_before_a_damaged_one():
 
 
 def test_only_a_durable_entry_of_the_log_is_written_again():
-    """Not one that was cut off, never was, or is gathering; and never in the last batch."""
     rig, model = old_log()
     last = model[-1]
     assert mend(rig, last), "a confirmation follows"
@@ -286,7 +279,7 @@ def test_only_a_durable_entry_of_the_log_is_written_again():
 
 
 def test_an_entry_is_not_written_over_the_one_that_it_replaces():
-    """What is cut off in memory may stand on the disk still, where its cut comes later."""
+    """An entry truncated in memory stays on disk until the truncation record is written."""
     rig, _ = old_log()
     rig.add(b"first", term=50)
     rig.write()
@@ -304,7 +297,6 @@ def test_an_entry_is_not_written_over_the_one_that_it_replaces():
 
 
 def test_segments_that_go_meanwhile_are_no_error():
-    """A scrub or a repair that comes too late has nothing to do."""
     rig, model = old_log()
     reported = []
     rig.journal.scrub(reported.append)
@@ -321,7 +313,6 @@ def test_segments_that_go_meanwhile_are_no_error():
 
 
 def test_a_bad_index_file_is_found_by_the_scrub():
-    """It is made anew from its segment."""
     rig, model = old_log()
     name = rig.indexes()[1]
     whole = bytes(rig.inode(name).disk)
@@ -335,7 +326,6 @@ def test_a_bad_index_file_is_found_by_the_scrub():
 
 @pytest.mark.parametrize("step", ["write", "sync"])
 def test_i8_a_disk_that_fails_while_it_is_mended_is_the_end(step):
-    """I8: as everywhere; a full one is not."""
     rig, model = old_log()
     rig.flip(rig.segments()[0], 8 * 160)
     rig.system.fail(step, errno.ENOSPC if step == "write" else errno.EIO)
@@ -347,7 +337,7 @@ def test_i8_a_disk_that_fails_while_it_is_mended_is_the_end(step):
 
 
 def test_i8_a_disk_that_cannot_be_read_ends_the_scrub():
-    """I8: an error of the disk is told, unless a sector is bad, which is mended (test_sectors)."""
+    """I8: bad sectors are the exception; they are repaired (see test_sectors)."""
     rig, _ = old_log()
     rig.system.fail("read", errno.ESTALE)
     rig.journal.scrub(lambda _: None)
@@ -358,7 +348,7 @@ def test_i8_a_disk_that_cannot_be_read_ends_the_scrub():
 @pytest.mark.parametrize("cut", range(6))
 @pytest.mark.parametrize("part", ["record", "header"])
 def test_a_crash_while_an_entry_is_mended(part, cut):
-    """The place is bad still, or good: nothing else changes, and it can be mended again."""
+    """The range is either repaired or still corrupt, and the repair can be repeated."""
     for seed in range(25):
         rig, model = old_log()
         name = rig.segments()[1]
@@ -394,7 +384,7 @@ CHECKED = {"identical": 0, "refused": 0, "mended": 0, "torn": 0}
 
 @pytest.mark.parametrize("part", range(4))
 def test_d9_no_flipped_bit_is_ever_returned_as_good(part):
-    """D9: in any file, at any place, with a checkpoint or none, over 1 600 placements."""
+    """D9: 1,600 bit positions across all files, with and without a checkpoint."""
     rig, model = old_log()
     rig.journal.setCurrentTerm(99, "b")
     rig.journal.remember(b"roster", lambda: None)

@@ -1,4 +1,4 @@
-"""The contract of `ports`, on the real ones and on the fakes that the other tests rest on."""
+"""Contract tests for the file system and writer interfaces, run on real and fake versions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ def system(request, tmp_path):
 
 
 def test_a_file_gives_back_what_was_written(system):
-    """Bytes come back as they were, and fewer only at the end of the file."""
     filesystem, directory = system
     file = filesystem.open(f"{directory}/one", create=True)
     file.write(b"hello", 3)
@@ -39,7 +38,6 @@ def test_a_file_gives_back_what_was_written(system):
 
 
 def test_room_is_zeros_and_keeps_what_is_there(system):
-    """Room that is kept for later reads as zeros; a cut takes the end away."""
     filesystem, directory = system
     file = filesystem.open(f"{directory}/one", create=True)
     file.write(b"abc", 0)
@@ -53,7 +51,6 @@ def test_room_is_zeros_and_keeps_what_is_there(system):
 
 
 def test_created_anew_a_file_is_empty(system):
-    """`create` leaves nothing of an older file of that name."""
     filesystem, directory = system
     for content in (b"older and longer", b"new"):
         file = filesystem.open(f"{directory}/one", create=True)
@@ -63,7 +60,6 @@ def test_created_anew_a_file_is_empty(system):
 
 
 def test_names(system):
-    """Names come and go, sorted; a rename replaces."""
     filesystem, directory = system
     for name in ("b", "a", "c"):
         filesystem.open(f"{directory}/{name}", create=True).close()
@@ -86,7 +82,6 @@ def test_names(system):
 
 
 def test_a_lock_is_had_once(system):
-    """The second one who wants the lock hears which process has it; then it is free again."""
     filesystem, directory = system
     lock = filesystem.lock(f"{directory}/lock")
     with pytest.raises(DirectoryError, match=f"process {os.getpid()}"):
@@ -96,7 +91,7 @@ def test_a_lock_is_had_once(system):
 
 
 class QueueReactor:
-    """A reactor whose turns the test takes."""
+    """Minimal reactor: a queue of calls that the test runs."""
 
     def __init__(self) -> None:
         self.calls: queue.Queue = queue.Queue()
@@ -138,7 +133,6 @@ def writing(request):
 
 
 def test_jobs_are_done_in_order_and_report_in_the_reactor(writing):
-    """Each job runs after the one before it, and its result comes back."""
     done, reported = [], []
     for number in range(20):
         writing.writer.submit(lambda n=number: done.append(n) or n, reported.append)
@@ -148,7 +142,6 @@ def test_jobs_are_done_in_order_and_report_in_the_reactor(writing):
 
 
 def test_a_job_that_fails_reports_its_error_and_the_next_one_runs(writing):
-    """An error is a result like any other; it ends nothing."""
     reported = []
     writing.writer.submit(lambda: 1 // 0, reported.append)
     writing.writer.submit(lambda: 7, reported.append)
@@ -158,7 +151,6 @@ def test_a_job_that_fails_reports_its_error_and_the_next_one_runs(writing):
 
 
 def test_soon_is_not_now(writing):
-    """What is to happen soon happens after what runs now."""
     seen = []
     writing.writer.soon(lambda: seen.append(1))
     assert seen == []
@@ -167,7 +159,6 @@ def test_soon_is_not_now(writing):
 
 
 def test_close_waits_for_what_was_submitted(writing):
-    """After `close` the jobs are done, and there are no more."""
     done = []
     writing.writer.submit(lambda: done.append(1), lambda _: None)
     writing.writer.close()
@@ -177,7 +168,7 @@ def test_close_waits_for_what_was_submitted(writing):
 
 
 def test_no_thread_before_the_first_job():
-    """`twistd` forks after the service is made: a thread must not exist by then."""
+    """`twistd` forks after the service is built, so no thread may exist yet."""
     before = threading.active_count()
     threaded = Threaded()
     assert threading.active_count() == before

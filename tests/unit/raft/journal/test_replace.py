@@ -1,4 +1,4 @@
-"""An entry that is erased: another one of its length stands in its place, whatever happens meanwhile."""
+"""Erasure of a log entry: crash-safe replacement by an entry of the same length."""
 
 from __future__ import annotations
 
@@ -38,7 +38,6 @@ def index_of_secret(rig: Rig) -> int:
 
 @pytest.mark.parametrize("cache_bytes", [0, 1 << 12])
 def test_an_entry_is_replaced_on_the_disk_and_for_who_reads_it(cache_bytes):
-    """Nothing of it is left in any file; all others are as they were, now and after a start."""
     rig = filled(cache_bytes=cache_bytes)
     model, index = rig.log, index_of_secret(rig)
     assert erase(rig, index) == [True]
@@ -53,7 +52,7 @@ def test_an_entry_is_replaced_on_the_disk_and_for_who_reads_it(cache_bytes):
 
 
 def test_who_reads_it_while_it_is_written_gets_the_new_one():
-    """The record on the disk may be half the one and half the other."""
+    """The record on disk may be partly old and partly new at that time."""
     rig = filled()
     index = index_of_secret(rig)
     rig.journal.replace((bytes(30), index, 1), lambda _: None)
@@ -63,7 +62,7 @@ def test_who_reads_it_while_it_is_written_gets_the_new_one():
 
 
 def test_the_last_batch_is_left_alone():
-    """A tear there would look like a torn write; another batch follows within a second."""
+    """A tear there would look like a torn append. Another batch follows within a second."""
     rig = filled()
     rig.add(SECRET)
     rig.write()
@@ -77,7 +76,7 @@ def test_the_last_batch_is_left_alone():
 
 @pytest.mark.parametrize("power", [True, False])
 def test_a_crash_at_any_step_leaves_the_old_entry_or_the_new_one(power):
-    """The record was good before: it is never torn, also on a node without peers."""
+    """The record must never be torn: a single-node cluster has no peer to repair it from."""
     found = set()
     for steps in range(12):
         for seed in range(20):
@@ -90,7 +89,7 @@ def test_a_crash_at_any_step_leaves_the_old_entry_or_the_new_one(power):
                 rig.system.crash(random.Random(seed))
             else:
                 rig.system.kill()
-            rig.open()  # with nothing below a checkpoint: each record is verified
+            rig.open()  # no checkpoint, so every record is verified
             log = rig.log
             found.add(log[index - 1][0])
             log[index - 1] = model[index - 1]
@@ -99,7 +98,7 @@ def test_a_crash_at_any_step_leaves_the_old_entry_or_the_new_one(power):
 
 
 def test_a_full_disk_has_no_room_for_the_note_and_it_is_erased_all_the_same():
-    """What is erased may be what keeps the disk full."""
+    """The data being erased may be what keeps the disk full."""
     rig = filled()
     index = index_of_secret(rig)
     rig.system.fail("write", errno.ENOSPC)

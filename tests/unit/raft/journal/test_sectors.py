@@ -1,4 +1,4 @@
-"""A disk that cannot read a sector: what is there is damaged, and nothing else is."""
+"""Unreadable disk sectors are treated as corruption of only those sectors."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ def test_what_cannot_be_read_is_other_bytes_and_the_rest_is_as_it_was(disk):
 
 
 def test_it_is_tried_once_and_again_when_the_disk_is_asked_anew(disk):
-    """Each try of a real disk may take seconds."""
+    """Each attempt can take seconds on a real disk."""
     system, file = disk
     file.read(BLOCK_BYTES, BLOCK_BYTES)
     system.log.clear()
     assert set(file.read(10, BLOCK_BYTES + 5)) == {0xEE}
     assert not system.log
-    system.inodes[PATH].bad.clear()  # a cable was loose
+    system.inodes[PATH].bad.clear()  # the error was transient
     file.uncache()
     assert file.read(10, BLOCK_BYTES + 5) == b"b" * 10
 
@@ -60,7 +60,6 @@ def test_a_write_into_it_mends_the_sector_and_leaves_the_next_ones(disk, size):
 
 
 def test_a_sector_that_can_be_read_again_is_written_as_any_other(disk):
-    """An error may pass: what was there is not given up then."""
     system, file = disk
     file.read(1, BLOCK_BYTES)
     system.inodes[PATH].bad.clear()
@@ -82,11 +81,11 @@ def test_a_disk_past_mending_says_so(disk, monkeypatch):
         disk[1].read(1, BLOCK_BYTES)
 
 
-# --- In a journal -----------------------------------------------------------------------------------
+# --- Bad sectors in a journal ---
 
 
 def filled():
-    """Two segments and a bit, of entries of 1 000 bytes."""
+    """Build a little over two segments of 1,000-byte entries."""
     rig = Rig(segment_bytes=4 * BLOCK_BYTES, cache_bytes=0)
     for number in range(40):
         rig.add(b"%d" % number + b"-" * 1000)
@@ -123,7 +122,7 @@ def test_an_entry_that_cannot_be_read_is_a_damaged_one():
 
 
 def test_a_start_that_needs_it_says_where_it_is():
-    """As with a flipped bit above the newest checkpoint: `crowd repair` is the way on."""
+    """As with a flipped bit above the newest checkpoint, the remedy is `crowd repair`."""
     rig = filled()
     rig.system.spoil(f"{DIRECTORY}/{rig.segments()[0]}", BLOCK_BYTES + 100)
     for name in rig.indexes():

@@ -1,4 +1,4 @@
-"""Index files: a start that reads little finds the log that one that reads all finds."""
+"""Segment index files: recovery from them gives the same log as a full scan."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.raft.journal.test_crash import OPERATIONS, History
 
 
 def long_log(*, segments: int = 12) -> Rig:
-    """Finished segments with index files, and one that is written to."""
+    """Build sealed segments with index files, plus an active segment."""
     rig = Rig(segment_bytes=300, cache_bytes=0)
     while len(rig.segments()) < segments:
         rig.add(b"%d" % rig.journal.last_index * 9, term=1 + rig.journal.last_index // 10)
@@ -44,7 +44,6 @@ def told(found) -> tuple:
 @settings(deadline=None, max_examples=300)
 @given(st.lists(OPERATIONS, max_size=50), st.integers(0, 120), st.integers(0, 1 << 32))
 def test_the_index_files_say_what_the_segments_say(operations, checkpoint_index, seed):
-    """Whatever was added, cut, reset and dropped: places, terms and entries are the same."""
     rig = Rig(segment_bytes=200, cache_bytes=0)
     history = History(rig)
     for operation in operations:
@@ -65,7 +64,6 @@ def test_the_index_files_say_what_the_segments_say(operations, checkpoint_index,
 
 
 def test_every_finished_segment_has_an_index_file():
-    """The last one has none: it is still written to."""
     rig = long_log()
     numbers = range(1, len(rig.segments()))
     assert rig.indexes() == [index_name(number) for number in numbers]
@@ -73,7 +71,6 @@ def test_every_finished_segment_has_an_index_file():
 
 
 def test_a_start_reads_only_what_its_checkpoint_does_not_cover():
-    """Segments at or below the checkpoint cost a few reads, whatever their size."""
     rig = long_log()
     model = rig.log
     rig.journal.close()
@@ -96,7 +93,6 @@ def test_a_start_reads_only_what_its_checkpoint_does_not_cover():
 
 
 def test_the_commit_index_is_in_the_index_files():
-    """A start that reads nothing of old segments begins no earlier than one that reads all."""
     rig = Rig(segment_bytes=300)
     rig.add(*(bytes(20) for _ in range(5)))
     rig.write()
@@ -109,7 +105,6 @@ def test_the_commit_index_is_in_the_index_files():
 
 @pytest.mark.parametrize("what", ["missing", "flipped", "shortened", "another's"])
 def test_a_start_makes_a_bad_index_file_anew(what):
-    """It only means that the segment is read."""
     rig = long_log(segments=4)
     model = rig.log
     name, other = rig.indexes()[:2]
@@ -130,7 +125,6 @@ def test_a_start_makes_a_bad_index_file_anew(what):
 
 
 def test_a_bad_index_file_is_noticed_when_it_is_used():
-    """Offsets that rotted after the start come from the segment, and the file is made anew."""
     rig = long_log(segments=4)
     model = rig.log
     rig.kill_and_open(checkpoint_index=model[-1][1])
@@ -159,7 +153,6 @@ def test_a_bad_index_file_is_noticed_when_it_is_used():
 
 
 def test_anothers_index_file_is_not_used():
-    """A whole one of another segment, put there while the node runs, is told by its header."""
     rig = long_log(segments=5)
     model = rig.log
     rig.kill_and_open(checkpoint_index=model[-1][1])
@@ -173,7 +166,7 @@ def test_anothers_index_file_is_not_used():
 
 
 def test_a_segment_that_lost_its_end_below_the_checkpoint_can_be_mended():
-    """It is damage like any other there: found when it is read, and the node starts."""
+    """The node starts, and the corruption is detected when the entries are read."""
     rig = long_log(segments=4)
     model = rig.log
     name, segment = rig.segments()[1], rig.journal._holdings._places.segments[1]
@@ -196,7 +189,6 @@ def test_a_segment_that_lost_its_end_below_the_checkpoint_can_be_mended():
 
 
 def test_a_bad_segment_header_is_mended_from_the_index_file():
-    """A segment's first bytes stand in its index file as well."""
     rig = long_log(segments=4)
     model, name = rig.log, rig.segments()[1]
     whole = bytes(rig.inode(name).seen)
@@ -211,7 +203,7 @@ def test_a_bad_segment_header_is_mended_from_the_index_file():
 
 
 def test_index_files_go_with_their_segments():
-    """Also one whose making was under way, and one that a crash brought back."""
+    """This includes index files being written and those that reappear after a crash."""
     rig = Rig(segment_bytes=200, cache_bytes=0)
     for _ in range(6):
         rig.add(bytes(100))
@@ -228,7 +220,7 @@ def test_index_files_go_with_their_segments():
 
 
 def test_no_space_for_an_index_file_is_waited_for():
-    """Its segment's offsets stay in memory until there is room."""
+    """The segment's offsets stay in memory until the write succeeds."""
     rig = Rig(segment_bytes=400, cache_bytes=0)
     rig.add(bytes(200))
     rig.settle()
@@ -245,7 +237,6 @@ def test_no_space_for_an_index_file_is_waited_for():
 
 
 def test_i8_a_failed_sync_of_an_index_file_is_the_end():
-    """I8: a disk that fails there fails."""
     rig = Rig(segment_bytes=300)
     rig.add(bytes(200))
     rig.settle()
@@ -257,7 +248,6 @@ def test_i8_a_failed_sync_of_an_index_file_is_the_end():
 
 
 def test_i7_a_backlog_costs_no_memory():
-    """I7: offsets of old segments are read when asked for, and few are kept."""
     rig = Rig(segment_bytes=1 << 16, cache_bytes=1 << 14)
 
     def add(count: int) -> None:
@@ -280,20 +270,19 @@ def test_i7_a_backlog_costs_no_memory():
     size, _ = tracemalloc.get_traced_memory()
     assert (
         size - (disk() - before)
-    ) / 60_000 < 3  # of it the bounded store: all offsets would be 4
+    ) / 60_000 < 3  # includes the limited cache; keeping all offsets would cost 4
     for index in range(2, 90_000, 1500):
         assert rig.journal.entry(index) == (b"x", index, 1)
     size, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert (
         size - (disk() - before)
-    ) / 60_000 < 3  # of it the bounded store: all offsets would be 4
+    ) / 60_000 < 3  # includes the limited cache; keeping all offsets would cost 4
     assert len(rig.journal._holdings._reader._offsets._loaded) == LOADED_MAX
 
 
 @pytest.mark.parametrize("cut", range(0, 90, 3))
 def test_a_crash_while_index_files_are_made_and_removed(cut):
-    """Wherever the power goes, the next start finds the log, and index files that say so."""
     for seed in range(12):
         rig = Rig(segment_bytes=250, cache_bytes=0)
         durable = [rig.log[0]]
@@ -324,7 +313,7 @@ def test_a_crash_while_index_files_are_made_and_removed(cut):
 
 @pytest.mark.parametrize("cut", range(40))
 def test_d5_a_crash_while_a_log_begins_anew_leaves_the_old_or_the_new(cut):
-    """D5: an installed snapshot's beginning replaces the log in one step; old files then go."""
+    """D5: installing a snapshot replaces the log atomically; old files are removed afterwards."""
     for seed in range(10):
         rig = Rig(segment_bytes=250, cache_bytes=0)
         for number in range(9):

@@ -1,4 +1,4 @@
-"""The journal on a real disk with its two threads, all that it does at once."""
+"""Concurrent journal operations on a real disk with both I/O threads."""
 
 from __future__ import annotations
 
@@ -38,7 +38,6 @@ def started(tmp_path):
 
 
 def test_everything_at_once(started):
-    """Writes, index files, the scrub, mending, reads and compaction do not disturb each other."""
     reactor, start = started
     journal = start()
     fatal, mended, read_bytes = [], [], 0

@@ -1,7 +1,7 @@
-"""A shelf on a disk of the tests, and a ledger that says what there should be.
+"""Fake letter storage backend and fake ledger.
 
-`FaultyShelf` keeps what was committed with the disk, so that it outlives processes and power cuts;
-what was not is gone with the process. It passes the same contract tests as the real shelf.
+`FaultyShelf` stores committed rows on the fake disk, so they survive restarts and power loss;
+uncommitted rows do not. It passes the same contract tests as the real backend.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from crowd.raft.letters.ports import Row
 
 
 class FaultyShelf:
-    """Letters on a `FaultyFileSystem`."""
+    """Letter storage backend on a `FaultyFileSystem`."""
 
     def __init__(self, system):
         self._system = system
@@ -28,7 +28,7 @@ class FaultyShelf:
         for number, message in kept:
             rows[number] = Row(hashlib.sha256(message).digest(), bytes(message))
         self._system.letters = rows
-        self._step()  # committed, and perhaps nobody lives to say so
+        self._step()  # a crash here commits the write without reporting it
         return None
 
     def read(self, number):
@@ -60,7 +60,7 @@ class FaultyShelf:
 
 @dataclass(frozen=True)
 class FakeLetter:
-    """What a ledger says of a letter."""
+    """The ledger's metadata for one letter."""
 
     sha256: bytes
     size: int
@@ -71,7 +71,7 @@ def letter_of(message):
 
 
 class FakeLedger:
-    """A ledger of letters only: the test says which there are."""
+    """A ledger that holds only letters, added by the test."""
 
     def __init__(self, **letters):
         self.letters = {}

@@ -1,4 +1,4 @@
-"""A node's letters beside its ledger: what is compared, asked for, served, and said to be whole."""
+"""Letter payloads on one node: reconciliation with the ledger, fetching, serving and scrubbing."""
 
 import hashlib
 
@@ -26,7 +26,7 @@ def text(number):
 
 
 class Node:
-    """Letters 1 … `count` in a ledger, of which some are stored; peers that the test plays."""
+    """A node whose ledger has letters 1 to `count`, of which `stored` are on disk."""
 
     def __init__(self, *peers, count=0, stored=()):
         self.clock = Clock()
@@ -61,13 +61,13 @@ class Node:
         return self
 
     def asked(self):
-        """Return, and forget, who was asked for which letter."""
+        """Remove the sent fetch requests and return them as (peer, letter number)."""
         asked = [(name, m.number) for name, m in self.sent if isinstance(m, FetchLetter)]
         self.sent = [one for one in self.sent if not isinstance(one[1], FetchLetter)]
         return asked
 
     def answer(self, number, message=None, *, name=None):
-        """Have whoever was asked for a letter answer."""
+        """Deliver a peer's response to the fetch request for letter `number`."""
         name = name or next(n for n, m in self.sent if m.number == number)
         self.sent = [one for one in self.sent if one[1].number != number]
         self.letters.fetched(
@@ -76,7 +76,7 @@ class Node:
         return self.finish()
 
 
-# --- Compared with the ledger ---------------------------------------------------------------------
+# --- Reconciliation with the ledger ---
 
 
 def test_a_node_without_letters_is_whole_at_once():
@@ -103,7 +103,7 @@ def test_what_is_lacking_is_asked_for_and_then_the_node_is_whole():
 def test_a_fetched_letter_counts_when_it_is_durable():
     node = Node("b", count=1).finish()
     node.letters.fetched("b", LetterFetched(1, text(1)))
-    node.writer.work()  # it is verified
+    node.writer.work()  # hash verification
     node.writer.turn()
     assert not node.letters.whole
     node.finish()
@@ -155,7 +155,6 @@ def test_what_is_gone_meanwhile_is_not_lacking():
 
 
 def test_another_ledger_is_compared_anew():
-    """A snapshot was installed: what was lacking may be gone, and other letters are there."""
     node = Node("b", count=2).finish()
     node.ledger.letters.clear()
     node.ledger.put(7, text(7))
@@ -176,7 +175,7 @@ def test_after_damage_all_is_fetched_again():
     assert node.letters.whole
 
 
-# --- Read by the leader's delivery ----------------------------------------------------------------
+# --- Reads for delivery on the leader ---
 
 
 def test_a_letter_is_at_hand_at_once_while_it_is_new():
@@ -225,7 +224,7 @@ def test_a_letter_that_somebody_waits_for_is_asked_for_first():
     assert node.asked()[0] == ("b", count)
 
 
-# --- Asking ---------------------------------------------------------------------------------------
+# --- Fetching from peers ---
 
 
 def test_few_are_asked_for_at_once():
@@ -322,7 +321,7 @@ def test_a_surprise_is_ignored(name, number):
     assert sorted(node.system.letters) == [2]
 
 
-# --- Answering ------------------------------------------------------------------------------------
+# --- Serving peers ---
 
 
 def question(number, message=None):

@@ -1,4 +1,4 @@
-"""The contract of a shelf, kept by the real one and by the tests' own."""
+"""Contract tests for the letter storage backend, run on SQLite and on the fake."""
 
 import hashlib
 import os
@@ -30,7 +30,7 @@ def kept(*numbers):
 
 @pytest.fixture(params=["sqlite", "simulated"])
 def reopen(request, tmp_path):
-    """Open a shelf; what was open before is left as a process leaves it that was killed."""
+    """Return a function that opens the backend, closing any earlier SQLite connection."""
     if request.param == "simulated":
         system = FaultyFileSystem()
         return lambda: FaultyShelf(system)
@@ -72,7 +72,7 @@ def test_what_is_gone_is_gone_and_may_come_again(reopen):
     shelf.write(kept(4), [1, 3])
     assert [number for number, _ in reopen().rows(0, 10)] == [2, 4]
     shelf = reopen()
-    shelf.write(kept(3), [3])  # the two at once: what is kept stays
+    shelf.write(kept(3), [3])  # in both lists: the write takes precedence
     assert shelf.read(3) == row(3)
 
 
@@ -99,7 +99,7 @@ def test_one_begun_anew_is_empty(reopen):
     assert [number for number, _ in reopen().rows(0, 10)] == [2]
 
 
-# --- The real one ---------------------------------------------------------------------------------
+# --- SQLite only ---
 
 
 def test_numbers_reach_as_far_as_the_ledgers(tmp_path):
@@ -150,7 +150,7 @@ def test_a_full_disk_changes_nothing_and_ends_nothing(tmp_path):
     shelf = SqliteShelf(str(tmp_path))
     shelf.write(kept(1), [])
     (pages,) = shelf._db.execute("PRAGMA page_count").fetchone()
-    shelf._db.execute(f"PRAGMA max_page_count = {pages + 2}")  # SQLite's own word for a full disk
+    shelf._db.execute(f"PRAGMA max_page_count = {pages + 2}")  # makes SQLite report a full disk
     assert isinstance(shelf.write([(2, bytes(100_000))], [1]), NoSpaceError)
     assert shelf.read(1) == row(1)
     shelf._db.execute("PRAGMA max_page_count = 100000")
@@ -159,7 +159,7 @@ def test_a_full_disk_changes_nothing_and_ends_nothing(tmp_path):
 
 
 def test_a_start_writes_nothing_to_letters_that_are_there(tmp_path):
-    """On a full disk it would find no room, and the node not start."""
+    """A write would prevent the node from starting on a full disk."""
     shelf = SqliteShelf(str(tmp_path))
     shelf.write(kept(1), [])
     shelf.close()
@@ -201,7 +201,6 @@ for number in range(1, 100_000):
 
 @pytest.mark.parametrize("after", [1, 7, 20])
 def test_what_was_reported_survives_a_kill_in_the_middle_of_the_next_write(tmp_path, after):
-    """A real process is killed while it writes: what it said is there, and the rest whole."""
     process = subprocess.Popen(
         [sys.executable, "-c", WRITER, str(tmp_path)], stdout=subprocess.PIPE, cwd=ROOT
     )
@@ -228,7 +227,7 @@ def test_what_was_reported_survives_a_kill_in_the_middle_of_the_next_write(tmp_p
 
 
 def test_a_sector_that_cannot_be_read_is_damage_and_ends_nothing(tmp_path):
-    """One letter is fetched from a peer; a table that cannot be listed is begun anew."""
+    """An unreadable letter is fetched from a peer; a table that cannot be listed is recreated."""
     shelf = SqliteShelf(str(tmp_path))
     shelf.write([(1, b"one")], [])
 

@@ -1,4 +1,4 @@
-"""Letters on their way to the disk and back: what is durable when, and how much may wait."""
+"""Letter store: write batching, durability, caching and limits."""
 
 import errno
 
@@ -13,14 +13,14 @@ from tests.unit.raft.letters.fakes import FaultyShelf, letter_of
 
 
 class Node:
-    """A store on a disk that the test holds."""
+    """A letter store on a fake disk with a manually driven writer."""
 
     def __init__(self):
         self.system = FaultyFileSystem()
         self.start()
 
     def start(self):
-        """Begin as a process does, after whatever happened to the last one."""
+        """Start a new process on the same disk."""
         self.system.kill()
         self.writer = ManualWriter()
         self.store = LetterStore(FaultyShelf(self.system), self.writer)
@@ -64,7 +64,7 @@ def test_a_letter_is_at_hand_before_and_while_it_is_written(node):
     node.writer.turn()
     assert node.store.at_hand(1) == b"1" * 10
     node.writer.finish()
-    assert node.store.at_hand(1) is None  # from here on it is read
+    assert node.store.at_hand(1) is None  # now it must be read from disk
 
 
 def test_an_entry_is_covered_when_its_letters_are_durable(node):
@@ -153,7 +153,6 @@ def test_what_is_not_there_or_not_whole_is_not_served(node):
 
 
 def test_a_row_that_is_another_letter_is_not_served(node):
-    """It fits its own hash, and not the ledger's."""
     node.keep(5, 1)
     node.writer.finish()
     assert node.read(1, b"what the ledger says") is None
@@ -181,7 +180,7 @@ def test_reads_are_bounded(node):
     assert node.store.read(1, bytes(32), lambda _: None)
 
 
-# --- What goes wrong ------------------------------------------------------------------------------
+# --- Failures ---
 
 
 def test_a_full_disk_makes_letters_wait_and_loses_none(node):

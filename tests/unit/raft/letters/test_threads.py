@@ -1,4 +1,4 @@
-"""Letters on a real disk, with their thread."""
+"""Letter storage on a real disk with its I/O thread."""
 
 import time
 
@@ -24,7 +24,7 @@ class Node:
         self.letters.begin()
 
     def until(self, holds):
-        """Run the reactor until something holds; the thread works beside it."""
+        """Run reactor calls until `holds()` is true."""
         end = time.monotonic() + 120
         while not holds():
             assert time.monotonic() < end
@@ -41,7 +41,6 @@ class Node:
 
 
 def test_everything_at_once(tmp_path):
-    """Writes, reads, removals and the scrub do not disturb each other, and a restart finds all."""
     ledger, wanted = FakeLedger(), {}
     node = Node(str(tmp_path), ledger)
     for number in range(1, ROUNDS + 1):

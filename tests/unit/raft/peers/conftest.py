@@ -1,4 +1,4 @@
-"""A network in memory, nodes on it, and what is logged meanwhile."""
+"""Fixtures for peer tests: an in-memory network, its nodes and captured logs."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def make_hello():
 
 @pytest.fixture
 def logged():
-    """Texts of what was logged meanwhile at level info or above."""
+    """Messages logged during the test at level info or above."""
     texts = []
 
     def observe(event):

@@ -1,5 +1,5 @@
 # ruff: noqa: N802 - Twisted's names
-"""A network in memory, and listeners that write down what they hear."""
+"""In-memory network for peer transport tests, with listeners that record events."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from crowd.raft.wire import PROTOCOL, Hello
 
 
 class Wire:
-    """One end of a connection in memory. Bytes arrive in a later turn of the clock.
+    """One end of an in-memory connection; bytes arrive in a later clock turn.
 
-    While `stuck`, nothing leaves, and the producer is paused when 64 KiB wait, as by TCP.
+    While `stuck`, nothing is sent, and the producer is paused above 64 KiB, as with TCP.
     """
 
     latency_s = 0
@@ -79,7 +79,7 @@ class Wire:
 
 
 class Port:
-    """Where a node listens."""
+    """Fake listening port."""
 
     def __init__(self, network, name):
         self.network, self.name = network, name
@@ -92,7 +92,10 @@ class Port:
 
 
 class Network:
-    """Connects nodes by name; `down` holds the names that answer nobody, `refused` calls that do not pass."""
+    """Connects nodes by name.
+
+    `down` holds the nodes that accept no connections, and `refused` the blocked (from, to) pairs.
+    """
 
     latency_s = 0
 
@@ -124,7 +127,7 @@ class Network:
             wire.protocol = maker.buildProtocol(None)
             wire.latency_s = self.latency_s
             self.wires.append(wire)
-        for wire, ways in ((near, 2), (far, 3)):  # who called has proof first
+        for wire, ways in ((near, 2), (far, 3)):  # the dialer's handshake completes first
             wire.protocol.makeConnection(wire)
             self.clock.callLater(ways * self.latency_s, wire.protocol.handshakeCompleted)
         return near.protocol
@@ -134,7 +137,7 @@ class Network:
 
 
 class Endpoint:
-    """The way from one node to another, or where a node listens."""
+    """Fake client endpoint between two nodes, or a node's server endpoint."""
 
     def __init__(self, network, here, there):
         self.network, self.here, self.there = network, here, there
@@ -153,7 +156,7 @@ class Endpoint:
 
 
 class NamedWires:
-    """Security of the network in memory: a wire knows who is at its other end."""
+    """Fake transport security that identifies a peer by the name on its connection."""
 
     def accepting(self, factory):
         return factory
@@ -168,13 +171,13 @@ class NamedWires:
 
     def identify_member(self, transport):
         name = transport.remote_name
-        if not name or "." in name:  # as of a host, or of another cluster
+        if not name or "." in name:  # a host name, or a node of another cluster
             raise PeerRejectedError(f"found {name}; expected one node of this cluster")
         return name
 
 
 class Recorder:
-    """A LinkListener that writes down what it hears, and asserts that it is never inside a send."""
+    """A `LinkListener` that records events and asserts that none occurs during a send."""
 
     def __init__(self):
         self.heard = []
@@ -231,7 +234,7 @@ def hello_of(name, roster=("a", "b", "c"), cluster="leads", protocol=PROTOCOL, r
 
 
 class Node:
-    """A node's links on a network in memory."""
+    """One node's peer transport on the in-memory network."""
 
     def __init__(self, network, name, roster=("a", "b", "c"), hello=None):
         self.network, self.name = network, name
@@ -250,7 +253,7 @@ class Node:
         self.follow({peer: peer for peer in roster})
 
     def follow(self, peers, dialled=None):
-        """Follow `peers`; of members that joined together this node dials the names above its own."""
+        """Set the members to `peers`; by default, dial those whose names sort higher."""
         above = {peer for peer in peers if peer > self.name}
         self.links.follow(peers, above if dialled is None else dialled)
 
@@ -271,7 +274,7 @@ class Node:
 
 
 class Just:
-    """A factory of one protocol."""
+    """Factory that always returns the same protocol instance."""
 
     def __init__(self, protocol):
         self.protocol = protocol
@@ -281,7 +284,7 @@ class Just:
 
 
 class Silent:
-    """A protocol of a stranger: it says nothing and keeps what it hears."""
+    """Protocol that sends nothing and records what it receives."""
 
     transport = None
 

@@ -1,4 +1,4 @@
-"""When the next call to a peer is due."""
+"""Reconnection backoff and timeouts for dialing a peer."""
 
 from __future__ import annotations
 
@@ -19,13 +19,12 @@ from crowd.raft.dialer import CONNECT_WITHIN_S, Dialer, delay_s, way_to
 
 @given(st.integers(1, 10_000), st.floats(0, 1, exclude_max=True))
 def test_delays_grow_to_a_second_and_are_spread(failures, chance):
-    """From 50 ms to 1 s, never less than half of the whole."""
     whole_s = min(1.0, 0.05 * 2.0 ** min(failures - 1, 20))
     assert whole_s / 2 <= delay_s(failures, chance) <= whole_s
 
 
 class Deaf:
-    """An endpoint that refuses, or never answers."""
+    """Endpoint that refuses connections or never responds."""
 
     def __init__(self, clock, *, refuses):
         self.clock, self.refuses, self.calls_at_s, self.cancelled = clock, refuses, [], 0
@@ -48,7 +47,6 @@ def make(refuses):
 
 
 def test_a_dead_peer_is_called_again_ever_more_rarely():
-    """50, 100, 200, 400, 800 ms, then every second."""
     clock, endpoint, words, dialer = make(refuses=True)
     for _ in range(500):
         clock.advance(0.01)
@@ -61,7 +59,6 @@ def test_a_dead_peer_is_called_again_ever_more_rarely():
 
 
 def test_a_silent_peer_is_given_up_after_5_s():
-    """A call that nobody answers ends, and the next one follows."""
     clock, endpoint, words, dialer = make(refuses=False)
     clock.advance(CONNECT_WITHIN_S)
     assert endpoint.cancelled == 1
@@ -70,12 +67,11 @@ def test_a_silent_peer_is_given_up_after_5_s():
     assert len(endpoint.calls_at_s) == 2
     dialer.stop()
     assert endpoint.cancelled == 2
-    assert len(words) == 1  # a call given up by this node is no complaint
+    assert len(words) == 1  # a cancellation by this node is not reported as a failure
     assert not clock.getDelayedCalls()
 
 
 def test_who_is_linked_already_is_called_when_that_is_over():
-    """Nothing is called before `ended`."""
     clock = Clock()
     endpoint = Deaf(clock, refuses=True)
     dialer = Dialer(clock, endpoint, None, failed=lambda _: None, chance=lambda: 0.0)
@@ -87,7 +83,6 @@ def test_who_is_linked_already_is_called_when_that_is_over():
 
 
 def test_a_peer_that_called_meanwhile_is_not_called():
-    """Neither goes a call on that is under way, nor is one due; no complaint; then as before."""
     for refuses in (True, False):
         clock, endpoint, words, dialer = make(refuses=refuses)
         complaints = len(words)
@@ -102,7 +97,6 @@ def test_a_peer_that_called_meanwhile_is_not_called():
 
 
 def test_a_link_that_served_is_called_again_at_once():
-    """A restarted peer is met after 50 ms; one that keeps refusing, ever more rarely."""
     clock, _, _, dialer = make(refuses=True)
     clock.pump([0.5] * 10)
     dialer.stop()
@@ -119,7 +113,7 @@ def test_a_link_that_served_is_called_again_at_once():
 
 @implementer(IHostnameResolver)
 class Names:
-    """Knows where names lead, as of now."""
+    """Fake DNS resolver with mutable addresses."""
 
     def __init__(self):
         self.addresses = {}
@@ -132,7 +126,7 @@ class Names:
 
 
 def test_a_name_is_looked_up_for_each_call_as_it_may_lead_elsewhere():
-    """A container has its name late, and another address once it is started anew."""
+    """A container's name may resolve late, and to a different address after a restart."""
     reactor, failures = MemoryReactorClock(), []
     reactor.nameResolver = names = Names()
     dialer = Dialer(

@@ -1,4 +1,4 @@
-"""Members that come and go: links follow whoever is named, at any time."""
+"""Peer connections follow membership changes made at any time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def trio(network, make_node):
 
 @pytest.fixture
 def enroll(make_hello):
-    """Have `nodes` know `peers` as the members, from the change at `index` on."""
+    """Return a function that sets the members of `nodes` to `peers` as of log `index`."""
 
     def change(nodes, peers, index):
         for node in nodes:
@@ -36,7 +36,6 @@ def enroll(make_hello):
 
 
 def test_a_new_member_is_dialled_and_accepted(network, trio, make_node, enroll):
-    """A fourth node knocks in vain until the members know of it; then all are linked."""
     d = make_node("d", roster="abcd")
     network.pass_s(3)
     assert not d.links.connected
@@ -49,7 +48,6 @@ def test_a_new_member_is_dialled_and_accepted(network, trio, make_node, enroll):
 
 
 def test_a_new_member_that_sorts_first_dials(network, trio, make_node, make_hello, enroll):
-    """The node that joins may be the one that calls: it is refused until it is a member."""
     node = make_node("0", roster=("0", "a", "b", "c"))
     network.pass_s(3)
     assert not node.links.connected
@@ -59,9 +57,9 @@ def test_a_new_member_that_sorts_first_dials(network, trio, make_node, make_hell
 
 
 def test_who_became_a_member_during_the_handshake_is_let_in(network, make_node, make_hello):
-    """Who the members are is asked when the hello has come."""
+    """Membership is checked when the hello arrives."""
     b = make_node("b", roster=("b", "c"))
-    a = make_node("a", roster=("a", "b", "c"))  # its connection is made, its handshake to come
+    a = make_node("a", roster=("a", "b", "c"))  # connected, but the handshake is pending
     b.hello = make_hello("b", roster_index=3)
     b.follow(ABC)
     network.settle()
@@ -72,7 +70,7 @@ def test_who_became_a_member_during_the_handshake_is_let_in(network, make_node, 
 def test_a_newcomer_reaches_a_member_that_missed_its_enrolment(
     network, trio, make_node, make_hello, enroll, newcomer
 ):
-    """The one that joined later dials; its newer members let it in before it is known there."""
+    """The new member dials, and is accepted because its hello has the newer configuration."""
     b, members = trio["b"], {**ABC, newcomer: newcomer}
     enroll([trio["a"], trio["c"]], members, 7)
     node = make_node(newcomer, hello=make_hello(newcomer, sorted(members), roster_index=7))
@@ -95,7 +93,7 @@ def test_a_newcomer_reaches_a_member_that_missed_its_enrolment(
 def test_a_link_with_who_is_not_known_yet_outlives_other_changes(
     network, trio, make_node, make_hello
 ):
-    """It ends when its name was a member and is none any more, not while it was none yet."""
+    """It closes only when the peer has been a member and is then removed."""
     b = trio["b"]
     d = make_node("d", hello=make_hello("d", "abcd", roster_index=7))
     network.settle()
@@ -112,7 +110,6 @@ def test_a_link_with_who_is_not_known_yet_outlives_other_changes(
 
 
 def test_a_peer_that_is_not_dialled_any_more_keeps_its_link(network, trio):
-    """Who dials is about the next connection; the one that is there serves."""
     a, c = trio["a"], trio["c"]
     before = list(a.heard.heard)
     network.calls = 0
@@ -128,7 +125,6 @@ def test_a_peer_that_is_not_dialled_any_more_keeps_its_link(network, trio):
 
 @pytest.mark.parametrize("ends", ["a", "c"])
 def test_who_dials_now_calls_when_the_old_link_is_lost(network, trio, ends):
-    """Whoever made the lost link: the one that is to dial meanwhile calls, the other one waits."""
     a, c = trio["a"], trio["c"]
     network.down.add("c")
     a.follow(ABC, dialled="b")
@@ -142,7 +138,6 @@ def test_who_dials_now_calls_when_the_old_link_is_lost(network, trio, ends):
 
 
 def test_a_call_under_way_to_who_is_not_dialled_any_more_is_given_up(network, make_node):
-    """And none is due."""
     a = make_node("a")
     network.pass_s(2)
     a.follow(ABC, dialled="")
@@ -154,7 +149,6 @@ def test_a_call_under_way_to_who_is_not_dialled_any_more_is_given_up(network, ma
 
 
 def test_two_that_dial_each_other_come_to_one_link(network, make_node):
-    """Neither may know what the other knows; whichever link opens, the other side calls no more."""
     a, b = make_node("a"), make_node("b")
     a.follow({"b": "b"}, dialled="b")
     b.follow({"a": "a"}, dialled="a")
@@ -171,7 +165,6 @@ def test_two_that_dial_each_other_come_to_one_link(network, make_node):
 
 
 def test_a_peer_that_calls_meanwhile_is_not_called_when_that_was_due(network, make_node):
-    """It was away, and calls first when it is back: its link serves, and is not replaced."""
     a = make_node("a", roster=("a", "b"))
     network.pass_s(10)
     b = make_node("b", roster=("a", "b"))
@@ -183,7 +176,7 @@ def test_a_peer_that_calls_meanwhile_is_not_called_when_that_was_due(network, ma
 
 
 def test_who_says_hello_anew_is_heard_although_another_link_was_being_made(network, make_node):
-    """Both called: on the link that would stay, the older hello was said already."""
+    """Both sides dialed, and the connection that would win already carries the old hello."""
     a, b = make_node("a"), make_node("b")
     a.follow({"b": "b"}, dialled="b")
     b.follow({"a": "a"}, dialled="a")
@@ -202,7 +195,7 @@ def test_who_says_hello_anew_is_heard_although_another_link_was_being_made(netwo
 
 
 def test_two_whose_calls_cross_come_to_one_link(network, make_node):
-    """Each may drop the other's connection for its own; chance lets one of them be first."""
+    """Each side may drop the other's connection; jitter breaks the tie."""
     a, b = make_node("a"), make_node("b")
     a.links._chance, b.links._chance = (lambda: 0.9), (lambda: 0.1)
     a.follow({}, dialled="")
@@ -220,7 +213,6 @@ def test_two_whose_calls_cross_come_to_one_link(network, make_node):
 
 @pytest.mark.parametrize("gone", ["a", "b", "c"])
 def test_a_member_that_is_gone_is_disconnected_and_called_no_more(network, trio, gone, enroll):
-    """Both sides hear why; the others stay linked; nobody calls again, either way."""
     rest = {name: node for name, node in trio.items() if name != gone}
     heard = {name: len(node.heard.heard) for name, node in rest.items()}
     enroll(rest.values(), {name: name for name in rest}, 7)
@@ -242,7 +234,6 @@ def test_a_member_that_is_gone_is_disconnected_and_called_no_more(network, trio,
 
 
 def test_who_was_expelled_and_does_not_know_it_is_refused_with_words(network, trio, enroll, logged):
-    """It still calls; its certificate is good and its hello is not: its members are older."""
     a = trio["a"]
     enroll([trio["b"], trio["c"]], {"b": "b", "c": "c"}, 7)
     network.pass_s(3)
@@ -252,7 +243,7 @@ def test_who_was_expelled_and_does_not_know_it_is_refused_with_words(network, tr
 
 
 def test_what_was_sent_before_a_member_is_gone_still_goes_out(network, trio):
-    """The member that leaves is told so by the last message, not by a cut."""
+    """The last message is how the member learns of its removal."""
     a, c = trio["a"], trio["c"]
     assert a.send("c", TimeoutNow(5))
     a.follow({"b": "b"})
@@ -262,7 +253,6 @@ def test_what_was_sent_before_a_member_is_gone_still_goes_out(network, trio):
 
 
 def test_a_member_that_does_not_read_is_gone_nevertheless(network, trio):
-    """A full connection is aborted a second later."""
     a = trio["a"]
     a.wire_to("c").stuck = True
     a.follow({"b": "b"})
@@ -272,7 +262,6 @@ def test_a_member_that_does_not_read_is_gone_nevertheless(network, trio):
 
 
 def test_a_stranger_that_is_expelled_before_its_hello_is_closed(network, trio, make_hello):
-    """Proved is not greeted: a link that is not open yet ends like the others."""
     b = trio["b"]
     a = trio["a"]
     a.follow({})
@@ -289,7 +278,6 @@ def test_a_stranger_that_is_expelled_before_its_hello_is_closed(network, trio, m
 
 
 def test_a_peer_that_moved_is_dialled_anew(network, trio, make_node):
-    """The old link ends, the new address is called at once, the old one never again."""
     a, c = trio["a"], trio["c"]
     network.factories["elsewhere"] = network.factories.pop("c")
     network.claims["elsewhere"] = "c"
@@ -305,7 +293,6 @@ def test_a_peer_that_moved_is_dialled_anew(network, trio, make_node):
 
 
 def test_a_peer_that_calls_may_move_unnoticed(network, trio):
-    """Its address is for those that dial it; the link that it made stays."""
     b = trio["b"]
     before = list(b.heard.heard)
     b.follow({"a": "elsewhere", "c": "c"})
@@ -314,7 +301,6 @@ def test_a_peer_that_calls_may_move_unnoticed(network, trio):
 
 
 def test_a_peer_that_moved_while_it_was_called(network, make_node):
-    """A call under way to an old address is given up, and no complaint is made of it."""
     a = make_node("a", roster=("a", "b"))
     network.pass_s(2)
     assert network.calls > 1
@@ -328,7 +314,6 @@ def test_a_peer_that_moved_while_it_was_called(network, make_node):
 
 
 def test_members_may_be_named_before_the_start_and_while_stopped(network, make_node, trio):
-    """Nothing is called until the service runs; then whoever was named last."""
     a = trio["a"]
     stopped = a.links.stopService()
     network.pass_s(2)
@@ -344,7 +329,6 @@ def test_members_may_be_named_before_the_start_and_while_stopped(network, make_n
 
 
 def test_the_same_members_again_change_nothing(network, trio):
-    """The engine may say the same as often as it likes."""
     a = trio["a"]
     before = list(a.heard.heard)
     for _ in range(3):
@@ -355,7 +339,7 @@ def test_the_same_members_again_change_nothing(network, trio):
 
 
 def test_a_member_gone_and_back_in_one_turn_is_linked_anew(network, trio):
-    """The listener hears of the end before it hears of the beginning."""
+    """The listener gets the disconnection before the new connection."""
     a = trio["a"]
     a.follow({"b": "b"})
     a.follow({"b": "b", "c": "c"})
@@ -366,7 +350,7 @@ def test_a_member_gone_and_back_in_one_turn_is_linked_anew(network, trio):
 
 
 def test_an_address_that_is_none_is_a_peer_that_never_answers(network, trio, logged):
-    """What the log says is not this node's to refuse: the others stay linked, the log tells."""
+    """The address comes from the Raft log, so the node cannot reject it."""
     a = trio["a"]
 
     def dial(address):
@@ -387,7 +371,6 @@ def test_an_address_that_is_none_is_a_peer_that_never_answers(network, trio, log
 def test_members_may_change_while_the_listener_hears_something(
     network, make_node, trio, moment, peers
 ):
-    """The engine applies a change of members in the middle of anything that it is told."""
     a = trio["a"]
     hear, done = getattr(a.heard, moment), []
 
@@ -412,7 +395,6 @@ def test_members_may_change_while_the_listener_hears_something(
 
 
 def test_a_replaced_link_may_end_the_newer_one(network, trio, make_hello):
-    """The listener hears that the older link is gone, and expels the peer: the newer ends too."""
     b = trio["b"]
     hear = b.heard.peer_disconnected
 
@@ -432,7 +414,6 @@ def test_a_replaced_link_may_end_the_newer_one(network, trio, make_hello):
 
 
 def test_what_is_remembered_of_members_that_left_is_bounded(network, make_node):
-    """A hundred nodes that came and went leave nothing behind."""
     a = make_node("a", roster=("a",))
     for number in range(100):
         a.follow({f"n{number}": "nowhere"})
@@ -460,7 +441,6 @@ memberships = st.dictionaries(
     )
 )
 def test_whatever_the_changes_the_links_are_those_of_the_last(changes):
-    """After any history of members, in any timing, exactly the last ones that answer are linked."""
     network = Network()
     roster = tuple("abcde")
     nodes = {name: Node(network, name, roster=roster) for name in roster}
@@ -475,7 +455,7 @@ def test_whatever_the_changes_the_links_are_those_of_the_last(changes):
         for _ in range(turns):
             network.clock.advance(0)
     network.pass_s(12)
-    expected = named.keys() - {"c"}  # they call c, wherever c believes them to be
+    expected = named.keys() - {"c"}  # they dial c, whatever address c has for them
     assert set(c.links.connected) == expected
     for name in expected:
         assert "c" in nodes[name].links.connected
@@ -491,7 +471,6 @@ def test_whatever_the_changes_the_links_are_those_of_the_last(changes):
     st.randoms(use_true_random=False),
 )
 def test_whoever_dials_two_nodes_come_to_one_link_that_stays(changes, dials, chance):
-    """After any history of who dials whom, in any timing, while at least one of the two does."""
     network = Network()
     nodes = {name: Node(network, name, roster=("a", "b")) for name in "ab"}
     for node in nodes.values():

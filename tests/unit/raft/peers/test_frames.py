@@ -1,4 +1,4 @@
-"""Frames: cut anywhere, put together again; bounded before anything is kept."""
+"""Peer framing: reassembly from arbitrary chunks, and size limits applied before buffering."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ from tests.unit.raft.peers.messages import mutated
 
 @given(st.lists(st.binary(max_size=50), max_size=10), st.data())
 def test_frames_survive_any_cutting(bodies, data):
-    """However the network cuts the stream, the same frames come out."""
     stream = b"".join(map(encode_frame, bodies))
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=20)))
     decoder, got = FrameDecoder(), []
@@ -35,7 +34,6 @@ def test_frames_survive_any_cutting(bodies, data):
 
 
 def test_frames_survive_byte_by_byte():
-    """The slowest of networks."""
     bodies = [b"", b"x", b"y" * 300, b""]
     decoder = FrameDecoder()
     stream = b"".join(map(encode_frame, bodies))
@@ -45,7 +43,6 @@ def test_frames_survive_byte_by_byte():
 
 @given(st.lists(st.binary(max_size=30), max_size=20))
 def test_any_bytes_are_frames_or_refused(pieces):
-    """A stranger's bytes give frames or the one error, and hold no more than came."""
     decoder = FrameDecoder(64)
     try:
         for piece in pieces:
@@ -58,7 +55,6 @@ def test_any_bytes_are_frames_or_refused(pieces):
 
 
 def test_i7_a_frame_that_claims_4_gib_is_refused_at_its_length():
-    """I7: the claim is refused when its four bytes are there, before anything is kept."""
     decoder = FrameDecoder()
     with pytest.raises(MalformedFrameError, match="4294967295 bytes; expected at most 20971520"):
         decoder.feed(b"\xff\xff\xff\xff" + b"x" * 1000)
@@ -66,7 +62,6 @@ def test_i7_a_frame_that_claims_4_gib_is_refused_at_its_length():
 
 
 def test_the_first_frame_has_its_own_bound():
-    """Before the hello a peer may say little; after it, and in the same bytes, all."""
     large = encode_frame(b"x" * 1000)
     with pytest.raises(MalformedFrameError):
         FrameDecoder(first_bytes_max=100).feed(large)
@@ -75,14 +70,12 @@ def test_the_first_frame_has_its_own_bound():
 
 
 def test_a_frame_over_the_bound_is_not_sent():
-    """The sender finds its own mistake, not the receiver."""
     with pytest.raises(ValueError, match="expected at most"):
         encode_frame(bytes(FRAME_BYTES_MAX + 1))
     assert encode_frame(b"") == KEEP_ALIVE
 
 
 def test_a_large_frame_in_small_pieces_costs_linear_time():
-    """No piece copies what came before: 1025 of them cost about what joining them costs."""
     body = bytes(16 * 1024 * 1024)
     stream = encode_frame(body)
     pieces = [stream[start : start + 16384] for start in range(0, len(stream), 16384)]
@@ -97,7 +90,6 @@ def test_a_large_frame_in_small_pieces_costs_linear_time():
 
 @pytest.mark.parametrize("piece", [1, 5000])
 def test_i7_pieces_take_no_more_memory_than_they_say(piece):
-    """I7: what is held in pieces, of a byte or of more, is held at its size and little else."""
     decoder, size = FrameDecoder(), 1 << 17
     decoder.feed((size + 1).to_bytes(LENGTH_BYTES, "big"))
     tracemalloc.start()
@@ -121,7 +113,6 @@ def test_i7_pieces_take_no_more_memory_than_they_say(piece):
     )
 )
 def test_i7_what_is_held_is_less_than_a_frame(pieces):
-    """I7: of any bytes, never as much is kept as the largest frame that may come next has."""
     decoder = FrameDecoder(64, first_bytes_max=16)
     bound = 16
     try:
@@ -135,7 +126,7 @@ def test_i7_what_is_held_is_less_than_a_frame(pieces):
 
 
 def test_i6_a_hundred_thousand_random_pieces_are_frames_or_refused():
-    """I6: a fixed number of random inputs, short lengths among them so that frames come about."""
+    """I6: half of the chunks start with a short length prefix, so that frames complete."""
     chance = random.Random(100_000)
     decoder, cut = FrameDecoder(4096), 0
     for _ in range(100_000):
@@ -153,7 +144,6 @@ def test_i6_a_hundred_thousand_random_pieces_are_frames_or_refused():
 
 @given(st.lists(st.binary(max_size=30), max_size=20), st.integers(1, 40))
 def test_i6_the_work_grows_with_frames_and_pieces_at_most(bodies, size):
-    """I6: however a stream is cut, no piece has the decoder look again at all that it holds."""
     stream = b"".join(map(encode_frame, bodies))
     pieces = [stream[start : start + size] for start in range(0, len(stream), size)]
     decoder, calls = FrameDecoder(), 0

@@ -1,4 +1,4 @@
-"""Links in memory: who connects to whom, who is refused, and what is bounded."""
+"""Peer transport on an in-memory network: connections, rejection and limits."""
 
 from __future__ import annotations
 
@@ -37,7 +37,6 @@ def trio(network, make_node):
 
 
 def test_every_pair_is_connected_once(network, trio):
-    """Three nodes have three connections, and each node knows both others."""
     for name, node in trio.items():
         assert set(node.links.connected) == set("abc") - {name}
         assert sorted(node.heard.heard) == [
@@ -47,7 +46,6 @@ def test_every_pair_is_connected_once(network, trio):
 
 
 def test_messages_arrive_in_order(network, trio):
-    """What is sent first arrives first, from and to the right node."""
     a, b = trio["a"], trio["b"]
     messages = [NextIndex(1, number, True, False, 0, 0, True) for number in range(50)]
     assert all(a.send("b", message) for message in messages)
@@ -59,7 +57,6 @@ def test_messages_arrive_in_order(network, trio):
 
 
 def test_nothing_is_sent_to_who_is_not_connected(network, make_node):
-    """`send` says so, and does not keep the message for later."""
     a = make_node("a")
     network.settle()
     assert not a.send("b", TimeoutNow(1))
@@ -68,7 +65,6 @@ def test_nothing_is_sent_to_who_is_not_connected(network, make_node):
 
 
 def test_a_lost_peer_is_called_until_it_is_back(network, trio):
-    """A node that restarts is connected again within a second or so, by either side."""
     a, c = trio["a"], trio["c"]
     stopped = c.links.stopService()
     network.settle()
@@ -83,7 +79,6 @@ def test_a_lost_peer_is_called_until_it_is_back(network, trio):
 
 
 def test_idle_links_stay_up_and_silent_ones_end(network, trio):
-    """Two followers say nothing to each other for long; a cut cable is noticed in 3.5 s."""
     b, c = trio["b"], trio["c"]
     network.pass_s(30)
     assert sorted(b.heard.heard) == [("connected", "a"), ("connected", "c")]
@@ -98,7 +93,7 @@ def test_idle_links_stay_up_and_silent_ones_end(network, trio):
 
 
 def test_a_node_that_was_stopped_and_woken_drops_nobody(network, trio):
-    """Ten minutes without the processor are one tick, not 1 200: what came is read first."""
+    """A ten-minute pause counts as one tick, not 1,200, so pending input is read first."""
     network.clock.advance(600)
     network.settle()
     assert all(len(node.links.connected) == 2 for node in trio.values())
@@ -115,7 +110,6 @@ def test_a_node_that_was_stopped_and_woken_drops_nobody(network, trio):
 def test_another_cluster_roster_or_protocol_is_refused_by_both(
     network, make_node, make_hello, logged, options, words
 ):
-    """Neither listener hears of the other; both logs say what was found and expected."""
     a = make_node("a")
     b = make_node("b", hello=make_hello("b", **options))
     network.pass_s(3)
@@ -128,7 +122,6 @@ def test_another_cluster_roster_or_protocol_is_refused_by_both(
 def test_a_refused_peer_is_called_rarely_and_complained_of_once(
     network, make_node, make_hello, logged
 ):
-    """A wrong configuration neither floods the network nor the log."""
     make_node("a", roster=("a", "b"))
     make_node("b", roster=("a", "b"), hello=make_hello("b", cluster="other"))
     network.pass_s(30)
@@ -139,7 +132,6 @@ def test_a_refused_peer_is_called_rarely_and_complained_of_once(
 
 
 def test_a_peer_that_is_another_than_its_name_is_refused(network, make_node, logged):
-    """A certificate of x where b is called proves x, not b; the caller says so, and nothing else."""
     network.claims["b"] = "x"
     a, b = make_node("a"), make_node("b")
     network.pass_s(3)
@@ -149,7 +141,6 @@ def test_a_peer_that_is_another_than_its_name_is_refused(network, make_node, log
 
 
 def test_a_caller_with_this_nodes_own_name_is_refused(network, make_node, logged):
-    """Two that have one name's certificate do not talk to each other."""
     b = make_node("b")
     twin = Silent()
     network.join(Just(twin), "b", network.factories["b"], "b")
@@ -163,7 +154,6 @@ def test_a_caller_with_this_nodes_own_name_is_refused(network, make_node, logged
 def test_a_hello_with_another_name_than_the_certificate_is_refused(
     network, make_node, make_hello, logged
 ):
-    """A node proved as a cannot greet as c."""
     a, b = make_node("a", hello=make_hello("c")), make_node("b")
     network.pass_s(3)
     assert not b.heard.heard
@@ -172,7 +162,6 @@ def test_a_hello_with_another_name_than_the_certificate_is_refused(
 
 
 def test_who_says_nothing_is_closed_after_5_s(network, make_node):
-    """A connection without a hello does not stay."""
     make_node("b")
     stranger = Silent()
     network.join(Just(stranger), "a", network.factories["b"], "b")
@@ -183,7 +172,7 @@ def test_who_says_nothing_is_closed_after_5_s(network, make_node):
 
 
 def test_strangers_are_bounded(network, make_node):
-    """I7: the 65th connection of nobody known is closed at once."""
+    """I7: the 65th is closed immediately."""
     make_node("b")
     strangers = [Silent() for _ in range(80)]
     for stranger in strangers:
@@ -194,7 +183,6 @@ def test_strangers_are_bounded(network, make_node):
 
 
 def test_i7_nodes_that_say_nothing_are_bounded(network, make_node):
-    """I7: whoever holds a certificate of the cluster and no hello is among those 64."""
     b = make_node("b")
     silent = [Silent() for _ in range(80)]
     for number, one in enumerate(silent):
@@ -219,7 +207,6 @@ def test_i7_nodes_that_say_nothing_are_bounded(network, make_node):
     ],
 )
 def test_i6_garbage_instead_of_a_hello_ends_the_connection(network, make_node, garbage):
-    """I6: whatever a proved peer says first, it is a hello or the end; the node goes on."""
     b = make_node("b")
     stranger = Silent()
     network.join(Just(stranger), "a", network.factories["b"], "b")
@@ -235,7 +222,6 @@ def test_i6_garbage_instead_of_a_hello_ends_the_connection(network, make_node, g
 
 @pytest.mark.parametrize("garbage", [b"\xff\xff\xff\xff", encode_frame(b"\x80\x04pickle")])
 def test_i6_garbage_after_the_hello_ends_the_connection(network, trio, garbage):
-    """I6: a peer that loses its mind is disconnected with a reason, and called again."""
     a, b = trio["a"], trio["b"]
     a.wire_to("b").write(garbage)
     network.settle()
@@ -247,7 +233,7 @@ def test_i6_garbage_after_the_hello_ends_the_connection(network, trio, garbage):
 
 
 def test_a_newer_connection_of_a_peer_replaces_the_older(network, trio, make_hello):
-    """A peer that lost its end without a word is back at once; the order is kept."""
+    """A peer that silently lost its connection can reconnect immediately."""
     b = trio["b"]
     again = Silent()
     network.join(Just(again), "a", network.factories["b"], "b")
@@ -261,10 +247,9 @@ def test_a_newer_connection_of_a_peer_replaces_the_older(network, trio, make_hel
 
 
 def test_disconnect_takes_effect_at_once_and_is_told_later(network, trio):
-    """After `disconnect` nothing is sent or received; the listener hears it in its own turn."""
     a, b = trio["a"], trio["b"]
     b.send("a", TimeoutNow(1))
-    a.heard.inside_send = True  # the recorder would complain
+    a.heard.inside_send = True  # the recorder fails on a synchronous callback
     a.links.disconnect("b", "it said nonsense")
     a.heard.inside_send = False
     assert "b" not in a.links.connected
@@ -278,7 +263,7 @@ def test_disconnect_takes_effect_at_once_and_is_told_later(network, trio):
 
 
 def test_i7_a_slow_peer_gets_no_more_entries_but_votes_pass(network, trio):
-    """I7: above 4 MiB entries, offers, pieces and repairs wait with the engine; the rest passes."""
+    """I7: above 4 MiB queued, entries, proposals, snapshot chunks and repairs are refused."""
     a = trio["a"]
     wire = a.wire_to("b")
     wire.stuck = True
@@ -295,7 +280,7 @@ def test_i7_a_slow_peer_gets_no_more_entries_but_votes_pass(network, trio):
     assert a.send("b", SnapshotWanted(1, bytes(32), 10))
     assert a.send("b", Fetch(9))
     assert a.send("b", AppendEntries(1, 0, 0, 0, 0, ()))
-    assert a.send("c", entry)  # another peer's link is its own
+    assert a.send("c", entry)  # the limit applies per peer
     wire.stuck = False
     wire.flush()
     network.settle()
@@ -305,7 +290,7 @@ def test_i7_a_slow_peer_gets_no_more_entries_but_votes_pass(network, trio):
 
 
 def test_i7_the_hard_bound_ends_the_link(network, trio):
-    """I7: heartbeats to a peer that never reads do not gather without end."""
+    """I7: heartbeats to a peer that never reads must not accumulate without limit."""
     a = trio["a"]
     a.wire_to("b").stuck = True
     link = a.links._open["b"]
@@ -323,7 +308,6 @@ def test_i7_the_hard_bound_ends_the_link(network, trio):
 
 
 def test_an_address_in_use_is_fatal_and_says_so(network):
-    """A node that cannot be reached by its peers does not start."""
 
     class Busy:
         def listen(self, factory):
@@ -338,7 +322,6 @@ def test_an_address_in_use_is_fatal_and_says_so(network):
 
 
 def test_stopping_waits_for_connections_at_most_a_little(network, trio):
-    """A peer that never closes its end does not hold up the stop for more than 1.5 s."""
     a = trio["a"]
     a.wire_to("b").stuck = True
     stopped = a.links.stopService()
@@ -351,14 +334,14 @@ def test_stopping_waits_for_connections_at_most_a_little(network, trio):
 
 
 class Passing:
-    """Security that is never asked."""
+    """Transport security stub that performs no checks."""
 
     def accepting(self, factory):
         return factory
 
 
 def test_a_large_message_on_its_way_is_a_sign_of_life(trio):
-    """What it holds up cannot say so: heartbeats wait behind it."""
+    """Heartbeats are queued behind the message, so they cannot."""
     link = next(iter(trio["b"].links._open.values()))
     heard = trio["b"].heard
     message = Offer(bytes(MIB))
@@ -372,7 +355,7 @@ def test_a_large_message_on_its_way_is_a_sign_of_life(trio):
 
 
 def test_a_message_that_trickles_in_is_none(trio):
-    """A way that takes an hour for it serves nobody: better another one leads."""
+    """A leader behind such a slow connection should be replaced."""
     link = next(iter(trio["b"].links._open.values()))
     before = len(trio["b"].heard.heard)
     for byte in encode_frame(bytes(MIB))[: LIVES_BYTES - 1]:
@@ -382,7 +365,7 @@ def test_a_message_that_trickles_in_is_none(trio):
 
 @pytest.fixture
 def stuck(trio):
-    """The way from a to b, which takes nothing until it is flushed, and a large message that waits there."""
+    """The blocked connection from a to b, and a large message queued on it."""
     wire, large = trio["a"].links._open["b"]._wire, Offer(bytes(MIB))
     wire.stuck = True
     assert trio["a"].send("b", large)
@@ -390,7 +373,7 @@ def stuck(trio):
 
 
 def test_a_large_message_leaves_in_parts_and_each_is_a_sign_of_life(network, trio, stuck):
-    """Who sends it cannot hear otherwise: the answers to what waits behind it come later."""
+    """The sender gets no responses until the messages queued behind it have been sent."""
     a, b, (wire, large) = trio["a"], trio["b"], stuck
     assert a.send("b", TimeoutNow(3))
     assert sum(map(len, wire.written)) == PART_BYTES
@@ -405,7 +388,7 @@ def test_a_large_message_leaves_in_parts_and_each_is_a_sign_of_life(network, tri
 
 
 def test_what_is_said_at_such_a_sign_does_not_come_between_the_parts(network, trio, stuck):
-    """A follower answers its leader then."""
+    """A follower responds to its leader from this callback."""
     a, b, (wire, large) = trio["a"], trio["b"], stuck
     a.heard.peer_lives = lambda name: a.send(name, TimeoutNow(3))
     wire.stuck = False

@@ -1,4 +1,4 @@
-"""Calls that pass one way alone, and who calls then: the peer that was to be called, after some seconds."""
+"""One-way reachability: the passive side of a pair dials as a fallback after a delay."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ SOON_S = DELAY_IN_RESERVE_S + 1
 
 @pytest.fixture
 def pair(network, make_node):
-    """Two nodes of which a is to call, and cannot."""
+    """Two nodes where a is the dialer but cannot reach b."""
     network.refused.add(("a", "b"))
     return make_node("a", roster="ab"), make_node("b", roster="ab")
 
 
 def check_one_link_that_stays(network, *nodes, for_s=60):
-    """One connection between each two, and nobody hears of another one nor calls."""
+    """Assert one connection per pair, and no new dials or events for `for_s` seconds."""
     heard, network.calls = [len(node.heard.heard) for node in nodes], 0
     network.pass_s(for_s)
     assert network.calls == 0
@@ -31,7 +31,7 @@ def check_one_link_that_stays(network, *nodes, for_s=60):
 
 
 def test_who_cannot_be_called_calls(network, pair):
-    """And again when that link is lost, or after a restart of either."""
+    """It also does so after a disconnection, and after either node restarts."""
     network.pass_s(SOON_S)
     check_one_link_that_stays(network, *pair)
     for node in pair:
@@ -46,7 +46,7 @@ def test_who_cannot_be_called_calls(network, pair):
 
 
 def test_who_is_to_call_has_some_seconds_to_do_so(network, make_node):
-    """A peer that restarts is not called by all at once."""
+    """Otherwise all peers would dial a restarting node at once."""
     make_node("b", roster="ab")
     network.pass_s(DELAY_IN_RESERVE_S / 2)
     assert network.calls == 0
@@ -59,7 +59,6 @@ def test_a_node_alone_calls_nobody(network, make_node):
 
 
 def test_a_wrong_address_in_one_file_keeps_nobody_apart(network, make_node):
-    """The other file has the right one."""
     a, b = make_node("a", roster="ab"), make_node("b", roster="ab")
     a.follow({"b": "nowhere"})
     network.pass_s(SOON_S)
@@ -67,7 +66,6 @@ def test_a_wrong_address_in_one_file_keeps_nobody_apart(network, make_node):
 
 
 def test_who_moved_is_called_at_the_new_address(network, pair):
-    """While no link is there; one that is stays."""
     network.pass_s(SOON_S)
     a, b = pair
     before = len(b.heard.heard)
@@ -82,14 +80,12 @@ def test_who_moved_is_called_at_the_new_address(network, pair):
 
 
 def test_a_dead_peer_that_was_to_call_costs_less_than_one_that_is_called(network, make_node):
-    """Nobody calls it more often than every few seconds."""
     make_node("b", roster="ab")
     network.pass_s(60)
     assert network.calls <= 120 / DELAY_IN_RESERVE_S
 
 
 def test_who_was_expelled_and_does_not_know_it_is_not_let_in(network, pair, make_hello, logged):
-    """It calls those that called it before, and hears why not."""
     a, b = pair
     network.pass_s(SOON_S)
     a.hello = make_hello("a", roster="a", roster_index=7)
@@ -101,7 +97,6 @@ def test_who_was_expelled_and_does_not_know_it_is_not_let_in(network, pair, make
 
 
 def test_both_logs_tell_of_two_that_cannot_call_each_other(logged, network, pair):
-    """Once a minute: at which address, and what to do."""
     network.refused.add(("b", "a"))
     network.pass_s(55)
     why = "cannot connect to {}: the connection was lost"
@@ -116,7 +111,7 @@ def test_both_logs_tell_of_two_that_cannot_call_each_other(logged, network, pair
 def test_two_whose_calls_cross_keep_the_link_of_the_lower_name(
     logged, network, make_node, make_hello, latency_s
 ):
-    """Both decide alike, without a word, although each opened the other's connection first."""
+    """Both sides choose the same connection, although each opened the other one first."""
     network.latency_s = latency_s
     a, b = (make_node(name, hello=make_hello(name, "ab"), roster=name) for name in "ab")
     a.follow({"b": "b"}, dialled="b")
@@ -139,7 +134,7 @@ def test_two_whose_calls_cross_keep_the_link_of_the_lower_name(
 def test_whichever_way_calls_pass_two_nodes_come_to_one_link(
     latency_s, older, refused, losses, chance
 ):
-    """On a slow network, after any losses, and with a node that neither calls in reserve nor knows of crossing."""
+    """Covers latency, disconnections and an older node without the simultaneous-dial rule."""
     network = Network()
     network.latency_s = latency_s
     nodes = {name: Node(network, name, roster="ab") for name in "ab"}
@@ -148,7 +143,7 @@ def test_whichever_way_calls_pass_two_nodes_come_to_one_link(
         if name == older:
             node.links._crossed = lambda *_: False
         node.links.startService()
-    if older != "b":  # else nobody is left who could
+    if older != "b":  # an older b does not dial as a fallback
         network.refused = refused
     for name, quarters in losses:
         nodes[name].links.disconnect("b" if name == "a" else "a", "test")

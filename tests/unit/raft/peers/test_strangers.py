@@ -1,5 +1,5 @@
 # ruff: noqa: N802 - Twisted's names
-"""I6: peers are strangers until proved, and after it whatever they send is a message or the end."""
+"""I6: peer input is ignored until authentication; after it, invalid input closes the connection."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SAID = encode_frame(encode_peer_message(TimeoutNow(5)))
 
 
 class Socket(StringTransport):
-    """The transport of one stranger, who is `remote_name` if the handshake comes to that."""
+    """Transport of an inbound connection that authenticates as `remote_name`."""
 
     def __init__(self, remote_name):
         super().__init__()
@@ -44,7 +44,7 @@ class Socket(StringTransport):
 
 
 class Visit:
-    """A stranger at node b's peer port, byte by byte; b knows a and c."""
+    """A manually driven inbound connection to node b, whose peers are a and c."""
 
     def __init__(self, name="a", own=None):
         self.network = Network()
@@ -64,7 +64,7 @@ class Visit:
         return self
 
     def say(self, data):
-        """Let `data` arrive; return the log's lines, the connection's end among them."""
+        """Deliver `data` and return the lines logged, including any for a disconnection."""
         with capturedLogs() as captured:
             self.link.dataReceived(data)
             self.network.settle()
@@ -97,7 +97,6 @@ class Visit:
     ],
 )
 def test_i6_before_the_handshake_no_byte_is_interpreted(data):
-    """I6: whatever comes, nothing is kept, nothing is answered, and it counts for nothing later."""
     visit = Visit()
     assert not visit.say(data)
     assert visit.held_bytes == 0
@@ -118,7 +117,6 @@ def test_i6_before_the_handshake_no_byte_is_interpreted(data):
     ],
 )
 def test_i6_who_proves_to_be_no_other_node_hears_and_says_nothing(name, words):
-    """I6: the node says not even hello to him, and does not read his."""
     visit = Visit(name)
     visit.handshake()
     told = visit.say(encode_frame(encode_hello(hello_of("a"))) + SAID)
@@ -144,7 +142,6 @@ def test_i6_who_proves_to_be_no_other_node_hears_and_says_nothing(name, words):
     ],
 )
 def test_i6_a_hello_that_does_not_fit_is_refused_and_told(hello, words):
-    """I6: of another cluster, of another node, with other members; it is never heard of."""
     visit = Visit(own=hello_of("b", roster_index=9)).handshake()
     fields = {"name": "a", "roster_index": 9, **hello}
     told = visit.say(encode_frame(encode_hello(hello_of(**fields))) + SAID)
@@ -154,7 +151,6 @@ def test_i6_a_hello_that_does_not_fit_is_refused_and_told(hello, words):
 
 
 def test_i6_the_hello_of_who_is_no_member_any_more_is_refused():
-    """I6: its certificate is good and its name is known, but the last change put it out."""
     visit = Visit(own=hello_of("b", roster="bc", roster_index=9)).handshake()
     told = visit.say(encode_frame(encode_hello(hello_of("a", roster_index=4))))
     assert told == ["no link with a at 10.0.0.9:40000: a is not among the members 'b c'"]
@@ -172,7 +168,6 @@ def test_i6_the_hello_of_who_is_no_member_any_more_is_refused():
 def test_i6_a_node_that_no_newer_members_speak_for_is_refused_with_words(
     roster, roster_index, words
 ):
-    """I6: its certificate is of this cluster; neither side's members of last account have both."""
     visit = Visit("x", own=hello_of("b", roster_index=9)).handshake()
     hello = hello_of("x", roster, roster_index=roster_index)
     told = visit.say(encode_frame(encode_hello(hello)) + SAID)
@@ -181,7 +176,7 @@ def test_i6_a_node_that_no_newer_members_speak_for_is_refused_with_words(
 
 
 def test_a_node_that_newer_members_speak_for_is_welcome():
-    """This node missed the enrolment, and would never hear of it if it let in only whom it knows."""
+    """A node that missed the addition might otherwise never learn of it."""
     visit = Visit("x", own=hello_of("b", roster_index=9)).handshake()
     visit.greet(hello_of("x", "abcx", roster_index=10))
     visit.say(SAID)
@@ -189,7 +184,6 @@ def test_a_node_that_newer_members_speak_for_is_welcome():
 
 
 def test_a_peer_that_has_not_heard_of_the_last_change_is_welcome():
-    """Either side may be behind, or else it would never hear of the change."""
     for own, theirs in ((9, 4), (4, 9)):
         rosters = {4: "abc", 9: "abcd"}
         visit = Visit(own=hello_of("b", roster=rosters[own], roster_index=own)).handshake()
@@ -217,7 +211,6 @@ GOOD = [MAGIC, 1, 1, "leads", "a", bytes(16), ["a", "b", "c"], 0, b"", True]
     ],
 )
 def test_i6_a_hello_of_the_wrong_shape_says_what_is_wrong(value, words):
-    """I6: well-formed CBOR that is no hello ends the connection, and the log tells why."""
     visit = Visit().handshake()
     (told,) = visit.say(encode_frame(pack(value)))
     assert told.startswith(f"no link with a at 10.0.0.9:40000: {words}"), told
@@ -225,14 +218,12 @@ def test_i6_a_hello_of_the_wrong_shape_says_what_is_wrong(value, words):
 
 
 def test_i6_an_empty_first_frame_is_no_hello():
-    """I6: a keep-alive before the hello is out of order."""
     visit = Visit().handshake()
     (told,) = visit.say(KEEP_ALIVE)
     assert "not a hello: not CBOR" in told
 
 
 def test_i7_the_first_frame_has_a_bound_of_its_own():
-    """I7: 64 KiB, refused at its length, before a byte of it is kept."""
     visit = Visit().handshake()
     (told,) = visit.say((HELLO_BYTES_MAX + 1).to_bytes(4, "big"))
     assert "a frame claims 65537 bytes; expected at most 65536" in told
@@ -275,7 +266,7 @@ def test_i7_the_first_frame_has_a_bound_of_its_own():
     ],
 )
 def test_i6_a_message_of_the_wrong_shape_says_what_is_wrong(frame, words):
-    """I6: the peer is disconnected with the reason; what came before counts, what follows not."""
+    """I6: messages before it are delivered, and those after it are not."""
     visit = Visit().handshake().greet()
     told = visit.say(SAID + encode_frame(frame) + SAID)
     (line,) = [text for text in told if text.startswith("lost peer a: ")]
@@ -287,7 +278,6 @@ def test_i6_a_message_of_the_wrong_shape_says_what_is_wrong(frame, words):
 
 
 def test_i7_a_frame_over_the_bound_is_refused_at_its_length():
-    """I7: 20 MiB and a byte more, of a proved peer that said hello."""
     visit = Visit().handshake().greet()
     told = visit.say((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
     assert told == ["lost peer a: a frame claims 20971521 bytes; expected at most 20971520"]
@@ -295,7 +285,6 @@ def test_i7_a_frame_over_the_bound_is_refused_at_its_length():
 
 
 def test_i7_what_a_peer_sends_fills_no_log():
-    """I7: a decoder's complaint repeats a little of what came, in one printable line."""
     key = b"\x7a\x00\x01\x86\xa0" + b"\n" * 100_000
     visit = Visit().handshake().greet()
     told = visit.say(encode_frame(b"\xa2" + 2 * (key + b"\x00")))
@@ -304,7 +293,7 @@ def test_i7_what_a_peer_sends_fills_no_log():
     assert told[0].isprintable()
 
 
-# --- Anything at all ---------------------------------------------------------------------------
+# --- Fuzzing ---
 
 
 @settings(deadline=None)
@@ -322,7 +311,6 @@ def test_i7_what_a_peer_sends_fills_no_log():
     st.booleans(),
 )
 def test_i6_any_bytes_of_a_peer_are_messages_or_the_end(pieces, greeted):
-    """I6: nothing is raised, only known messages are heard, and the reason of the end is told."""
     visit = Visit().handshake()
     if greeted:
         visit.greet()
@@ -343,7 +331,6 @@ def test_i6_any_bytes_of_a_peer_are_messages_or_the_end(pieces, greeted):
 
 
 def test_i6_ten_thousand_random_strangers_change_nothing():
-    """I6: a fixed number of random and almost right inputs; the node goes on as before."""
     chance = random.Random(6)
     visit = Visit().handshake().greet()
     hello = encode_frame(encode_hello(hello_of("a")))
@@ -358,7 +345,7 @@ def test_i6_ten_thousand_random_strangers_change_nothing():
         assert visit.held_bytes < LENGTH_BYTES + FRAME_BYTES_MAX
         visit.node.heard.heard.clear()
         if visit.link.state is LinkState.CLOSED or visit.held_bytes:
-            # A new connection for the next: as a node that was refused would make it.
+            # Reconnect for the next input, as a rejected peer would.
             factory = visit.network.factories["b"]
             visit.link.connectionLost(Failure(ConnectionDone()))
             visit.network.settle()
@@ -373,7 +360,7 @@ def test_i6_ten_thousand_random_strangers_change_nothing():
 
 
 def test_the_examples_are_decoded_as_they_are():
-    """Or else what is made of them by a changed byte tests nothing."""
+    """Mutating examples that are already invalid would test nothing."""
     for message in EXAMPLES:
         assert decode_peer_message(encode_peer_message(message)) == message
     assert decode_hello(encode_hello(hello_of("a"))) == hello_of("a")

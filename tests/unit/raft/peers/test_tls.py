@@ -1,5 +1,5 @@
 # ruff: noqa: N802 - Twisted's names
-"""Peers over real sockets and TLS: who is let in, and who is not (I6)."""
+"""Mutual TLS authentication of peers over real sockets (I6)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def authority():
 
 @pytest.fixture
 def reactor():
-    """Return a reactor of this test's own, with the monotonic clock; nothing of it is global."""
+    """Return a private reactor that uses the monotonic clock."""
     own = SelectReactor()
     own.seconds = time.monotonic
     yield own
@@ -59,13 +59,13 @@ def spin(reactor):
 
 @pytest.fixture
 def hellos():
-    """Hellos by the names of the nodes that say another one than usual."""
+    """Hello overrides by node name."""
     return {}
 
 
 @pytest.fixture
 def start(reactor, spin, authority, make_recorder, make_hello, hellos):
-    """Start node `name`'s links; `ports` says where the others are."""
+    """Return a function that starts a node's transport; `ports` maps peers to ports."""
     started = []
 
     def make(name, ports=None, *, proved_by=None):
@@ -107,7 +107,7 @@ def x509_node(pem):
 
 @implementer(IHandshakeListener)
 class Stranger(Protocol):
-    """Connects, says `first` at its first chance, and notes what it hears."""
+    """Client that sends `first` as early as possible and records what it receives."""
 
     def __init__(self, first):
         self.first, self.got, self.lost, self.secured = first, b"", None, False
@@ -129,7 +129,7 @@ class Stranger(Protocol):
 
 @pytest.fixture
 def visit(reactor, spin):
-    """Let a stranger connect to `links`, and wait until he is gone."""
+    """Return a function that connects a client to `links` and waits for the disconnection."""
 
     def go(links, first, options=None):
         stranger = Stranger(first)
@@ -148,7 +148,6 @@ def options_of(certificate, key, **more):
 
 
 def test_i6_two_nodes_prove_themselves_and_talk(start, spin, logged):
-    """I6: peers of one authority connect over TLS 1.3; small and large messages arrive."""
     b, b_heard = start("b")
     a, a_heard = start("a", {"b": b.address.port})
     spin(lambda: a.connected and b.connected)
@@ -164,7 +163,6 @@ def test_i6_two_nodes_prove_themselves_and_talk(start, spin, logged):
 
 
 def test_a_node_that_stops_is_noticed_and_met_again(start, spin, reactor):
-    """The other side hears of a stop at once."""
     b, _ = start("b")
     a, a_heard = start("a", {"b": b.address.port})
     spin(lambda: a.connected and b.connected)
@@ -176,7 +174,6 @@ def test_a_node_that_stops_is_noticed_and_met_again(start, spin, reactor):
 def test_i6_a_certificate_proves_a_node_and_the_hello_a_member(
     start, spin, logged, hellos, make_hello
 ):
-    """I6: a node that is no member yet is refused; from the change on it is let in; and back."""
     hellos["b"] = make_hello("b", roster="b", roster_index=5)
     b, b_heard = start("b")
     b.follow({}, ())
@@ -197,7 +194,6 @@ def test_i6_a_certificate_proves_a_node_and_the_hello_a_member(
 def test_a_newcomer_proves_itself_to_a_member_that_missed_its_enrolment(
     start, spin, hellos, make_hello, newcomer, member
 ):
-    """Whichever name sorts lower: the newcomer dials, and its hello speaks for it."""
     hellos[member] = make_hello(member, roster=member, roster_index=5)
     hellos[newcomer] = make_hello(newcomer, roster="ab", roster_index=6)
     old, old_heard = start(member)
@@ -211,7 +207,6 @@ def test_a_newcomer_proves_itself_to_a_member_that_missed_its_enrolment(
 
 
 def test_a_peer_that_moved_is_met_at_its_new_address(start, spin):
-    """A member's address changes in the log: the old connection ends, the new one proves itself."""
     b, _ = start("b")
     a, a_heard = start("a", {"b": b.address.port})
     spin(lambda: a.connected and b.connected)
@@ -228,7 +223,6 @@ def good_hello(make_hello):
 
 
 def test_i6_a_peer_without_a_certificate_is_refused(start, spin, visit, make_hello, logged):
-    """I6: whoever shows none hears nothing of the node, and his hello is not read."""
     b, heard = start("b")
     stranger = visit(b, good_hello(make_hello), make_options())
     assert not stranger.got
@@ -237,7 +231,6 @@ def test_i6_a_peer_without_a_certificate_is_refused(start, spin, visit, make_hel
 
 
 def test_i6_a_peer_of_another_authority_is_refused(start, spin, visit, make_hello, logged):
-    """I6: a certificate with the right name, signed by somebody else, proves nothing."""
     b, heard = start("b")
     forged = make_node(*make_authority("leads"), "leads", "a")
     stranger = visit(b, good_hello(make_hello), options_of(*forged))
@@ -249,7 +242,6 @@ def test_i6_a_peer_of_another_authority_is_refused(start, spin, visit, make_hell
 def test_i6_a_peer_with_this_nodes_own_name_is_refused(
     start, spin, visit, authority, make_hello, logged
 ):
-    """I6: a node's own name is no one else's: the other one hears nothing of it."""
     b, heard = start("b")
     proved = make_node(*authority, "leads", "b")
     stranger = visit(b, good_hello(make_hello), options_of(*proved))
@@ -262,7 +254,6 @@ def test_i6_a_peer_with_this_nodes_own_name_is_refused(
 def test_i6_a_peer_with_another_nodes_name_is_refused(
     start, spin, visit, authority, make_hello, logged
 ):
-    """I6: the accepting side takes the name from the certificate; x cannot greet as a."""
     b, heard = start("b")
     proved = make_node(*authority, "leads", "x")
     visit(b, good_hello(make_hello), options_of(*proved))
@@ -274,7 +265,6 @@ def test_i6_a_peer_with_another_nodes_name_is_refused(
 def test_i6_a_node_that_is_no_member_is_refused_with_words(
     start, spin, visit, authority, make_hello, logged
 ):
-    """I6: a certificate of this cluster makes no member: the hello decides, both logs say why."""
     b, heard = start("b")
     proved = make_node(*authority, "leads", "x")
     hello = encode_frame(encode_hello(make_hello("x", roster="abx")))
@@ -287,7 +277,7 @@ def test_i6_a_node_that_is_no_member_is_refused_with_words(
 def test_i6_a_certificate_of_another_cluster_is_refused(
     start, spin, visit, authority, make_hello, logged
 ):
-    """I6: one authority may serve two clusters; their nodes do not mix."""
+    """I6: one CA may serve two clusters."""
     b, heard = start("b")
     proved = make_node(*authority, "other", "a")
     stranger = visit(b, good_hello(make_hello), options_of(*proved))
@@ -297,7 +287,6 @@ def test_i6_a_certificate_of_another_cluster_is_refused(
 
 
 def test_i6_a_wildcard_proves_nobody(start, spin, visit, authority, make_hello, logged):
-    """I6: a certificate for every node is a certificate for none."""
     b, heard = start("b")
     pattern = certificate_for(authority, "*.leads.crowd")
     stranger = visit(b, good_hello(make_hello), options_of(*pattern))
@@ -307,7 +296,7 @@ def test_i6_a_wildcard_proves_nobody(start, spin, visit, authority, make_hello, 
 
 
 def test_tls_below_1_3_is_refused(start, visit, authority, make_hello):
-    """Peers are all crowd: there is no old version to be kind to."""
+    """All peers run crowd, so no older version needs support."""
     b, heard = start("b")
     proved = make_node(*authority, "leads", "a")
     old = options_of(*proved, lowerMaximumSecurityTo=TLSVersion.TLSv1_2)
@@ -317,7 +306,6 @@ def test_tls_below_1_3_is_refused(start, visit, authority, make_hello):
 
 
 def test_i6_the_connecting_side_checks_the_name_too(start, spin, authority, logged):
-    """I6: a node that answers at b's address with c's certificate gets no hello."""
     b, b_heard = start("b", proved_by=make_node(*authority, "leads", "c"))
     a, a_heard = start("a", {"b": b.address.port})
     words = "found a certificate for c.leads.crowd; expected one for b.leads.crowd"
@@ -329,7 +317,6 @@ def test_i6_the_connecting_side_checks_the_name_too(start, spin, authority, logg
 
 @pytest.mark.parametrize("garbage", [b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 16, bytes(100_000)])
 def test_i6_garbage_on_the_peer_port_is_refused(start, spin, visit, garbage):
-    """I6: bytes that are not TLS end the connection; peers still connect."""
     b, heard = start("b")
     visit(b, garbage)
     assert not heard.heard
@@ -338,7 +325,6 @@ def test_i6_garbage_on_the_peer_port_is_refused(start, spin, visit, garbage):
 
 
 def test_i7_a_proved_peer_that_claims_4_gib_is_disconnected(start, spin, visit, authority, logged):
-    """I7: even a peer's claim is refused before a buffer is made for it."""
     b, heard = start("b")
     proved = make_node(*authority, "leads", "a")
     visit(b, b"\xff\xff\xff\xff", options_of(*proved))
@@ -347,7 +333,7 @@ def test_i7_a_proved_peer_that_claims_4_gib_is_disconnected(start, spin, visit, 
 
 
 def test_a_certificate_that_openssl_refuses_is_a_problem_at_the_start(reactor, authority):
-    """Not one of each connection, of which a node would never have a sound one."""
+    """Otherwise the node would start and then fail every connection."""
     weak = rsa.generate_private_key(65537, 1024)
     certificate, key = certificate_for(authority, "a.leads.crowd", key=weak)
     with pytest.raises(ConfigurationError, match=r"certificate: .*OpenSSL refuses.*key too small"):
@@ -362,7 +348,7 @@ def test_a_certificate_that_openssl_refuses_is_a_problem_at_the_start(reactor, a
 
 
 class Shown:
-    """A transport whose other end shows this certificate, or none."""
+    """Transport whose peer presents the given certificate, if any."""
 
     def __init__(self, pem):
         self.pem = pem
@@ -397,7 +383,7 @@ def identify_member(reactor, authority):
     ],
 )
 def test_i6_a_certificate_proves_its_one_node(identify_member, authority, names):
-    """I6: names of hosts and of other clusters beside it, and patterns, mean nothing."""
+    """I6: additional host names, names in other clusters and wildcards are ignored."""
     assert identify_member(certificate_for(authority, *names)[0]) == "x"
 
 
@@ -423,13 +409,12 @@ def test_i6_a_certificate_proves_its_one_node(identify_member, authority, names)
     ],
 )
 def test_i6_a_certificate_proves_one_node_or_none(identify_member, authority, names):
-    """I6: of two names none counts; nor does what no node may be called."""
     with pytest.raises(PeerRejectedError, match=r"expected one for one node of cluster leads"):
         identify_member(certificate_for(authority, *names)[0])
 
 
 def test_i6_no_certificate_proves_nobody(identify_member):
-    """I6: TLS demands one, and the check does not rely on it."""
+    """I6: TLS already requires one, but the check does not rely on that."""
     with pytest.raises(PeerRejectedError, match="found no certificate; expected one for one node"):
         identify_member(None)
 
@@ -440,10 +425,9 @@ def der(tag, content):
 
 
 def certificate_for(authority, *names, key=None):
-    """Return a certificate for any DNS names, or for none, as crowd never makes one.
+    """Return a certificate and key for an arbitrary, possibly empty list of DNS names.
 
-    The names are written here: what makes no sense is for crowd to refuse, not for the library
-    that would write them.
+    The extension is encoded by hand, so that crowd rejects invalid names rather than the library.
     """
     issuer = x509.load_pem_x509_certificate(authority[0])
     pem, _ = make_node(*authority, "leads", "a")
@@ -472,7 +456,7 @@ def certificate_for(authority, *names, key=None):
 
 
 class Socket:
-    """As Twisted's: `room` bytes are taken, some at a time; what is written besides waits."""
+    """Fake Twisted transport that accepts `room` bytes in small writes and buffers the rest."""
 
     connected, disconnecting = True, False
 
@@ -497,7 +481,6 @@ class Socket:
     [(100, b"", 35), (25, b"", 25), (0, b"", 0), (None, b"", 0), (100, b"before", 0)],
 )
 def test_all_that_a_socket_takes_is_sent_at_once(room, waiting, taken):
-    """What it does not take waits in the transport, behind what waits there already."""
     data = bytes(range(35))
     socket = Socket(room, waiting)
     EagerSocket(socket).write(data)
@@ -506,7 +489,7 @@ def test_all_that_a_socket_takes_is_sent_at_once(room, waiting, taken):
 
 
 def test_a_certificate_that_does_not_hold_now_is_not_taken(authority, reactor):
-    """One that is about to begin, or has ended, would shut this node out at its next connection."""
+    """It would lock this node out at its next connection."""
     now = datetime.now(UTC)
     certificate, key = make_node(*authority, "leads", "a")
     files = {"certificate": certificate, "private_key": key, "authority": authority[0]}

@@ -1,4 +1,4 @@
-"""What a leader keeps of answers that producers wait for, and whom it tells."""
+"""The leader's cache of responses for waiting producers, and the notification of waiters."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def test_i7_who_waits_is_bounded_and_those_whose_time_is_over_make_room():
 
 
 def test_what_is_passed_back_of_an_answer():
-    """End-to-end fields in their order and case; not framing, nor what only crowd says."""
+    """End-to-end headers keep their order and case; framing and crowd's own are dropped."""
     headers = [
         (b"X-B", b"1"), (b"content-length", b"4"), (b"x-a", b"2"), (b"Date", b"now"),
         (b"Connection", b"close, X-Hop"), (b"X-Hop", b"3"), (b"Keep-Alive", b"4"),
@@ -153,7 +153,7 @@ def test_what_is_passed_back_of_an_answer():
 
 @pytest.mark.parametrize("coding", [b"gzip, chunked", b"gzip", b"chunked, chunked"])
 def test_response_in_another_coding_than_chunked_becomes_502(coding):
-    """Without its field nobody could read the body."""
+    """Transfer-Encoding is not forwarded, so the client could not decode the body."""
     headers = [(b"transfer-encoding", coding), (b"A", b"b")]
     assert ending_of("delivered", 200, headers, b"\x1f\x8b").status == 502
     twice = [(b"Transfer-Encoding", b"gzip"), (b"Transfer-Encoding", b"chunked")]
@@ -172,11 +172,11 @@ def test_response_with_too_many_headers_becomes_502(headers, body):
     assert (ending.state, ending.status) == ("dead", 502)
 
 
-# --- On the leader ----------------------------------------------------------------------------------
+# --- Through the dispatcher ---
 
 
 def delivered(answer, *, mark=1, more=b"", **definition):
-    """Accept one message that is awaited; return what is told, the node and its cluster."""
+    """Accept one awaited message; return the results reported to its waiter, and the node."""
     cluster = Cluster(consumer("c", **definition), consumer("other"))
     node = Node(cluster, answer=answer)
     node.dispatcher.lead()
@@ -232,7 +232,7 @@ def test_a_batch_tells_that_it_was_delivered_and_nothing_more():
 
 
 def test_of_a_batch_that_is_refused_only_what_died_is_told():
-    """A batch that is refused as a whole is halved until the guilty one is alone."""
+    """The rejected batch is bisected until the message is alone."""
     batch = BatchBounds("ndjson", 10, 1 << 20, 0)
     told, _ = delivered(
         lambda *_: Answered(422), more=b"another", batch=batch, answers=Answers(dead=("422",))
@@ -252,7 +252,7 @@ def test_who_leads_no_more_tells_so():
 
 
 def test_i3_a_death_is_told_once_the_ledger_shows_it():
-    """A leader that ended before would have told what the next one, which knows nothing of it, undoes."""
+    """After a failover, the next leader could contradict an uncommitted result."""
     refused = Answered(422, whole=(((b"A", b"b"),), b"no"))
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: refused)
@@ -280,7 +280,7 @@ def test_a_death_that_is_waited_for_goes_into_the_log_soon():
 
 
 def test_a_death_without_a_letter_is_told_to_nobody():
-    """The new leader of a consumer that has no room for letters attempts it again."""
+    """With no capacity for the letter, the next leader attempts the message again."""
     cluster = Cluster(consumer("c"))
     cluster.ledger._letters._records = Records(count_max=0)
     node = Node(cluster, answer=lambda *_: Answered(422))
@@ -294,7 +294,7 @@ def test_a_death_without_a_letter_is_told_to_nobody():
 
 
 def test_of_a_message_without_a_mark_it_is_told_that_it_was_delivered():
-    """Its producer did not wait; one that comes with its key does."""
+    """The original producer did not wait, but a retry with its idempotency key does."""
     told, node = delivered(lambda *_: CREATED, mark=2)
     assert told == [Ending("delivered")]
     assert node.dispatcher.awaited.asked == 0
@@ -315,7 +315,7 @@ def test_what_an_operator_skips_is_told():
 
 
 def test_what_the_leader_before_settled_is_told():
-    """It was asked for before this leader had applied that."""
+    """The waiter registered before this leader applied the settlement."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     node.dispatcher.lead()

@@ -1,4 +1,4 @@
-"""Consumers that take many messages in one request: what goes together, when, and who dies."""
+"""Batch delivery through the dispatcher: grouping, timing and isolation of poison messages."""
 
 from __future__ import annotations
 
@@ -32,7 +32,6 @@ def dead(cluster):
 
 
 def test_a_full_batch_goes_at_once_and_another_after_the_linger():
-    """`count = 3`: three go together; two wait 100 ms for a third one."""
     cluster, node = led(consumer("c", batch=BY_THREE), answer=lambda *_: OK)
     cluster.accept(b"1", b"2", b"3", b"4", b"5")
     node.pass_s(0.05)
@@ -44,7 +43,6 @@ def test_a_full_batch_goes_at_once_and_another_after_the_linger():
 
 
 def test_one_poisoned_message_dies_alone():
-    """A 400 to 500 messages kills none of them before it was alone; 499 are delivered."""
 
     def answer(name, messages, namings):
         return Answered(400) if any(m.body == b"7" for m in messages) else OK
@@ -59,7 +57,6 @@ def test_one_poisoned_message_dies_alone():
 
 
 def test_without_linger_what_is_there_goes_together():
-    """`linger = 0` waits for nothing, and a backlog still goes in full batches."""
     batch = BatchBounds("ndjson", 400, linger_us=0)
     cluster, node = led(consumer("c", batch=batch), answer=lambda *_: OK)
     cluster.accept(*[b"%d" % n for n in range(1, 1_001)])
@@ -71,7 +68,6 @@ def test_without_linger_what_is_there_goes_together():
 
 
 def test_messages_with_retries_join_again():
-    """What was refused for now comes back together with what is new meanwhile."""
     said = iter([Answered(503)])
     cluster, node = led(
         consumer("c", batch=BY_THREE, retry=RETRY), answer=lambda *_: next(said, OK)
@@ -86,7 +82,6 @@ def test_messages_with_retries_join_again():
 
 
 def test_each_message_has_its_own_answer_where_there_is_one():
-    """Of a bulk request one item is delivered, one dies, and one is tried again."""
     said = iter([[OK, Answered(400), Answered(429)]])
     cluster, node = led(
         consumer("c", batch=BatchBounds("bulk", 3)), answer=lambda *_: next(said, OK)
@@ -103,7 +98,6 @@ def test_each_message_has_its_own_answer_where_there_is_one():
 
 
 def test_concurrency_counts_requests_and_counts_count_messages():
-    """`concurrency = 2` with batches of 3 is six messages under way, and no seventh."""
     cluster, node = led(consumer("c", batch=BY_THREE, concurrency=2))
     cluster.accept(*[b"%d" % n for n in range(1, 10)])
     node.pass_s(0.5)
@@ -117,7 +111,6 @@ def test_concurrency_counts_requests_and_counts_count_messages():
 
 
 def test_the_rate_counts_messages():
-    """`rate = "10/s"` with batches of 5 is two requests a second."""
     cluster, node = led(
         consumer("c", batch=BatchBounds("ndjson", 5, linger_us=1_000), rate="10/s"),
         answer=lambda *_: OK,
@@ -130,7 +123,6 @@ def test_the_rate_counts_messages():
 
 
 def test_a_batch_ends_at_its_bytes():
-    """A message larger than a batch goes alone, and one that does not fit begins the next."""
     cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10, 100)), answer=lambda *_: OK)
     cluster.accept(b"a" * 60, b"b" * 60, b"c" * 20, b"d" * 500, b"e" * 10)
     node.pass_s(0.5)
@@ -138,7 +130,7 @@ def test_a_batch_ends_at_its_bytes():
 
 
 def test_heads_count_when_they_are_large():
-    """Messages of little body and much else do not gather without bound."""
+    """Otherwise messages with small bodies and large headers would bypass the byte limit."""
     heads = ((b"Cookie", b"x" * 4_000),)
     cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10, 3_000)), answer=lambda *_: OK)
     cluster.accept(*[stored(b"%d" % n, headers=heads) for n in range(6)])
@@ -147,7 +139,6 @@ def test_heads_count_when_they_are_large():
 
 
 def test_a_down_consumer_is_probed_with_one_message_alone():
-    """While it is held nothing is risked but one message, in the form of a batch."""
     cluster, node = led(consumer("c", batch=BY_THREE, breaker=Breaker(1)), answer=lambda *_: DOWN)
     cluster.accept(*[b"%d" % n for n in range(1, 8)])
     node.pass_s(10)
@@ -162,7 +153,6 @@ def test_a_down_consumer_is_probed_with_one_message_alone():
 
 
 def test_one_message_that_breaks_its_consumer_is_found_too():
-    """A 500 for one of many has the others delivered, and that one dies of its attempts alone."""
 
     def answer(name, messages, namings):
         return Answered(500) if any(m.body == b"7" for m in messages) else OK
@@ -176,7 +166,6 @@ def test_one_message_that_breaks_its_consumer_is_found_too():
 
 
 def test_too_much_to_do_does_not_make_more_requests():
-    """429 for a batch is about all of it: it comes back as one."""
     said = iter([Answered(429, 1.0)] * 3)
     cluster, node = led(
         consumer("c", batch=BY_THREE, breaker=Breaker(100)), answer=lambda *_: next(said, OK)
@@ -187,7 +176,7 @@ def test_too_much_to_do_does_not_make_more_requests():
 
 
 def test_all_messages_refused_one_by_one():
-    """Where 400 is named as the end of a message all die, with two requests for each at most."""
+    """With 400 in `answers.dead`, bisection costs at most two requests per message."""
     cluster, node = led(consumer("c", batch=MANY), answer=lambda *_: Answered(400))
     cluster.accept(*[b"%d" % n for n in range(1, 101)])
     node.pass_s(5)
@@ -196,7 +185,7 @@ def test_all_messages_refused_one_by_one():
 
 
 def test_a_batch_refused_as_a_whole_by_a_consumer_that_refuses_everything():
-    """It is split until the consumer is held, and not into hundreds of requests; nothing dies."""
+    """Splitting stops when the breaker opens, and no dead letters result."""
     answers = [Answered(400)]
     held = consumer("c", batch=MANY, answers=Answers())
     cluster, node = led(held, answer=lambda *_: answers[0])
@@ -219,7 +208,6 @@ def test_a_fence_that_closes_is_no_attempt():
 
 
 def test_what_an_operator_skips_leaves_the_batch_that_gathers():
-    """A message that is settled while it waits for others is not sent."""
     cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10)), answer=lambda *_: OK)
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.01)
@@ -231,7 +219,7 @@ def test_what_an_operator_skips_leaves_the_batch_that_gathers():
 
 
 def test_what_is_settled_before_it_is_gathered_is_not_read():
-    """As by the lane before, whose last outcomes were under way: its entries may be gone by then."""
+    """A previous pipeline's late results can settle it, and its entry may then be compacted."""
     cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 2), concurrency=1))
     for body in (b"1", b"2", b"3", b"4", b"5", b"6", b"7"):
         cluster.accept(body)
@@ -248,7 +236,6 @@ def test_what_is_settled_before_it_is_gathered_is_not_read():
 
 
 def test_a_batch_changes_its_shape_while_messages_gather():
-    """A new `count` holds for what is gathered already; without `batch` each goes alone."""
     cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10, linger_us=10**7)))
     cluster.accept(b"1", b"2", b"3", b"4")
     node.pass_s(0.1)
@@ -263,7 +250,6 @@ def test_a_batch_changes_its_shape_while_messages_gather():
 
 
 def test_a_message_that_does_not_decode_dies_on_its_own():
-    """Damage to one is no reason to keep the others."""
     cluster, node = led(consumer("c", batch=BY_THREE), answer=lambda *_: OK)
     cluster.accept(b"1", b"\x88\x00", b"3", b"4")
     node.pass_s(0.5)
@@ -280,7 +266,6 @@ def test_a_message_that_does_not_decode_dies_on_its_own():
     concurrency=st.integers(1, 4),
 )
 def test_exactly_the_poisoned_die(count, poison, together, status, concurrency):
-    """Whichever messages make a request fail: those die, and no other, each alone at the end."""
 
     def answer(name, messages, namings):
         return Answered(status) if any(int(m.body) in poison for m in messages) else OK

@@ -1,4 +1,4 @@
-"""One client's failures do not change what another gets, and an outage still shields the API."""
+"""Breaker bypass: one client's failures do not affect others, and outages still shield the API."""
 
 from __future__ import annotations
 

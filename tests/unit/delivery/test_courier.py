@@ -1,4 +1,4 @@
-"""Attempts over real sockets, through treq: what arrives is compared byte for byte (I9)."""
+"""The HTTP sender over real sockets and treq; requests are compared byte for byte (I9)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
 
 class Consumer(Protocol):
-    """Keeps what it reads and answers with what the test laid down."""
+    """Records the bytes it receives and sends the test's canned response."""
 
     def dataReceived(self, data):  # noqa: N802
         self.factory.read += data
@@ -78,7 +78,6 @@ def attempt(reactor, message, url, *, number=1, courier=None, **fields):
     ],
 )
 def test_i9_the_bytes_on_the_wire(reactor, consumer, method, target, headers, body):
-    """Method, target, headers in their order and case, and body arrive as they came."""
     stored = Message(
         method, target, (*headers, (b"Host", b"outside")), body, 1, b"192.0.2.1", b"https"
     )
@@ -148,13 +147,12 @@ FORM = msgspec.structs.replace(
     ],
 )
 def test_answers(reactor, consumer, answer, expected):
-    """A redirect is not followed, a body not decoded, and Retry-After is heard."""
     consumer.answer = answer
     assert attempt(reactor, MESSAGE, f"http://127.0.0.1:{consumer.port}") == expected
 
 
 def test_a_redirect_does_not_repeat_a_consumers_own_path(reactor, consumer):
-    """It stands in the log and in /readyz, and people put tokens into paths."""
+    """The target appears in the log and in /readyz, and paths may contain tokens."""
     consumer.answer = (
         b"HTTP/1.1 308 Go\r\nLocation: https://h:1/hush/leads\r\nContent-Length: 0\r\n\r\n"
     )
@@ -170,7 +168,6 @@ def test_a_redirect_does_not_repeat_a_consumers_own_path(reactor, consumer):
 
 
 def test_no_cookie_is_kept(reactor, consumer):
-    """What one answer sets is in no later request."""
     consumer.answer = b"HTTP/1.1 200 OK\r\nSet-Cookie: s=1; Path=/\r\nContent-Length: 0\r\n\r\n"
     url = f"http://127.0.0.1:{consumer.port}"
     courier = make_courier(reactor, definition(url), lambda: True, lambda _: None)
@@ -182,7 +179,6 @@ def test_no_cookie_is_kept(reactor, consumer):
 
 
 def test_i4_the_same_name_each_time(reactor, consumer):
-    """Every attempt carries the same id; only its number differs."""
     url = f"http://127.0.0.1:{consumer.port}"
     for number in (1, 2):
         attempt(reactor, MESSAGE, url, number=number)
@@ -191,7 +187,6 @@ def test_i4_the_same_name_each_time(reactor, consumer):
 
 
 def test_nobody_listens(reactor, consumer):
-    """A consumer that is down is a failure to connect."""
     port = consumer.port
     reactor.disconnectAll()
     reactor.iterate(0)
@@ -201,7 +196,6 @@ def test_nobody_listens(reactor, consumer):
 
 
 def test_a_consumer_that_never_answers(reactor, consumer):
-    """The whole attempt ends with its timeout."""
     consumer.answer = b""
     url = f"http://127.0.0.1:{consumer.port}"
     answer = attempt(reactor, MESSAGE, url, timeout_us=100_000)
@@ -210,7 +204,6 @@ def test_a_consumer_that_never_answers(reactor, consumer):
 
 
 def test_a_certificate_of_nobody(reactor, consumer):
-    """An https consumer that no authority vouches for gets no message."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "127.0.0.1")])
     now = datetime.now(UTC)
@@ -233,7 +226,7 @@ def test_a_certificate_of_nobody(reactor, consumer):
 
 
 def awaited(reactor, consumer, answer, **fields):
-    """Return what is kept of an answer that a producer waits for."""
+    """Run an attempt that a producer waits for; return its result."""
     consumer.answer = answer
     courier = make_courier(
         reactor,
@@ -255,7 +248,7 @@ def awaited(reactor, consumer, answer, **fields):
 
 @pytest.mark.parametrize("logs_in", [True, False])
 def test_a_401_is_the_producers_unless_crowd_logs_in(reactor, consumer, tmp_path, logs_in):
-    """No browser is to ask for a password because crowd's own is wrong."""
+    """A browser must not prompt for a password because crowd's own credentials are wrong."""
     secret = tmp_path / "secret"
     secret.write_text("x")
     options = (("auth.bearer", f'"file:{secret}"'),) if logs_in else ()
@@ -265,7 +258,7 @@ def test_a_401_is_the_producers_unless_crowd_logs_in(reactor, consumer, tmp_path
 
 
 def test_an_answer_that_is_waited_for_is_kept_whole(reactor, consumer):
-    """Its fields in their order and case, without those of 1xx answers and trailers."""
+    """Headers keep their order and case; 1xx headers and trailers are dropped."""
     answer = awaited(
         reactor,
         consumer,
@@ -290,7 +283,7 @@ def test_an_event_has_no_answer_for_the_producer(reactor, consumer):
 
 
 def redirects(reactor, consumer, *locations, status=303, **fields):
-    """Return the answers of one courier to redirects, and the lines that the log has of them."""
+    """Respond to one sender with each redirect; return its results and log lines."""
     fields = {"name": "shop", **fields}
     url = f"http://127.0.0.1:{consumer.port}"
     made = msgspec.structs.replace(definition(url), **fields)
@@ -316,7 +309,7 @@ def redirects(reactor, consumer, *locations, status=303, **fields):
 
 
 def test_the_log_says_once_how_redirects_are_read(reactor, consumer):
-    """One line for those that mean done, one for the others; a Location can write no line."""
+    """One line for delivered redirects and one for the rest; Location cannot inject text."""
     there = b"//elsewhere.example/a b{consumer}?token=1"
     answers, lines = redirects(reactor, consumer, b"/thanks", there, b"/again", b"/login")
     assert [answer.is_done for answer in answers] == [True, False, True, False]
@@ -330,7 +323,6 @@ def test_the_log_says_once_how_redirects_are_read(reactor, consumer):
 
 
 def test_a_consumers_own_rules_go_before(reactor, consumer):
-    """What somebody has set about a status is what the log says, too."""
     _, lines = redirects(reactor, consumer, b"/thanks", answers=Answers(retry=("303",)))
     (line,) = lines
     assert line.startswith("warn: ")
@@ -339,7 +331,6 @@ def test_a_consumers_own_rules_go_before(reactor, consumer):
 
 @pytest.mark.parametrize("form", ["ndjson", "json", "bulk"])
 def test_a_batch_that_is_answered_with_a_redirect(reactor, consumer, form):
-    """It is no form, so none of its messages was taken."""
     consumer.answer = b"HTTP/1.1 303 x\r\nLocation: /thanks\r\nContent-Length: 0\r\n\r\n"
     consumer.ends = b"\n" if form != "json" else b"]"
     url = f"http://127.0.0.1:{consumer.port}"
@@ -358,6 +349,5 @@ def test_a_batch_that_is_answered_with_a_redirect(reactor, consumer, form):
 
 
 def test_a_cut_answer_that_is_waited_for(reactor, consumer):
-    """The producer hears that it was delivered, and no half of a page."""
     head = b"HTTP/1.1 201 Made\r\nContent-Length: 10\r\n\r\nhalf"
     assert awaited(reactor, consumer, head, timeout_us=300_000) == Answered(201, dropped=INCOMPLETE)

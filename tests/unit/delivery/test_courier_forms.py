@@ -1,4 +1,4 @@
-"""A consumer's form over real sockets: what arrives, read by others' libraries."""
+"""Delivery formats over real sockets, verified with third-party libraries."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ OLDER = "whsec_BBBBBBBBBBBBBBBBBBBBBBBBBBBBBBBB"
 
 @pytest.fixture
 def reactor():
-    """Return a reactor of this test's own, with the monotonic clock; nothing of it is global."""
+    """Return a private, non-global reactor that uses the monotonic clock."""
     made = SelectReactor()
     made.seconds = time.monotonic
     yield made
@@ -44,7 +44,7 @@ def reactor():
 
 
 class Consumer(Protocol):
-    """Reads requests, keeps them as (line, headers, body), and answers what the test says."""
+    """Records requests as (line, headers, body) and responds with `answers(body)`."""
 
     def connectionMade(self):  # noqa: N802
         self.parser = httptools.HttpRequestParser(self)
@@ -94,7 +94,7 @@ def definition(url, **fields):
 
 
 def test_a_bulk_endpoint_with_a_login_is_reached(reactor, consumer, tmp_path):
-    """Batches and single messages, in every form; until the password can be read nothing is sent."""
+    """Covers single messages and batches. Nothing is sent until the password is readable."""
     consumer.answers = lambda body: (
         200, json.dumps({"errors": False, "items": []}).encode() if b"_index" in body else b"ok",
     )  # fmt: skip
@@ -170,7 +170,6 @@ def attempt_batch(reactor, consumer, many, **fields):
 
 @pytest.mark.parametrize("kind", ["cloudevents-binary", "cloudevents-structured"])
 def test_an_event_arrives(reactor, consumer, kind):
-    """A consumer that speaks CloudEvents needs to know nothing of crowd."""
     assert attempt(reactor, consumer, form=kind) == Answered(200)
     ((line, headers, body),) = consumer.read
     event = from_http_event(HTTPMessage(headers, body))
@@ -181,7 +180,6 @@ def test_an_event_arrives(reactor, consumer, kind):
 
 
 def test_a_signed_request_is_verified(reactor, consumer, tmp_path, monkeypatch):
-    """By the package, now, with the present secret or the one before it; compressed or not."""
     (tmp_path / "secret").write_text(SECRET + "\n")
     monkeypatch.setenv("CROWD_TEST_OLDER", OLDER)
     references = (f"file:{tmp_path}/secret", "env:CROWD_TEST_OLDER")
@@ -193,7 +191,6 @@ def test_a_signed_request_is_verified(reactor, consumer, tmp_path, monkeypatch):
 
 
 def test_a_secret_that_is_not_there(reactor, consumer, tmp_path):
-    """Nothing is sent unsigned; once the secret is there, it goes."""
     references = (f"file:{tmp_path}/secret",)
     answer = attempt(reactor, consumer, secrets=references)
     assert answer == Failed(
@@ -210,7 +207,6 @@ def test_a_secret_that_is_not_there(reactor, consumer, tmp_path):
 
 
 def test_a_secret_is_in_no_log(reactor, consumer, tmp_path):
-    """Not when it is used, and not when it cannot be."""
     lines = []
     globalLogPublisher.addObserver(lines.append)
     try:
@@ -230,7 +226,6 @@ def test_a_secret_is_in_no_log(reactor, consumer, tmp_path):
 
 
 def test_gzip_arrives(reactor, consumer):
-    """As any HTTP server can read it."""
     stored, naming = items(1, b'{"text": "' + b"ab" * 500 + b'"}')[0]
     assert attempt(reactor, consumer, (stored, naming), gzip=True) == Answered(200)
     ((_, headers, body),) = consumer.read
@@ -240,7 +235,6 @@ def test_gzip_arrives(reactor, consumer):
 
 @pytest.mark.parametrize("kind", ["ndjson", "json", "cloudevents"])
 def test_a_batch_arrives(reactor, consumer, kind):
-    """500 messages in one request, which one signature covers, and one answer for all."""
     answers = attempt_batch(reactor, consumer, items(500), batch=BatchBounds(kind))
     assert answers == [Answered(200)] * 500
     ((line, headers, body),) = consumer.read
@@ -256,7 +250,7 @@ def test_a_batch_arrives(reactor, consumer, kind):
 
 
 class Index:
-    """An index that refuses documents without a name, and answers as Elasticsearch does."""
+    """A fake Elasticsearch index that rejects documents without a name."""
 
     def __init__(self):
         self.documents = {}
@@ -276,7 +270,6 @@ class Index:
 
 
 def test_a_bulk_request_and_its_items(reactor, consumer):
-    """500 documents; those that the index refuses are told apart, in an answer of 500 KiB."""
     index = consumer.answers = Index()
     many = [
         (msgspec.structs.replace(stored, body=b'{"name": %d}' % number if number % 3 else b"{}"), naming)
@@ -287,14 +280,13 @@ def test_a_bulk_request_and_its_items(reactor, consumer):
     assert b"document_parsing_exception" in answers[0].piece
     assert len(index.documents) == 333
     answers = attempt_batch(reactor, consumer, many, batch=BatchBounds("bulk"))
-    assert len(index.documents) == 333  # the same documents again
+    assert len(index.documents) == 333  # resending adds no documents
     consumer.answers = lambda _: (200, b'{"errors":true,"items":[' + b" " * 9_000_000 + b"]}")
     answers = attempt_batch(reactor, consumer, many, batch=BatchBounds("bulk"))
     assert {answer.kind for answer in answers} == {FailureKind.MALFORMED}
 
 
 def test_a_batch_that_nobody_takes(reactor, consumer):
-    """Every message has the failure of the request."""
     url = consumer.url
     reactor.disconnectAll()
     reactor.iterate(0)
@@ -306,7 +298,6 @@ def test_a_batch_that_nobody_takes(reactor, consumer):
 
 
 def test_the_dispatcher_brings_batches_to_an_index(reactor, consumer):
-    """Documents that the index refuses become letters with its words; all others are in it."""
     index = consumer.answers = Index()
     batch = BatchBounds("bulk", 50, linger_us=10_000)
     cluster = Cluster(definition(consumer.url, batch=batch, concurrency=2))

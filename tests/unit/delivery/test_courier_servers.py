@@ -1,4 +1,4 @@
-"""Attempts at servers that others wrote, which answer in ways of their own."""
+"""The HTTP sender against third-party servers: `http.server`, Flask and nginx."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MESSAGE = Message(b"POST", b"/orders", HEADERS, b"sku=17", 1, b"192.0.2.1", b"ht
 
 
 def attempt(reactor, url, target=b"/orders", *, awaited=False, **fields):
-    """Return what one attempt comes to."""
+    """Run one attempt and return its result."""
     retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
     made = ConsumerDefinition(
         "c", url, None, (), 4, None, 8_000_000, "none", "now", retry, 10**9, "refuse"
@@ -44,7 +44,7 @@ def attempt(reactor, url, target=b"/orders", *, awaited=False, **fields):
 
 
 def until(reactor, condition):
-    """Run the reactor until something has happened."""
+    """Run the reactor until `condition` is true."""
     end_s = time.monotonic() + 20
     while not condition():
         assert time.monotonic() < end_s, "it did not happen"
@@ -53,7 +53,7 @@ def until(reactor, condition):
 
 @pytest.fixture
 def serving():
-    """Return a function that starts a server in a thread; it ends with the test."""
+    """Return a function that runs a server in a thread until the test ends."""
     servers = []
 
     def serve(server):
@@ -68,7 +68,7 @@ def serving():
 
 
 class Plain(BaseHTTPRequestHandler):
-    """Answers as the manual of `http.server` shows it: HTTP/1.0, and no Content-Length."""
+    """Responds like the `http.server` examples: HTTP/1.0 without Content-Length."""
 
     def do_POST(self):
         self.rfile.read(int(self.headers["Content-Length"]))
@@ -84,7 +84,7 @@ class Plain(BaseHTTPRequestHandler):
 @pytest.mark.parametrize("is_awaited", [False, True])
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_pythons_own_server(reactor, serving, tmp_path, scheme, is_awaited):
-    """Over TLS it ends without close_notify, so that nobody can tell whether that was all."""
+    """Over TLS it closes without close_notify, so the body may be truncated."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), Plain)
     server.got = []
     proof = proof_of(server, scheme, tmp_path)
@@ -96,7 +96,7 @@ def test_pythons_own_server(reactor, serving, tmp_path, scheme, is_awaited):
 
 
 def proof_of(server, scheme, tmp_path):
-    """Have a server speak TLS if it is to; return what shows it to be the one that is meant."""
+    """Enable TLS on `server` for https; return the client's TLS settings."""
     if scheme == "https":
         authority = make_authority("inside")
         (tmp_path / "ca.pem").write_bytes(authority[0])
@@ -110,7 +110,7 @@ def proof_of(server, scheme, tmp_path):
 
 
 class Steady(Plain):
-    """Keeps its connections, and notes how each ends."""
+    """Keeps connections alive and records how each one closes."""
 
     protocol_version = "HTTP/1.1"
 
@@ -133,7 +133,7 @@ class Steady(Plain):
 def test_a_connection_that_nobody_needs_any_more_ends_in_good_order(
     reactor, serving, tmp_path, scheme
 ):
-    """A reset would stand in the server's log as an error, every few seconds."""
+    """A reset would put an error in the server's log every few seconds."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), Steady)
     server.ends = []
     proof = proof_of(server, scheme, tmp_path)
@@ -143,7 +143,7 @@ def test_a_connection_that_nobody_needs_any_more_ends_in_good_order(
 
 
 def shop(stored, heard=None):
-    """Return a shop as its framework's manual has it."""
+    """Return a typical Flask shop application."""
     app = Flask("shop")
 
     @app.post("/orders")
@@ -182,7 +182,7 @@ def shop(stored, heard=None):
     ],
 )
 def test_a_shop_in_flask(reactor, serving, target, leads_to, is_done):
-    """Its page of thanks means that the order is stored, and its login page that it is not."""
+    """The thank-you page means that the order is stored; the login page means it is not."""
     stored = []
     url = f"http://127.0.0.1:{serving(make_server('127.0.0.1', 0, shop(stored), threaded=True))}"
     answer = attempt(reactor, url, target)
@@ -191,7 +191,7 @@ def test_a_shop_in_flask(reactor, serving, target, leads_to, is_done):
 
 
 def test_work_that_is_done_while_the_answer_is_written(reactor, serving):
-    """Its message is delivered at once, and the connection stays until the work is done."""
+    """The message counts as delivered at once, but the server's work must not be cut off."""
     stored, heard = [], threading.Event()
     server = make_server("127.0.0.1", 0, shop(stored, heard), threaded=True)
     assert attempt(reactor, f"http://127.0.0.1:{serving(server)}", b"/import") == Answered(200)
@@ -220,7 +220,7 @@ http {{
 
 @pytest.fixture
 def nginx(tmp_path):
-    """Return the address of an nginx whose application, behind /cut, breaks off its answers."""
+    """Start nginx and return its URL; the upstream behind /cut truncates its responses."""
     program = shutil.which("nginx", path="/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin")
     if program is None:
         pytest.skip("nginx is not installed")
@@ -265,7 +265,7 @@ def nginx(tmp_path):
     ],
 )
 def test_nginx(reactor, nginx, target, status, is_delivered):
-    """Where it wants https nothing was done, though its 302 leads to the same host."""
+    """The 302 to https is not a delivery, although it leads to the same host."""
     answer = attempt(reactor, nginx, target)
     assert answer.status == status
     assert (outcome_of(answer) is Outcome.DELIVERED) == is_delivered

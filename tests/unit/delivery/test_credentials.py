@@ -1,4 +1,4 @@
-"""Who crowd says it is: the fields that a consumer gets, and what becomes of secrets that cannot be read."""
+"""Credentials sent to consumers, and the handling of unreadable secrets."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ def test_basic(secret):
 
 
 def test_a_user_that_is_the_secret_itself(secret):
-    """Some services take a key as the user; its name has no colon, so a reference is none."""
+    """Some services take an API key as the user. User names have no colon, unlike references."""
     ((_, value),) = fields(f'auth = {{ user = "env:CROWD_TEST_USER", password = "file:{secret}" }}')
     assert b64decode(value.removeprefix(b"Basic ")).decode() == "sk_live:päss word:x"
 
 
 def test_bearer_and_headers_of_ones_own(secret):
-    secret.write_text("\ufefft0ken\r\n")  # as Windows saves it
+    secret.write_text("\ufefft0ken\r\n")  # BOM and CRLF, as saved on Windows
     text = f'headers = {{ X-B = "env:CROWD_TEST_USER", X-A = "file:{secret}" }}\n'
     assert fields(text + f'auth.bearer = "file:{secret}"') == (
         (b"X-A", b"t0ken"),
@@ -78,7 +78,7 @@ def test_a_changed_password_is_used_a_minute_later(secret):
 
 @pytest.mark.parametrize("content", ["", "\n", "hunter2\nhunter2", "hunter2\x00", "hunter2\t"])
 def test_what_is_no_line_of_text_is_not_sent_and_not_told(secret, content):
-    """Two lines would be a field of their own."""
+    """A second line would inject a header."""
     secret.write_text(content)
     with pytest.raises(SecretUnreadableError, match="one line of text") as caught:
         fields(f'headers.X-Key = "file:{secret}"')
@@ -89,7 +89,7 @@ def test_what_is_no_line_of_text_is_not_sent_and_not_told(secret, content):
 
 
 def test_the_producers_own_go():
-    """Also those that some servers take for the same; all others stay where they were."""
+    """Includes names that some servers treat as equal, such as `x_api-key`."""
     headers = (
         (b"authorization", b"Bearer his"),
         (b"A", b"1"),
@@ -146,7 +146,7 @@ def test_the_check_and_operators_see_references_and_never_a_secret(secret):
 
 
 def test_the_same_headers_in_another_order_are_the_same_definition():
-    """Or two nodes' files would differ, and a consumer would change with each start."""
+    """Otherwise nodes' files would differ, and the definition would change on each start."""
     one, other = (consumer_of(f"headers = {{ {text} }}") for text in (
         'A = "env:A", B = "env:B"', 'B = "env:B", A = "env:A"',
     ))  # fmt: skip

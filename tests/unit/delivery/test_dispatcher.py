@@ -1,4 +1,4 @@
-"""Delivery on the leader: a ledger, consumers in memory, a clock that tests advance."""
+"""The dispatcher, with a real ledger, in-memory consumers and a fake clock."""
 
 from __future__ import annotations
 
@@ -43,7 +43,6 @@ BATCH = BatchBounds("ndjson", 10, linger_us=0)
 
 
 def test_accepted_messages_reach_the_consumer_and_are_settled():
-    """What was accepted is delivered once, and the log says so."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -59,7 +58,6 @@ def test_accepted_messages_reach_the_consumer_and_are_settled():
 
 
 def test_only_the_leader_delivers():
-    """A follower's dispatcher does nothing, whatever is applied."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     cluster.accept(b"one")
@@ -69,7 +67,6 @@ def test_only_the_leader_delivers():
 
 
 def test_nothing_runs_while_there_is_nothing_to_do():
-    """An idle leader has no timer: delivery does not poll."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -79,7 +76,7 @@ def test_nothing_runs_while_there_is_nothing_to_do():
 
 
 def test_a_delivery_that_leaves_nothing_to_attempt_has_no_turn_but_to_tell_the_log():
-    """A consumer that keeps up costs one slice for each entry, and not one more for each answer."""
+    """A consumer that keeps up costs one time slice per entry, not one per response."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -94,7 +91,7 @@ def test_a_delivery_that_leaves_nothing_to_attempt_has_no_turn_but_to_tell_the_l
 
 
 def test_a_closed_fence_starts_no_attempt():
-    """A leader that no majority has answered for half a second attempts nothing."""
+    """The lease expires when no majority has responded for half a second."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     cluster.quorum = False
@@ -108,7 +105,7 @@ def test_a_closed_fence_starts_no_attempt():
 
 
 def test_the_fence_is_asked_before_every_attempt():
-    """A process that was stopped in the middle of its work and woken starts nothing more."""
+    """A process that is suspended mid-slice and resumed must start nothing more."""
     cluster = Cluster(consumer("c", concurrency=10))
     asked = []
 
@@ -125,7 +122,7 @@ def test_the_fence_is_asked_before_every_attempt():
 
 
 def test_i4_a_leader_change_repeats_only_what_the_log_did_not_have():
-    """The next leader attempts what was in flight or not yet settled, under the same ids."""
+    """The new leader resends unsettled messages under the same IDs."""
     cluster = Cluster(consumer("c", concurrency=2))
     first = Node(cluster)
     first.dispatcher.lead()
@@ -136,7 +133,7 @@ def test_i4_a_leader_change_repeats_only_what_the_log_did_not_have():
     assert cluster.settled("c") == [(1, 2)]
     cluster.leads = False
     first.dispatcher.unlead()
-    first.end()  # 3 and 4 were delivered, and nobody can say so any more
+    first.end()  # 3 and 4 are delivered, but can no longer be settled
     cluster.leads = True
     second = Node(cluster, answer=lambda *_: OK)
     second.dispatcher.lead()
@@ -148,7 +145,6 @@ def test_i4_a_leader_change_repeats_only_what_the_log_did_not_have():
 
 
 def test_a_dead_consumer_slows_no_other():
-    """A consumer that is down for an hour costs the other one nothing."""
     cluster = Cluster(consumer("dead"), consumer("live"))
     node = Node(cluster, answer=lambda name, *_: OK if name == "live" else DOWN)
     node.dispatcher.lead()
@@ -169,7 +165,6 @@ def test_a_dead_consumer_slows_no_other():
 
 
 def test_a_rate_holds_for_attempts_and_retries():
-    """A consumer with `rate = "20/s"` gets no more, though half of its answers are failures."""
     refused = Answers(retry=("422",))
     cluster = Cluster(consumer("c", rate="20/s", concurrency=100, answers=refused))
     node = Node(cluster, answer=lambda _c, _m, naming: Answered(422) if naming.attempt == 1 else OK)
@@ -182,7 +177,6 @@ def test_a_rate_holds_for_attempts_and_retries():
 
 
 def test_waiting_for_a_rate_takes_no_turn_from_others():
-    """A lane that waits for its rate has nothing in flight, one timer, and slows nobody."""
     cluster = Cluster(consumer("slow", rate="30/min", concurrency=1), consumer("live"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -198,7 +192,7 @@ def test_waiting_for_a_rate_takes_no_turn_from_others():
 
 
 def test_a_changed_rate_is_followed_and_an_unchanged_one_kept():
-    """Another `concurrency` gives no second burst; a better rate counts at once."""
+    """Changing `concurrency` grants no new burst."""
     cluster = Cluster(consumer("c", rate="1/h"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -216,7 +210,7 @@ def test_a_changed_rate_is_followed_and_an_unchanged_one_kept():
 
 
 def test_a_rate_that_is_none_is_reported_and_nothing_is_attempted():
-    """A text that this version cannot read is no licence to attempt without bound."""
+    """A rate that this version cannot parse must not mean unlimited."""
     cluster = Cluster(consumer("c", rate="often"), consumer("d"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -228,7 +222,6 @@ def test_a_rate_that_is_none_is_reported_and_nothing_is_attempted():
 
 
 def test_a_consumer_gets_its_routes_only():
-    """A message of another route is none of its business."""
     cluster = Cluster(consumer("c", routes=("/b",)))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -240,7 +233,6 @@ def test_a_consumer_gets_its_routes_only():
 
 
 def test_a_paused_consumer_waits():
-    """Pause holds a consumer; resume goes on where it was."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -256,7 +248,6 @@ def test_a_paused_consumer_waits():
 
 
 def test_outcomes_are_settled_in_batches():
-    """A thousand deliveries are a few entries, not a thousand."""
     cluster = Cluster(consumer("c", concurrency=50))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -268,7 +259,6 @@ def test_outcomes_are_settled_in_batches():
 
 
 def test_outcomes_wait_while_nothing_commits():
-    """Without a quorum a bounded number of proposals is under way, and none is lost."""
     cluster = Cluster(consumer("c", concurrency=50))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -284,7 +274,6 @@ def test_outcomes_wait_while_nothing_commits():
 
 
 def test_an_entry_is_read_once():
-    """A batch is read from the log once for all its messages and consumers."""
     cluster = Cluster(consumer("c"), consumer("d"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -295,7 +284,6 @@ def test_an_entry_is_read_once():
 
 
 def test_a_new_consumer_is_served_at_once():
-    """A consumer that a file adds gets its messages without a restart."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -307,7 +295,7 @@ def test_a_new_consumer_is_served_at_once():
 
 
 def test_a_changed_consumer_is_followed():
-    """Attempts go to the new address; those under way end as they began."""
+    """New attempts use the new URL; those in flight finish on the old one."""
     cluster = Cluster(consumer("c", concurrency=1))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -325,7 +313,6 @@ def test_a_changed_consumer_is_followed():
 
 
 def test_an_address_that_is_none_is_reported_and_mended():
-    """One consumer's mistake stops no other, and a better file puts it right."""
     cluster = Cluster(consumer("c", url="nowhere"), consumer("d"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -339,7 +326,6 @@ def test_an_address_that_is_none_is_reported_and_mended():
 
 
 def test_a_message_that_does_not_decode_is_kept_and_stops_nothing():
-    """What cannot be made a request becomes a letter; what follows is delivered."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -355,7 +341,7 @@ def test_a_message_that_does_not_decode_is_kept_and_stops_nothing():
 
 
 def test_i8_damage_ends_the_node():
-    """Bytes in the log that fail their checksum are not delivered and not passed over."""
+    """Log bytes that fail their checksum are neither delivered nor skipped."""
     cluster = Cluster(consumer("c"))
 
     def damaged(index):
@@ -371,7 +357,7 @@ def test_i8_damage_ends_the_node():
 
 
 def test_stopping_waits_for_attempts_and_settles_them():
-    """A node that is stopped leaves nothing for the next leader to repeat."""
+    """The next leader then has nothing to repeat."""
     cluster = Cluster(consumer("c", concurrency=2))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -389,7 +375,6 @@ def test_stopping_waits_for_attempts_and_settles_them():
 
 
 def test_stopping_has_an_end():
-    """A consumer that does not answer holds up no stop for more than three seconds."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -408,7 +393,6 @@ def proposed(cluster, kind):
 
 
 def test_the_dead_go_into_the_log_with_their_bytes():
-    """A refused message is settled and kept, with what its consumer said of it."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: Answered(422, None, b"no such shop"))
     node.dispatcher.lead()
@@ -425,7 +409,6 @@ def test_the_dead_go_into_the_log_with_their_bytes():
 
 
 def test_a_straggler_that_is_parked_says_how_it_failed(monkeypatch):
-    """It only makes room for others, and is tried on."""
     monkeypatch.setattr(backlog, "PARK_AT", 50)
     cluster = Cluster(consumer("c", concurrency=10))
     refuses = Answered(500, None, b"no such shop")
@@ -440,7 +423,7 @@ def test_a_straggler_that_is_parked_says_how_it_failed(monkeypatch):
 
 
 def test_a_burial_is_no_larger_than_an_entry_should_be():
-    """Large messages die in several entries, and one that is larger than that alone."""
+    """A message larger than the limit gets an entry of its own."""
     cluster = Cluster(consumer("c", concurrency=50))
     node = Node(cluster, answer=lambda *_: Answered(400))
     node.dispatcher.lead()
@@ -453,7 +436,7 @@ def test_a_burial_is_no_larger_than_an_entry_should_be():
 
 
 def test_at_the_bound_of_dead_letters_an_alarm_is_seen():
-    """Nothing is evicted: what is refused waits, status says so, and raising the bound helps."""
+    """Nothing is evicted: rejected messages wait until the limit is raised."""
     cluster = Cluster(consumer("c", dead=DeadLetterRetention(bytes_max=200)))
     node = Node(cluster, answer=lambda *_: Answered(400))
     node.dispatcher.lead()
@@ -479,7 +462,7 @@ def test_at_the_bound_of_dead_letters_an_alarm_is_seen():
 @pytest.mark.parametrize("batch", [None, BatchBounds("ndjson", 10, 1 << 20, 0)])
 @pytest.mark.parametrize("breaker", [Breaker(), Breaker(failures=1)])
 def test_at_the_bound_of_dead_letters_a_replay_makes_room(batch, breaker):
-    """Letters ordered for it are attempted, for they have room already."""
+    """Replayed letters are attempted because they need no additional capacity."""
     cluster = Cluster(
         consumer("c", dead=DeadLetterRetention(bytes_max=200), batch=batch, breaker=breaker)
     )
@@ -505,7 +488,7 @@ def test_at_the_bound_of_dead_letters_a_replay_makes_room(batch, breaker):
 
 
 def test_what_waits_is_told_once_a_second_and_only_if_it_changed():
-    """A consumer that fails costs the log an entry a second, and one that works none."""
+    """A failing consumer costs one log entry per second, and a healthy one none."""
     cluster = Cluster(consumer("bad"), consumer("good"))
     refused = Answered(500)
     answer = lambda name, _m, naming: refused if name == "bad" and naming.position % 3 == 0 else OK  # noqa: E731
@@ -525,7 +508,7 @@ def test_what_waits_is_told_once_a_second_and_only_if_it_changed():
 
 
 def test_what_ended_after_it_was_told_is_told_no_more():
-    """It would stand in the place of what waits, of which no more than some are told."""
+    """The retry state is limited in size, so settled messages would displace waiting ones."""
     retry = Retry(60_000_000, 1.0, 60_000_000, 10**12, jitter=0.0)
     cluster = Cluster(consumer("c", retry=retry))
     node = Node(cluster, answer=lambda *_: DOWN)
@@ -544,7 +527,7 @@ def test_what_ended_after_it_was_told_is_told_no_more():
 
 
 def test_stopping_tells_the_next_leader_what_waits():
-    """A restart resets no backoff."""
+    """A restart must not reset backoff."""
     cluster = Cluster(consumer("c", retry=Retry(60_000_000, 1.0, 60_000_000, 10**12, jitter=0.0)))
     node = Node(cluster, answer=lambda *_: Answered(503))
     node.dispatcher.lead()
@@ -564,7 +547,6 @@ def test_stopping_tells_the_next_leader_what_waits():
 
 
 def test_a_letter_whose_bytes_are_not_here_yet_waits_for_them():
-    """A node fetches what it lacks; delivery of the others goes on."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda _c, message, _n: OK if message.body == b"ok" else BAD)
     node.dispatcher.lead()
@@ -586,7 +568,7 @@ def test_a_letter_whose_bytes_are_not_here_yet_waits_for_them():
 
 
 def test_letters_are_attempted_as_soon_as_their_bytes_come():
-    """Each of many that are read from the disk one by one, and not only when it is its time."""
+    """Payloads are read from disk one by one; letters must not wait for the polling timer."""
     cluster = Cluster(consumer("c", concurrency=1))
     node = Node(cluster, answer=lambda *_: BAD)
     node.dispatcher.lead()
@@ -618,7 +600,7 @@ def test_letters_are_attempted_as_soon_as_their_bytes_come():
 
 
 def test_a_replayed_letter_that_is_refused_again_is_dead_again():
-    """Replayed to another consumer too: it is a letter of who had it first, with a new number."""
+    """Even if replayed elsewhere, it returns to its original consumer under a new number."""
     cluster = Cluster(consumer("c", routes=("/a",)), consumer("other", routes=("/b",)))
     node = Node(cluster, answer=lambda name, *_: BAD if name == "c" else Answered(410))
     node.dispatcher.lead()
@@ -638,7 +620,7 @@ def test_a_replayed_letter_that_is_refused_again_is_dead_again():
 
 
 def letter_to_each(retry=RETRY):
-    """Return a cluster with one letter, replayed to c, whose attempt is under way; a node; ids."""
+    """Return the cluster, node and both consumer IDs, with a letter in flight to c."""
     cluster = Cluster(consumer("c", routes=("/a",), retry=retry), consumer("other", routes=("/b",)))
     node = Node(cluster, answer=lambda *_: BAD)
     node.dispatcher.lead()
@@ -654,7 +636,7 @@ def letter_to_each(retry=RETRY):
 
 @pytest.mark.parametrize("said", [OK, BAD])
 def test_a_letter_that_is_ordered_elsewhere_while_it_is_delivered_gets_there_too(said):
-    """Whatever the consumer that was to have it before answers: the order given last counts."""
+    """The latest replay wins, whatever the previous target responds."""
     cluster, node, _, other = letter_to_each()
     node.end(said)
     cluster.append(Replay(other, (1,)))
@@ -668,7 +650,7 @@ def test_a_letter_that_is_ordered_elsewhere_while_it_is_delivered_gets_there_too
 
 @pytest.mark.parametrize("said", [OK, BAD])
 def test_a_letter_that_is_ordered_elsewhere_and_back_is_not_forgotten(said):
-    """Though what was proposed in between had no effect, and nobody saw it gone."""
+    """The result proposed in between is ignored, and the pipeline never sees the letter leave."""
     cluster, node, first, other = letter_to_each()
     cluster.held = True
     node.end(said)
@@ -684,7 +666,7 @@ def test_a_letter_that_is_ordered_elsewhere_and_back_is_not_forgotten(said):
 
 
 def test_a_letter_that_is_ordered_elsewhere_while_it_waits_is_attempted_there_alone():
-    """From when the ledger shows it: also between two looks at the letters."""
+    """This holds as soon as the ledger applies the replay, even between polls of the letters."""
     cluster, node, first, other = letter_to_each(retry=Retry(10_000, 1.0, 10_000, 10**12))
     with cluster.one_turn():
         cluster.append(Replay(other, (1,)))
@@ -699,7 +681,6 @@ def test_a_letter_that_is_ordered_elsewhere_while_it_waits_is_attempted_there_al
 
 
 def test_a_consumer_goes_on_once_what_found_no_room_is_purged():
-    """A letter that dies again and finds no room waits on, until an operator gives it up."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: BAD)
     node.dispatcher.lead()
@@ -717,7 +698,6 @@ def test_a_consumer_goes_on_once_what_found_no_room_is_purged():
 
 
 def test_what_an_operator_skips_is_attempted_no_more():
-    """Neither what waits nor what was taken and is new."""
     cluster = Cluster(consumer("c", concurrency=1))
     node = Node(cluster, answer=lambda *_: Answered(500))
     node.dispatcher.lead()
@@ -733,7 +713,6 @@ def test_what_an_operator_skips_is_attempted_no_more():
 
 @pytest.mark.parametrize("ended", ["before", "after"])
 def test_what_an_operator_skips_is_not_reported(ended):
-    """What was delivered before it was skipped, or is after: the ledger shows it settled."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -753,7 +732,6 @@ def test_what_an_operator_skips_is_not_reported(ended):
 @pytest.mark.parametrize("order", ["none", "all", "path"])
 @pytest.mark.parametrize("batch", [None, BatchBounds("ndjson", 4, linger_us=10_000_000)])
 def test_i7_what_an_operator_skips_takes_no_more_memory(order, batch):
-    """The plan lets go of it as soon as the ledger shows it, though the consumer is held."""
     cluster = Cluster(consumer("c", concurrency=2, order=order, batch=batch))
     node = Node(cluster, answer=lambda *_: DOWN)
     node.dispatcher.lead()
@@ -778,7 +756,6 @@ def test_i7_what_an_operator_skips_takes_no_more_memory(order, batch):
 
 
 def test_a_skip_makes_room_for_what_found_none():
-    """Held because its dead letters are at their bound: what would die is skipped instead."""
     cluster = Cluster(consumer("c", dead=DeadLetterRetention(bytes_max=1)))
     node = Node(cluster, answer=lambda *_: BAD)
     node.dispatcher.lead()
@@ -794,7 +771,6 @@ def test_a_skip_makes_room_for_what_found_none():
 
 
 def test_a_consumer_that_is_dismissed_is_attempted_no_more():
-    """Its lane ends, whatever it held; the others go on."""
     cluster = Cluster(consumer("c"), consumer("d"))
     node = Node(cluster, answer=lambda name, *_: OK if name == "d" else DOWN)
     node.dispatcher.lead()
@@ -811,7 +787,6 @@ def test_a_consumer_that_is_dismissed_is_attempted_no_more():
 
 
 def test_dead_letters_are_given_up_at_their_age():
-    """With `dead.for = "1 h"` a letter is there for an hour, and gone soon after, though nothing else happens."""
     cluster = Cluster(consumer("c", dead=DeadLetterRetention(for_us=3_600_000_000)))
     node = Node(cluster, answer=lambda _c, message, _n: BAD if message.body == b"bad" else OK)
     node.dispatcher.lead()
@@ -826,7 +801,7 @@ def test_dead_letters_are_given_up_at_their_age():
 
 
 def test_keys_of_damaged_messages_wait_until_they_are_mended():
-    """What cannot be read has no key yet, and nothing behind it is attempted before it."""
+    """The key is unknown until the entry is repaired, so later messages must wait."""
     cluster = Cluster(consumer("c", order="path"))
     here, asked, is_damaged = cluster.messages, [], True
 
@@ -848,7 +823,7 @@ def test_keys_of_damaged_messages_wait_until_they_are_mended():
 
 
 def test_another_order_is_followed():
-    """A definition with another order takes over once what was under way can be told apart."""
+    """The new order takes effect one lease period later."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -873,7 +848,7 @@ def test_another_order_is_followed():
     ],
 )
 def test_what_is_delivered_while_a_definition_changes_is_not_sent_again(before, after):
-    """Its attempt began by the old definition, and is answered before anything begins by the new one."""
+    """The old definition's attempt completes before the new one starts any."""
     cluster = Cluster(consumer("c", **before))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -889,7 +864,7 @@ def test_what_is_delivered_while_a_definition_changes_is_not_sent_again(before, 
 
 
 def test_another_order_forgets_no_failure():
-    """What the lane before it saw is known at once, though the log does not have it yet."""
+    """The new pipeline inherits the retry state, although it is not in the log yet."""
     tried = {"retry": Retry(10_000, 1.0, 10_000, 10**12, attempts=20), "breaker": Breaker(50, 2.0)}
     cluster = Cluster(consumer("c", **tried))
     node = Node(cluster, answer=lambda *_: Answered(500))
@@ -898,13 +873,13 @@ def test_another_order_forgets_no_failure():
     node.pass_s(0.1)
     cluster.define(consumer("c", order="all", **tried))
     node.pass_s(LEASE_S + 5)
-    # The first failure that a new lane hears does not count: it begins without judgement.
+    # A new pipeline has no evidence of the consumer's health, so its first failure is uncounted.
     assert [naming.attempt for _, _, naming in node.attempts] == list(range(1, 22))
     assert [letter.attempts for letter in cluster.ledger.letters.values()] == [21]
 
 
 def test_an_order_that_is_none_is_reported_and_nothing_is_attempted():
-    """A text that this version cannot read is no licence to attempt in any order."""
+    """An order that this version cannot parse must not mean unordered."""
     cluster = Cluster(consumer("c", order="by weight"), consumer("d"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -918,7 +893,7 @@ def test_an_order_that_is_none_is_reported_and_nothing_is_attempted():
 
 
 def test_what_died_just_before_another_order_holds_its_key_in_it():
-    """The lane before proposes its burials as it ends: they are applied once the next has begun."""
+    """The old pipeline proposes its dead letters as it stops; they apply after the new one starts."""
     cluster = Cluster(consumer("c", order="all"))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -967,7 +942,7 @@ def test_without_an_order_nothing_begins_to_hold_and_attempts_go_on():
 
 
 def test_more_dead_letters_than_can_be_read_hold_an_ordered_consumer():
-    """A leader that does not know which keys are held attempts none of them."""
+    """A leader that does not know which keys are blocked attempts nothing."""
     cluster = Cluster(consumer("c", order="path", on_dead="hold"))
     first = Node(cluster, answer=lambda *_: BAD)
     first.dispatcher.lead()
@@ -987,7 +962,7 @@ def test_more_dead_letters_than_can_be_read_hold_an_ordered_consumer():
 
 
 def test_letters_whose_keys_are_unknown_are_asked_for_now_and_then():
-    """Not in each turn, which would look through a thousand of them while others wait."""
+    """Doing so on every run would scan up to a thousand letters while others wait."""
     cluster = Cluster(consumer("c", order="path", on_dead="hold"))
     first = Node(cluster, answer=lambda *_: BAD)
     first.dispatcher.lead()
@@ -995,7 +970,7 @@ def test_letters_whose_keys_are_unknown_are_asked_for_now_and_then():
     first.pass_s(LEASE_S + 1)
     first.dispatcher.unlead()
     asked = []
-    cluster.letter = asked.append  # none has come yet
+    cluster.letter = asked.append  # no payload is available yet
     second = Node(cluster)
     second.dispatcher.lead()
     for _ in range(50):
@@ -1005,7 +980,7 @@ def test_letters_whose_keys_are_unknown_are_asked_for_now_and_then():
 
 
 class Worked(Clock):
-    """A clock on which every look costs 20 µs, as work does; it knows how long calls took."""
+    """A clock that simulates work: each reading costs 20 µs. Records each call's duration."""
 
     cost_s = 0.0
 
@@ -1037,9 +1012,9 @@ class Worked(Clock):
     ],
 )
 def test_producers_that_wait_come_first(wait, others, least, most, slice_s):
-    """While producers wait, delivery has its share of the reactor, and what they leave of it.
+    """While producers wait, delivery gets its share of the reactor plus any idle time.
 
-    `others` is how much other work, in seconds, the reactor has between two slices.
+    `others` is the reactor's other work between two slices, in seconds.
     """
     cluster = Cluster(consumer("c", concurrency=1_000))
     clock = cluster.clock = Worked()
@@ -1057,7 +1032,6 @@ def test_producers_that_wait_come_first(wait, others, least, most, slice_s):
 
 
 def test_each_consumer_has_its_turn_and_then_who_keeps_up():
-    """Where slices are short, all are attempted in each, and most is of the smallest backlog."""
     cluster = Cluster(
         consumer("behind", concurrency=10_000), consumer("keeps-up", concurrency=10_000, routes=("/b",))
     )  # fmt: skip
@@ -1072,14 +1046,14 @@ def test_each_consumer_has_its_turn_and_then_who_keeps_up():
 
     clock.callLater(0, accept)
     clock.advance(0.0005)
-    # The first slices, before a lane has attempted all that it has read.
+    # The first slices, before any pipeline has attempted all that it loaded.
     names = [name for name, _, _ in node.attempts[:200]]
     assert sum(clock.took_s) / len(node.attempts) * 200 > 2 * SLICE_S
     assert 2 <= names.count("behind") < 20
 
 
 def test_slices_that_are_too_short_for_all_pass_none_over():
-    """Where a slice has time for one or two consumers, those that are behind have their turn too."""
+    """Each slice has time for only one or two consumers."""
     keep_up = [consumer(name, concurrency=1_000, routes=("/b",)) for name in ("a", "b", "c")]
     cluster = Cluster(*keep_up, consumer("behind", concurrency=1_000))
     clock = cluster.clock = Worked(look_s=SLICE_S / 3)
@@ -1099,7 +1073,6 @@ def test_slices_that_are_too_short_for_all_pass_none_over():
 
 @given(data=st.data())
 def test_i3_whatever_consumers_answer_everything_is_settled_in_the_end(data):
-    """Through failures, leader changes and lost proposals no accepted message is left behind."""
     answers = st.sampled_from([OK, OK, DOWN, Answered(500), Answered(422, 3.0)])
     cluster = Cluster(consumer("c", concurrency=3), consumer("b", routes=("/b",)))
     random_answer = lambda *_: data.draw(answers)  # noqa: E731
@@ -1120,7 +1093,6 @@ def test_i3_whatever_consumers_answer_everything_is_settled_in_the_end(data):
 
 
 def test_an_operator_is_told_once_that_a_consumer_is_held_and_once_that_it_is_back(logged):
-    """What was answered, since when, when the next try is, and what to do."""
     cluster = Cluster(consumer("c", answers=Answers()))
     node = Node(cluster, answer=lambda *_: Answered(404))
     node.dispatcher.lead()
@@ -1156,7 +1128,7 @@ def test_a_flood_of_dead_letters_is_one_line_when_it_begins_and_one_when_it_ends
 
 
 def test_who_waits_hears_a_404_at_once_and_it_is_tried_no_more():
-    """The answer is the producer's to act on, and nothing is done again behind his back."""
+    """The producer acts on the response, so the message must not be resent."""
     cluster = Cluster(consumer("c", answers=Answers()))
     node = Node(cluster, answer=lambda *_: Answered(404, whole=((), b"no such shop")))
     node.dispatcher.lead()
@@ -1173,7 +1145,6 @@ def test_who_waits_hears_a_404_at_once_and_it_is_tried_no_more():
 
 
 def test_a_message_costs_what_its_own_consumers_cost():
-    """Others are not looked at for it, nor for what became of it; what operators say is for all."""
     others = [consumer(f"other-{number}", routes=("/b",)) for number in range(5)]
     cluster = Cluster(consumer("own", routes=("/a",)), *others)
     node = Node(cluster, answer=lambda *_: OK)

@@ -1,4 +1,4 @@
-"""The entries kept at hand."""
+"""The LRU cache of decoded log entries."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from crowd.model.command import Index
 
 
 def test_an_entry_is_read_once_for_all_its_messages():
-    """A batch of thousands is decoded once, not once a message."""
     reads = []
 
     def read(index):
@@ -20,12 +19,12 @@ def test_an_entry_is_read_once_for_all_its_messages():
 
 
 def test_memory_is_bounded_and_the_least_recent_goes():
-    """I7: what is kept does not grow with what was delivered."""
+    """I7: the cache does not grow with the number of deliveries."""
     reads = []
 
     def read(index):
         reads.append(index)
-        return (bytes(936),)  # 1 000 with its overhead
+        return (bytes(936),)  # 1,000 bytes with overhead
 
     entries = Entries(read, bytes_max=3_000)
     for index in (1, 2, 3, 1, 4, 1, 2):
@@ -35,7 +34,7 @@ def test_memory_is_bounded_and_the_least_recent_goes():
 
 
 def test_one_entry_is_kept_however_large():
-    """A message of 16 MiB is delivered to each consumer from one read."""
+    """A 16 MiB message is then read once for all consumers."""
     reads = []
 
     def read(index):

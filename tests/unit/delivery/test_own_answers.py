@@ -1,4 +1,4 @@
-"""Answers that producers get as their own: who hears them, and what they leave behind."""
+"""Response passthrough: which consumer responses reach the producer, and their effects."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ TOLD = {
 
 
 def posted(body=b"x"):
-    """Return a message whose producer gets the first consumer's answer."""
+    """Return a message whose producer waits for the first consumer's response."""
     return stored(body, headers=((b"X-A", b"b"), ANSWER_MARK, wait_mark(FIRST)))
 
 
 def started(answer, **definition):
-    """Return a node that leads, and whose consumer answers so."""
+    """Return a leader whose consumer responds with `answer()`."""
     definition.setdefault("answers", Answers())
     node = Node(Cluster(consumer("c", **definition)), answer=lambda *_: answer())
     node.dispatcher.lead()
@@ -47,7 +47,7 @@ def ask(node, position=1, within_s=10.0, who="a"):
 @pytest.mark.parametrize("answer", [MADE, REFUSED])
 @pytest.mark.parametrize("late_s", [0.0, 0.05])
 def test_an_answer_that_is_given_ends_the_message(answer, late_s):
-    """Whatever it says, and though a consumer is quicker than the node that asks."""
+    """This holds even if the response arrives before the producer's node asks for it."""
     node = started(lambda: answer)
     node.cluster.accept(posted())
     node.pass_s(late_s)
@@ -62,7 +62,7 @@ def test_an_answer_that_is_given_ends_the_message(answer, late_s):
 
 @pytest.mark.parametrize("answer", [MADE, REFUSED])
 def test_i3_an_answer_is_told_once_the_log_has_the_end(answer):
-    """Else the next leader would send again what its producer has an answer to."""
+    """Otherwise the next leader could resend a request whose response the producer has."""
     node = started(lambda: answer)
     node.cluster.held = True
     node.cluster.accept(posted())
@@ -75,7 +75,7 @@ def test_i3_an_answer_is_told_once_the_log_has_the_end(answer):
 
 
 def test_an_answer_is_told_though_the_ledger_says_settled_alone():
-    """It does not know more once an operator had messages skipped."""
+    """After a skip, the ledger no longer distinguishes delivered from settled."""
     node = started(lambda: REFUSED)
     node.cluster.append(Control(FIRST, "pause"))
     node.cluster.accept(b"x")
@@ -98,7 +98,7 @@ def test_a_refusal_that_nobody_heard_is_a_failure_like_any_other():
 
 
 def test_a_refusal_when_time_is_over_is_nobodys():
-    """Its producer hears crowd's answer in that moment."""
+    """The producer gets crowd's own response at that moment."""
     node = started(lambda: (REFUSED, 2.0))
     node.cluster.accept(posted())
     told = ask(node, within_s=2.0)
@@ -108,7 +108,7 @@ def test_a_refusal_when_time_is_over_is_nobodys():
 
 
 def test_an_old_refusal_keeps_no_place():
-    """Of a backlog nobody waits any more: it is not looked for who might."""
+    """Nobody waits for old messages, so their rejections must not occupy a concurrency slot."""
     node = started(lambda: REFUSED, concurrency=1)
     node.cluster.append(Control(FIRST, "pause"))
     node.cluster.accept(*(posted() for _ in range(5)))
@@ -139,7 +139,7 @@ def test_an_answer_that_says_not_now_is_given_to_nobody(status):
 
 
 def test_refusals_that_are_given_hold_no_consumer():
-    """Ten forms with a mistake say nothing of the next one."""
+    """Ten invalid forms say nothing about the next one."""
     node = started(lambda: REFUSED)
     for position in range(1, 31):
         node.cluster.accept(posted())
@@ -151,7 +151,7 @@ def test_refusals_that_are_given_hold_no_consumer():
 
 @pytest.mark.parametrize("early", [True, False])
 def test_while_a_consumer_is_held_nobody_waits_for_it(early):
-    """But who asked to wait does; whether the message is in this leader's ledger yet or not."""
+    """Producers that explicitly asked to wait still do, whether or not the message is applied."""
     node = started(lambda: DOWN)
     for _ in range(10):
         node.cluster.accept(b"x")
@@ -186,7 +186,7 @@ def test_i7_all_who_wait_hear_that_the_consumer_is_paused_over_some_turns():
 
 
 def test_an_answer_that_cannot_be_passed_on_is_given_to_nobody():
-    """A refusal without its body would be crowd's OK to what was refused for good."""
+    """Otherwise the producer would get crowd's 200 for a permanently rejected request."""
     node = started(lambda: Answered(422))
     node.cluster.accept(posted())
     told = ask(node)
@@ -196,14 +196,14 @@ def test_an_answer_that_cannot_be_passed_on_is_given_to_nobody():
 
 
 def test_who_waits_behind_a_message_that_failed_hears_so():
-    """By an order nothing overtakes it. Other keys go on, and so does this one once it is delivered."""
+    """Other keys are unaffected, and this key recovers once the message is delivered."""
     answers = {b"/a": [(DOWN, 0.1), MADE, MADE, MADE], b"/b": [MADE]}
     node = Node(
         Cluster(consumer("c", order="path", answers=Answers())),
         answer=lambda _, message, __: answers[message.target].pop(0),
     )
     node.dispatcher.lead()
-    node.pass_s(2)  # in an order a new leader waits for the one before it to end
+    node.pass_s(2)  # with an order, a new leader waits out the previous lease
     marks = (ANSWER_MARK, wait_mark(FIRST))
     node.cluster.accept(*(stored(b"x", target, marks) for target in (b"/a", b"/a", b"/b")))
     told = [ask(node, position) for position in (1, 2, 3)]
@@ -221,7 +221,7 @@ def test_who_waits_behind_a_message_that_failed_hears_so():
 
 
 def test_while_a_backlog_is_delivered_nobody_waits_behind_it():
-    """A burst is waited for: it is over soon."""
+    """A short burst is still waited for."""
     node = started(lambda: (MADE, 0.5), concurrency=1, adaptive=False)
     for position in range(1, 5):
         node.cluster.accept(posted())

@@ -1,4 +1,4 @@
-"""What holds of delivery whatever consumers answer and whoever leads, in simulated time."""
+"""Property tests of delivery under arbitrary responses and leader changes, in simulated time."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ CONSUMERS = st.fixed_dictionaries(
 STEPS = st.lists(
     st.one_of(
         st.lists(st.integers(0, 3), min_size=1, max_size=8),  # keys of accepted messages
-        st.sampled_from([0.05, 0.3, 2.0]),  # seconds that go by
+        st.sampled_from([0.05, 0.3, 2.0]),  # seconds to advance
         st.sampled_from(["dies", "leaves"]),
     ),
     min_size=3,
@@ -46,13 +46,13 @@ STEPS = st.lists(
 
 
 def message_of(key, number):
-    """Return a message with that key, wherever a consumer looks for it."""
+    """Return a message with `key` in its path, header and body."""
     headers = ((b"Key", b"%d" % key),)
     return stored(b'{"key":%d,"n":%d}' % (key, number), b"/%d" % key, headers)
 
 
 class Watched(Node):
-    """A leader whose attempts are looked at as they start."""
+    """A leader that calls `watch` at the start of each attempt."""
 
     def __init__(self, cluster, watch, answer):
         self.watch = watch
@@ -78,10 +78,7 @@ class Watched(Node):
 @settings(max_examples=60, deadline=None)
 @given(given_consumers=st.lists(CONSUMERS, min_size=1, max_size=3), steps=STEPS, data=st.data())
 def test_order_bounds_and_an_end_for_every_message(given_consumers, steps, data):
-    """In order within a key, within every bound, and delivered or dead in the end.
-
-    Through failures, holds, outages and changes of leader.
-    """
+    """Checked across failures, open breakers, outages and leader changes."""
     definitions = {}
     for number, each in enumerate(given_consumers):
         fields = dict(each)
@@ -103,7 +100,7 @@ def test_order_bounds_and_an_end_for_every_message(given_consumers, steps, data)
             assert len(items) == 1 or sum(len(m.body) for m, _ in items) <= batch.bytes_max
         several = [naming.position for _, naming in items]
         if definition.order != "none":
-            # Of one key, or of all where all are in order, one in a request at most.
+            # A request has at most one message per key; with order "all", only one message.
             assert len(several) == len({keys[position] for position in several})
             assert len(several) == 1 or definition.order != "all"
         for position in several:
@@ -123,8 +120,7 @@ def test_order_bounds_and_an_end_for_every_message(given_consumers, steps, data)
         if definition.rate:
             per_s = int(definition.rate[:-2])
             recent = [s for s in starts[name] if s > starts[name][-1] - 1.0]
-            # A burst of a tenth of a second, and the rest of one batch; a new leader begins with
-            # one more.
+            # Allow a burst of a tenth of a second, plus the rest of one batch per leader, plus one.
             together = definition.batch.count if definition.batch else 1
             assert len(recent) <= per_s * 1.0 + per_s // 10 + together * leaders + 1
 
@@ -195,7 +191,6 @@ BAD = {
     gaps=st.lists(st.sampled_from([0.0, 0.01, 0.1, 0.7]), min_size=5, max_size=40),
 )
 def test_a_healthy_consumers_latency_is_not_moved_by_a_dead_one(how, order, gaps):
-    """Each message reaches it at the moment at which it would if there were no other consumer."""
 
     def arrivals(*others):
         cluster = Cluster(consumer("live"), *others)
@@ -224,7 +219,7 @@ NOBODY = [
     DOWN, Failed(FailureKind.TLS, "no"), Failed(FailureKind.TIMEOUT, "late"),
     Failed(FailureKind.BROKEN, "cut"), Answered(502), Answered(503), Answered(504), Answered(429),
 ]  # fmt: skip
-"""What comes back while the consumer is gone, from a proxy before it too."""
+"""Results seen while the consumer is down, including those from a proxy in front of it."""
 
 
 def retrying(attempts=0, for_s=10**6):
@@ -245,7 +240,7 @@ def retrying(attempts=0, for_s=10**6):
 def test_an_outage_makes_no_dead_letters(
     order, concurrency, failures, attempts, for_s, messages, outage_s, data
 ):
-    """Whatever `attempts` and `for` are, and however late it is seen."""
+    """This holds for any `attempts` and `for`, however late the breaker opens."""
     retry, breaker = retrying(attempts, for_s), Breaker(failures)
     cluster = Cluster(
         consumer("c", order=order, concurrency=concurrency, retry=retry, breaker=breaker)
@@ -272,7 +267,7 @@ def test_an_outage_makes_no_dead_letters(
 def test_a_message_that_always_fails_does_not_hold_up_its_line_for_ever(
     order, status, failures, bound, behind
 ):
-    """It dies by its own bounds, though no other message can show that the consumer works."""
+    """Its own limits apply, although no other message can show that the consumer works."""
     breaker = Breaker(failures)
     cluster = Cluster(consumer("c", order=order, retry=retrying(**bound), breaker=breaker))
     node = Node(cluster, answer=lambda _c, _m, n: Answered(status) if n.position == 1 else OK)
@@ -291,7 +286,7 @@ def test_a_message_that_always_fails_does_not_hold_up_its_line_for_ever(
     failures=st.integers(1, 12),
 )
 def test_what_cannot_be_told_from_an_outage_makes_no_dead_letters(answer, behind, failures):
-    """Nobody there, or nothing behind it: it is tried until the consumer answers."""
+    """The consumer is unreachable or no message follows, so retries continue."""
     behind = 0 if answer in (Answered(500), Answered(404)) else behind
     retry = retrying(attempts=13, for_s=300)
     cluster = Cluster(consumer("c", order="all", retry=retry, breaker=Breaker(failures)))

@@ -1,4 +1,4 @@
-"""Why a message waits, as the leader's lanes show it: one case for each reason."""
+"""Wait reasons reported by the leader's pipelines: one test for each reason."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def reason(node, position, *, letter=0, of=1):
 
 
 def lead(*bodies, answer=None, **definition):
-    """Return a node that leads and was given these messages for one consumer."""
+    """Return a leader that has accepted these messages for one consumer."""
     cluster = Cluster(consumer("c", **definition))
     node = Node(cluster, answer=answer)
     node.dispatcher.lead()

@@ -1,4 +1,4 @@
-"""A consumer that refuses much takes the rest soon, and one that refuses all is still held."""
+"""Frequent rejections do not delay valid messages, but rejecting everything opens the breaker."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ def message(body):
 
 
 class Refusing:
-    """A consumer with the default options that answers `status` to what is bad, within 20 ms.
+    """A consumer with default options that rejects bad messages with `status` after 20 ms.
 
-    ``late_s`` is for how long each good one was on its way, in the order in which they were accepted.
+    ``late_s`` lists the delivery delay of each good message, in order of acceptance.
     """
 
     def __init__(self, status, **more):
@@ -45,7 +45,7 @@ class Refusing:
         self.node.pass_s(TURN_S, 0.02)
 
     def good(self, count, bad_beside=0):
-        """Accept a good message each turn, with some bad ones before it."""
+        """Accept `count` good messages, one per step, each after `bad_beside` bad ones."""
         for _ in range(count):
             tip = self.cluster.ledger.tip
             self.accept(*[b"bad %d %d" % (tip, n) for n in range(bad_beside)], b"good %d" % tip)
@@ -68,7 +68,6 @@ KINDS = {
 @pytest.mark.parametrize("status", [422, 500])
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 def test_a_burst_that_is_refused_holds_up_no_other_for_long(status, kind):
-    """One producer's mistake, 400 times, and others' orders behind it."""
     api = Refusing(status, **kind)
     api.accept(*[b"bad %d" % number for number in range(400)])
     api.good(300)
@@ -78,14 +77,13 @@ def test_a_burst_that_is_refused_holds_up_no_other_for_long(status, kind):
 
 
 def test_a_consumer_that_refuses_most_goes_on_with_the_rest():
-    """Nine of ten are of a kind that it does not know."""
     api = Refusing(404)
     api.good(400, bad_beside=9)
     assert sorted(api.late_s[200:])[100] < 1.0
 
 
 def test_a_consumer_that_refused_much_is_held_when_it_refuses_all():
-    """And what waited meanwhile arrives in its order: no more than one that tried is before its time."""
+    """Afterwards the backlog is delivered in full."""
     api = Refusing(422)
     api.accept(*[b"bad %d" % number for number in range(400)])
     api.good(300)

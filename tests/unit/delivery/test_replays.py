@@ -1,4 +1,4 @@
-"""A replay is delivered as its consumer is, and says what it is."""
+"""Delivery of replays alongside the live messages of their consumer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.delivery.test_dispatcher import Worked
 
 
 def test_where_time_is_short_new_messages_have_it_and_a_replay_what_is_left():
-    """A leader that does not keep up delivers nothing twice before it has delivered all once."""
+    """An overloaded leader makes first deliveries before repeated ones."""
     crm = consumer("crm", concurrency=10_000)
     cluster = Cluster(crm)
     clock = cluster.clock = Worked(look_s=SLICE_S / 50)
@@ -38,7 +38,7 @@ def test_where_time_is_short_new_messages_have_it_and_a_replay_what_is_left():
 
 
 def test_nobody_is_woken_for_a_replay_that_is_held():
-    """If the consumer is down, that is told of itself."""
+    """An outage is reported for the live consumer instead."""
     crm = consumer("crm")
     cluster = Cluster(crm)
     cluster.append(RaiseFormat(2))

@@ -1,4 +1,4 @@
-"""What a lane does about letters for which the cluster has no room."""
+"""Delivery when the cluster has no capacity for more dead letters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ BAD = Answered(400)
 
 
 def with_room_for(count, *consumers):
-    """Return a cluster that keeps so many letters."""
+    """Return a cluster limited to `count` letters, and its leader."""
     cluster = Cluster(*consumers)
     cluster.ledger._letters._records = Records(count_max=count)
     node = Node(cluster, answer=lambda *_: BAD)
@@ -25,7 +25,6 @@ def alarms(node):
 
 
 def test_what_finds_no_room_in_the_cluster_waits():
-    """There is an alarm, the message is kept, and it dies, or is taken, later."""
     cluster, node = with_room_for(2, consumer("c", concurrency=1))
     cluster.accept(b"1", b"2", b"3", b"4")
     node.pass_s(1)
@@ -43,7 +42,7 @@ def test_what_finds_no_room_in_the_cluster_waits():
 
 
 def test_two_consumers_that_want_the_last_place():
-    """The one whose burial the ledger ignored waits, and nothing of it is lost."""
+    """The consumer whose proposal the ledger ignored keeps its message."""
     cluster, node = with_room_for(1, consumer("b"), consumer("c"))
     cluster.accept(b"1")
     node.pass_s(1)
@@ -59,7 +58,6 @@ def test_two_consumers_that_want_the_last_place():
 
 
 def test_a_burial_of_which_only_a_part_found_room():
-    """The rest is buried later; those that are letters are not looked at again."""
     cluster, node = with_room_for(3, consumer("b", concurrency=2), consumer("c", concurrency=2))
     cluster.accept(b"1", b"2")
     node.pass_s(1 + BURIED_S)

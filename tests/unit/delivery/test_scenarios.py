@@ -1,4 +1,4 @@
-"""Delivery's behaviour as readable scripts: events in, attempts out (scenarios/*.txt)."""
+"""Runs the delivery scenarios in scenarios/*.txt."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ SCRIPTS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_scenario(path):
-    """What follows from each event is what its script says.
+    """Each event produces the output recorded in its script.
 
-    ``python -m tests.unit.delivery.test_scenarios`` writes down what follows now, to be read.
+    ``python -m tests.unit.delivery.test_scenarios`` regenerates the output; review the diff.
     """
     script = path.read_text("utf-8")
     scenario = Scenario()

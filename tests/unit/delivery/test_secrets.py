@@ -1,4 +1,4 @@
-"""Where secrets are read, when again, and what is said of one that cannot be."""
+"""The keyring: loading and reloading secrets, and reporting unreadable ones."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ def signed(keyring):
 
 
 def test_files_and_variables_in_their_order(tmp_path):
-    """A key for each reference; a newline at a file's end is no part of it."""
     (tmp_path / "one").write_text(ONE + "\n")
     keyring = Keyring([f"file:{tmp_path}/one", "env:TWO"], Clock().seconds, {"TWO": TWO}.get)
     keys = keyring.current()
@@ -31,12 +30,10 @@ def test_files_and_variables_in_their_order(tmp_path):
 
 
 def test_no_secrets_no_keys():
-    """Nothing is read for a consumer without."""
     assert Keyring([], Clock().seconds).current() == ()
 
 
 def test_a_changed_file_signs_a_minute_later(tmp_path):
-    """No one has to tell a node."""
     clock, path = Clock(), tmp_path / "secret"
     path.write_text(ONE)
     keyring = Keyring([f"file:{path}"], clock.seconds)
@@ -49,7 +46,6 @@ def test_a_changed_file_signs_a_minute_later(tmp_path):
 
 
 def test_one_that_is_missing_may_come_and_go(tmp_path):
-    """It is looked for again soon; while it is gone, nothing is signed, and it is said which."""
     clock, path = Clock(), tmp_path / "secret"
     keyring = Keyring([f"file:{path}"], clock.seconds)
     for _ in range(3):
@@ -58,7 +54,7 @@ def test_one_that_is_missing_may_come_and_go(tmp_path):
     assert str(caught.value) == (
         f"the secret file:{path} cannot be used: No such file or directory"
     )
-    assert len(traceback.extract_tb(caught.value.__traceback__)) == 2  # it does not grow
+    assert len(traceback.extract_tb(caught.value.__traceback__)) == 2  # the traceback does not grow
     path.write_text(ONE)
     with pytest.raises(SecretUnreadableError):
         keyring.current()
@@ -86,7 +82,7 @@ def make_pipe(path):
     ],
 )
 def test_what_cannot_be_used(tmp_path, make, why):
-    """The reference and what is expected, and nothing of what is there. No pipe is waited for."""
+    """The error names the reference and the expected format. A FIFO must not block the read."""
     path = tmp_path / "secret"
     make(path)
     keyring = Keyring(["env:ONE", f"file:{path}"], Clock().seconds, {"ONE": ONE}.get)
@@ -103,7 +99,6 @@ def test_what_cannot_be_used(tmp_path, make, why):
 
 
 def test_a_variable_that_is_not_there():
-    """It is named."""
     with pytest.raises(SecretUnreadableError, match="env:NONE cannot be used: there is no such"):
         Keyring(["env:NONE"], Clock().seconds, {}.get).current()
     with pytest.raises(SecretUnreadableError, match="file:/path or env:NAME"):
@@ -111,13 +106,11 @@ def test_a_variable_that_is_not_there():
 
 
 def test_the_environment_itself(monkeypatch):
-    """By default a variable is the process's own."""
     monkeypatch.setenv("CROWD_TEST_SECRET", ONE)
     assert len(Keyring(["env:CROWD_TEST_SECRET"], Clock().seconds).current()) == 1
 
 
 def test_what_cannot_be_read_is_told_when_it_is_looked_for(tmp_path):
-    """Not for each request that would need it."""
     told, clock = [], Clock()
     keyring = Keyring([f"file:{tmp_path}/none"], clock.seconds, tell=told.append)
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""A replay with a filter: what is meant is delivered, and the rest ends without an attempt."""
+"""Filtered replay: matching messages are delivered, and the rest are settled without an attempt."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ COUNT = 300
 
 
 def is_meant(number):
-    """Every seventh message is Anna's."""
+    """Return whether the message matches the filter: every seventh does."""
     return number % 7 == 0
 
 
@@ -34,7 +34,7 @@ MEANT = [number for number in range(1, COUNT + 1) if is_meant(number)]
 
 
 class Stage:
-    """A consumer that is done with its messages, and a replay of those that have a text."""
+    """A consumer with no backlog, and a replay of its messages that contain "anna"."""
 
     def __init__(self, *, bodies=None, rate="10000/s", before=lambda cluster: None, **fields):
         self.crm = consumer("crm", **fields)
@@ -212,11 +212,11 @@ def test_what_cannot_be_decoded_is_a_letter_if_its_bytes_have_the_text():
     assert (told, stage.ledger.backlog(number)) == ([2], 0)
 
 
-# --- How much at once ---------------------------------------------------------------------------
+# --- Work per iteration ---
 
 
 def test_a_turn_is_bounded_in_messages_and_bytes():
-    """A body that becomes large is gone on with in the next turn, and is read once."""
+    """A body that inflates to a large size is scanned over several iterations and read once."""
     large = stored(
         gzip.compress(bytes(1 << 20) + b"anna"), headers=((b"Content-Encoding", b"gzip"),)
     )
@@ -242,7 +242,6 @@ def test_a_turn_is_bounded_in_messages_and_bytes():
 
 
 def test_the_consumer_and_others_are_not_held_up():
-    """New messages are delivered in the turn in which they come, however much there is to look through."""
     stage = Stage(bodies=[b"bert"] * 20_000)
     for _ in range(20):
         stage.cluster.accept(b"new")

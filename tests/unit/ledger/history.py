@@ -1,4 +1,4 @@
-"""A short way to write a history: a ledger that numbers and stamps its own entries."""
+"""Test helpers that apply commands to a ledger, assigning indexes and log times."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def consumer(
 
 
 def digests(key: object, request: object = 0) -> bytes:
-    """Return what a door would make of a key and a request, by what they are called here."""
+    """Return the digests of an idempotency key and a request, derived from test labels."""
     return b"".join(sha256(str(one).encode()).digest()[:16] for one in (key, request))
 
 
@@ -72,7 +72,7 @@ def burial(
 
 
 class History:
-    """Applies commands as they would come out of a log, by way of their bytes."""
+    """Applies commands after an encode and decode round trip, as if read from the log."""
 
     def __init__(self, *, chunk_rows: int = 4, born: bool = True) -> None:
         self.ledger = Ledger(chunk_rows=chunk_rows)
@@ -93,7 +93,7 @@ class History:
         return self.apply(OpenSession(node, nonce))
 
     def define(self, *definitions: RouteDefinition | ConsumerDefinition, node: str = "a") -> None:
-        """Apply a file of `node`'s, always a new one."""
+        """Apply a configuration file from `node`, with a new hash each time."""
         routes = tuple(d for d in definitions if isinstance(d, RouteDefinition))
         consumers = tuple(d for d in definitions if isinstance(d, ConsumerDefinition))
         file_hash = len(self.commands).to_bytes(32, "big")
@@ -110,9 +110,10 @@ class History:
         self, session: int, *messages: tuple[int, object, object] | tuple[int, object, object, int],
         size: int = 3, owner: int | None = None,
     ) -> int:  # fmt: skip
-        """Accept messages, each a route, a key or None, and a request: the session's next number.
+        """Accept keyed messages under the session's next number, and return that number.
 
-        A fourth value makes a group of so many. The keys say that they are `owner`'s.
+        Each message is (route, key or None, request). A fourth value makes it a group of that many
+        messages. `owner` is the producer that the keys are attributed to.
         """
         number = self.numbers[session] = self.numbers.get(session, 0) + 1
         routes: tuple[int, ...] = ()
@@ -129,7 +130,7 @@ class History:
         return number
 
     def bound(self, window_us: int, count_max: int, node: str = "a") -> None:
-        """Apply a file that bounds idempotency keys so."""
+        """Apply a configuration file with these idempotency key limits."""
         file_hash = len(self.commands).to_bytes(32, "big")
         self.apply(Define(node, file_hash, (), (), KeyBounds(window_us, count_max)))
 
@@ -137,6 +138,6 @@ class History:
         self.apply(Settle(consumer, ranges))
 
     def bury(self, consumer: int, *burials: Burial | int, target: int = 0) -> None:
-        """Bury messages, or letters that wait for `target`: as burials, or by their positions."""
+        """Dead-letter messages, or letters pending for `target`, given as `Burial`s or positions."""
         letters = tuple(burial(b) if isinstance(b, int) else b for b in burials)
         self.apply(Bury(consumer, letters, target))

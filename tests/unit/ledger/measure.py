@@ -1,10 +1,13 @@
-"""Measures the ledger: ``python -m tests.unit.ledger.measure [ENTRIES]``, a million by default.
+"""Ledger benchmark: ``python -m tests.unit.ledger.measure [ENTRIES]`` (default: a million).
 
-Prints what an entry of one message costs to apply, what `capture` holds the reactor for once
-so many are in the ledger and nothing is settled, and again with every other message of the
-newest 100 000 settled; and what `restore`, a release and a new consumer of one route cost.
-Then the same of as many letters as there may be, and what entries of 1 000 of them cost; and of
-half a million idempotency keys, and what it takes to find one.
+Prints the cost of:
+
+- applying an entry of one message;
+- `capture`, which blocks the reactor, with nothing settled and with every other one of the newest
+  100,000 messages settled;
+- `restore`, a release, and a new consumer of one route;
+- capture and restore with the maximum number of letters, and entries of 1,000 letters;
+- half a million idempotency keys, and one lookup.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ WINDOW = 100_000
 
 
 def filled(entries: int) -> tuple[Ledger, float]:
-    """Return a ledger of so many entries of one message, and the seconds for one of them."""
+    """Return a ledger of `entries` one-message entries, and the seconds per applied entry."""
     history = History(chunk_rows=4096)
     history.define(*(route(f"/{n}") for n in range(ROUTES)))
     history.define(*(consumer(f"c{n}", from_="beginning") for n in range(3)))
@@ -54,7 +57,7 @@ def filled(entries: int) -> tuple[Ledger, float]:
 
 
 def held(ledger: Ledger) -> str:
-    """Return how long the reactor is held by a capture: the best and the worst of 20."""
+    """Return the best and worst time of 20 captures, as text."""
     times_s = timeit.repeat(ledger.capture, number=1, repeat=20)
     return f"{min(times_s) * 1e3:.2f} to {max(times_s) * 1e3:.2f} ms"
 
@@ -94,7 +97,7 @@ def main() -> None:
 
 
 def with_letters() -> None:
-    """Print what as many letters as there may be cost."""
+    """Print the costs with the maximum number of letters."""
     history = History(chunk_rows=4096)
     history.define(route("/x"), consumer("c"))
     ledger, session = history.ledger, history.open()
@@ -127,7 +130,7 @@ def with_letters() -> None:
 
 
 def with_keys() -> None:
-    """Print what as many idempotency keys cost as are remembered by default."""
+    """Print the costs with the default maximum number of idempotency keys."""
     history = History(chunk_rows=4096)
     history.define(route("/x"), consumer("c"))
     ledger, session = history.ledger, history.open()

@@ -1,4 +1,4 @@
-"""A captured ledger restored is the same ledger; anything else is refused and changes nothing."""
+"""Ledger snapshots: a restore reproduces the state, and invalid input changes nothing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.ledger.test_model import STEP, check, play, scripted
 
 
 def answers(ledger: Ledger) -> list[object]:
-    """Return the answer to every question, about every position, number and consumer."""
+    """Return the result of every query, for every position, proposal number and consumer."""
     positions = range(ledger.beginning + 1, ledger.tip + 1)
     return [
         [ledger.place(position) for position in positions],
@@ -65,7 +65,7 @@ def answers(ledger: Ledger) -> list[object]:
     ]
 
 
-# --- Restored -------------------------------------------------------------------------------------
+# --- Valid snapshots ---
 
 
 @settings(deadline=None)
@@ -78,7 +78,7 @@ def test_i5_a_restored_ledger_answers_and_goes_on_like_the_captured_one(steps, c
             captured = history.ledger
             captured.forget(min(below, captured.released_index + 1))
             sections = captured.capture()
-            history.ledger = scripted()  # what it held before leaves no trace
+            history.ledger = scripted()  # its earlier state must leave no trace
             history.ledger.restore(sections)
             assert history.ledger.capture() == sections
             assert answers(history.ledger) == answers(captured)
@@ -88,7 +88,7 @@ def test_i5_a_restored_ledger_answers_and_goes_on_like_the_captured_one(steps, c
 
 
 def test_the_same_object_has_the_other_state():
-    """Who holds a ledger, or a method of it, goes on with what was restored."""
+    """References to the ledger or its bound methods see the restored state."""
     ledger, source = Ledger(), scripted()
     route_id, place = ledger.route_id, ledger.place
     ledger.restore(source.capture())
@@ -114,7 +114,7 @@ def test_an_empty_ledger_and_one_of_a_cluster_just_born_are_captured_too():
 
 
 def test_sealed_chunks_are_the_same_bytes_each_time():
-    """A checkpoint that follows another writes the older one's chunks again, as they are."""
+    """A later checkpoint reuses the sealed chunks unchanged."""
     history = History()
     history.define(route("/x"), consumer("c"))
     session = history.open()
@@ -136,7 +136,7 @@ def test_remembered_digests_survive():
 
 
 def test_rows_of_a_real_chunk_survive():
-    """Four thousand entries of several messages each, sealed as they are in a real ledger."""
+    """Uses the production chunk size and entries of several messages."""
     history = History(chunk_rows=4096)
     history.define(route("/x"), route("/y"), consumer("c", "/y"))
     session = history.open()
@@ -150,17 +150,17 @@ def test_rows_of_a_real_chunk_survive():
     assert restored.pending(1, 0, 9000) == history.ledger.pending(1, 0, 9000)
 
 
-# --- Refused --------------------------------------------------------------------------------------
+# --- Invalid snapshots ---
 
 GOOD = scripted().capture()
 STATE = answers(scripted())
 _FIRST_KEYS = GOOD.index(next(scripted()._keys.sections()))
 KEYS = range(_FIRST_KEYS, _FIRST_KEYS + len(list(scripted()._keys.sections())))
-"""Sections that are records of keys, and not CBOR."""
+"""Indexes of the sections that contain idempotency key records instead of CBOR."""
 
 
 def refused_or_whole(sections: list[bytes]) -> None:
-    """Restore: either nothing has changed, or the sections are what is captured from now on."""
+    """Assert that a restore either fails without effect or round-trips exactly."""
     ledger = scripted()
     try:
         ledger.restore(sections)
@@ -168,7 +168,7 @@ def refused_or_whole(sections: list[bytes]) -> None:
         assert answers(ledger) == STATE
         return
     assert list(ledger.capture()) == sections
-    if ledger.tip < 1000 and ledger.applied_index < 1000:  # else a flipped bit made it vast
+    if ledger.tip < 1000 and ledger.applied_index < 1000:  # a flipped bit can make it huge
         answers(ledger)
 
 
@@ -209,7 +209,7 @@ def test_sections_missing_doubled_or_out_of_order_are_refused(data):
         [sections[other] if n == which else part for n, part in enumerate(sections)],
         [],
     ):
-        # A chunk in the head's place may look like a newer crowd's head.
+        # A chunk in the header's position may look like a header of a newer format.
         with pytest.raises((MalformedError, NeedsNewerCrowdError)):
             ledger.restore(wrong)
     assert answers(ledger) == STATE
@@ -228,7 +228,7 @@ VALUE = st.one_of(
 
 
 def changed(value, data):
-    """Return `value` with one thing in it, at any depth, replaced by something else."""
+    """Return `value` with one element, at any depth, mutated."""
     if isinstance(value, tuple) and value and data.draw(st.integers(0, 9)):
         place = data.draw(st.integers(0, len(value) - 1))
         part = changed(value[place], data)
@@ -253,7 +253,6 @@ def test_fields_of_other_values_are_refused_or_are_another_whole_ledger(data):
 @settings(deadline=None)
 @given(st.data())
 def test_keys_of_which_a_head_says_something_else_are_refused(data):
-    """Whatever is changed in the keys: in a segment, in the order of them, or in the head."""
     sections = list(GOOD)
     which = data.draw(st.sampled_from(KEYS))
     place = data.draw(st.integers(0, len(sections[which]) - 1))
@@ -264,7 +263,7 @@ def test_keys_of_which_a_head_says_something_else_are_refused(data):
 
 
 def with_keys(change):
-    """Return good sections whose head and segments of keys `change` made others of."""
+    """Return valid sections with `change` applied to the key segments and their header."""
     *parts, _ = unpack(GOOD[0])
     place = Head.__struct_fields__.index("keys")
     bounds, tally, segments, opened = parts[place]
@@ -294,7 +293,7 @@ def with_keys(change):
     ],
 )
 def test_keys_that_cannot_be_are_refused_even_where_their_hashes_are_right(change):
-    """Segments out of order, twice, later than the log, cut; keys twice, positions that fall."""
+    """Segments reordered, duplicated, truncated or in the future; duplicate keys; bad positions."""
     assert with_keys(lambda *both: both) == list(GOOD)
     with pytest.raises(MalformedError):
         Ledger().restore(with_keys(change))
@@ -308,7 +307,6 @@ def test_a_newer_format_says_so_whatever_follows():
 
 
 def test_columns_inflate_to_no_more_than_their_rows():
-    """A few compressed bytes cannot make a ledger fill the memory."""
     *fields, _ = unpack(GOOD[1])
     bomb = pack([*fields, zlib.compress(bytes(50_000_000))])
     with pytest.raises(MalformedError):
@@ -316,7 +314,7 @@ def test_columns_inflate_to_no_more_than_their_rows():
 
 
 def test_a_head_of_another_byte_form_is_refused():
-    """The same values with one integer written longer."""
+    """The values are the same, but one integer has a longer encoding."""
     assert GOOD[0][1:2] == b"\x01"
     with pytest.raises(MalformedError, match="byte form"):
         Ledger().restore([GOOD[0][:1] + b"\x18\x01" + GOOD[0][2:], *GOOD[1:]])

@@ -12,7 +12,7 @@ from tests.unit.ledger.history import History, consumer, route
 
 
 def backlog(routes: list[int]) -> History:
-    """Return a ledger with one pending message for each of `routes`, and consumers of one or both routes."""
+    """Return a history with a pending message for each of `routes`, and two consumers."""
     history = History(chunk_rows=64)
     history.apply(RaiseFormat(2))
     history.define(route("/x"), route("/y"), consumer("all"), consumer("x", "/x"))

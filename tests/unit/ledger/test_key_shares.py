@@ -1,4 +1,4 @@
-"""Whose idempotency keys go early: nobody's few for another's many."""
+"""Fair eviction of idempotency keys: a busy producer does not evict a quiet one's keys."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WINDOW_US = 1_600
 
 
 def keys_of(owner, *numbers):
-    """Return what a batch says of a producer's keys, one a message."""
+    """Return a batch's packed keys for one producer, one key per message."""
     whose = owner.to_bytes(2, "big")
     packed = (digests((owner, number)) for number in numbers)
     return b"".join(
@@ -30,7 +30,7 @@ def keys_of(owner, *numbers):
 
 
 class Story:
-    """Keys that say whose they are, and positions for them."""
+    """A key store with per-producer partitions, a clock and a position counter."""
 
     def __init__(self, count_max):
         self.keys, self.now_us, self.tip = Keys(), 0, 0
@@ -38,7 +38,7 @@ class Story:
         self.keys.have_owners(0)
 
     def take(self, owner, *numbers):
-        """Have a batch of one producer's; return which of the numbers were known."""
+        """Accept one producer's batch; return the numbers whose keys were already known."""
         if self.now_us >= self.keys.due_us:
             self.keys.tidy(self.now_us)
         packed = keys_of(owner, *numbers)
@@ -48,13 +48,12 @@ class Story:
         return known
 
     def knows(self, owner, number):
-        """Tell whether a key is remembered; nothing changes."""
+        """Return whether a key is known, without side effects."""
         return bool(self.keys.known(keys_of(owner, number), self.now_us))
 
 
 @pytest.mark.parametrize("count_max", [32, 100, 3_200, 40_000])
 def test_one_producers_many_keys_leave_anothers_few(count_max):
-    """Whoever came first; and its own newest ones are known."""
     story = Story(count_max)
     story.take(1, 0)
     many, step = 3 * count_max, count_max // 16
@@ -70,7 +69,7 @@ def test_one_producers_many_keys_leave_anothers_few(count_max):
 
 
 def test_of_many_the_largest_share_gives_way():
-    """Three with many end with about as much each, whoever began: those that are newest."""
+    """Three busy producers end with similar shares of their newest keys."""
     story = Story(3_200)
     story.take(1, *range(3_000))
     for start in range(0, 9_000, 10):
@@ -91,7 +90,7 @@ def test_where_all_have_few_the_oldest_go():
 
 
 def test_a_key_is_the_same_whoever_sends_it():
-    """A producer may come from another address, and a node may not have heard that keys have owners."""
+    """A producer's address may change, and a node may not know yet that keys have owners."""
     story = Story(320)
     for start in range(0, 200, 50):
         story.take(7, *range(start, start + 50))
@@ -103,7 +102,7 @@ def test_a_key_is_the_same_whoever_sends_it():
 
 
 def test_keys_from_before_are_one_producers():
-    """They are known for their window, while they are not more than anybody else's."""
+    """They last for their window unless theirs is the largest partition."""
     story = Story(320)
     story.keys = Keys()
     story.keys.bound(KeyBounds(WINDOW_US, 320), 0)
@@ -125,7 +124,6 @@ def test_keys_from_before_are_one_producers():
     st.lists(st.tuples(st.integers(0, 5), st.integers(1, 40)), max_size=60),
 )
 def test_who_has_few_loses_none_while_another_has_many(count_max, steps):
-    """Whatever comes between, and however low the bound: which holds."""
     story, posted = Story(count_max), Counter()
     few = max(1, count_max // OWN_PARTS)
     for owner, many in steps:
@@ -141,7 +139,6 @@ def test_who_has_few_loses_none_while_another_has_many(count_max, steps):
 
 
 def test_a_restored_ledger_has_the_same_shares():
-    """And goes on as the one that it is a copy of: the same go next."""
     history = History()
     history.define(route("/x"))
     history.apply(RaiseFormat(2))
@@ -161,7 +158,7 @@ def test_a_restored_ledger_has_the_same_shares():
 
 
 def few_of(keys):
-    """Count the keys of the shared share, by whose they are."""
+    """Count the keys in the shared partition by owner."""
     share = keys._shares.get(TOGETHER)
     records = b"".join(share.records()) if share else b""
     return Counter(records[at + 14 : at + 16] for at in range(0, len(records), 40))

@@ -1,4 +1,4 @@
-"""Idempotency keys: for how long they are known, what they cost, and where one is found."""
+"""Idempotency keys: retention, memory cost, index and batch encoding."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ WINDOW_US = 1_600
 
 
 def take(keys: Keys, *named: object, first: int, now_us: int) -> dict[int, int]:
-    """Have a batch of messages, each with a key called so; return what is left out of it."""
+    """Accept one message per named key; return the original positions of duplicates by offset."""
     if now_us >= keys.due_us:
         keys.tidy(now_us)
     packed = b"".join(keyed(place, digests(key)) for place, key in enumerate(named))
@@ -50,10 +50,9 @@ def take(keys: Keys, *named: object, first: int, now_us: int) -> dict[int, int]:
     st.lists(st.tuples(st.integers(0, 60), st.integers(50, 1_100), st.integers(0, 130)), max_size=99),
 )  # fmt: skip
 def test_a_key_is_known_for_its_window_and_among_the_newest_seven_eighths(count_max, steps):
-    """Whatever is stored between: and it is not known for ever."""
     keys, now_us, position = Keys(), 0, 0
     keys.bound(KeyBounds(WINDOW_US, count_max), 0)
-    stored: list[tuple[int, int]] = []  # key and time, in their order
+    stored: list[tuple[int, int]] = []  # (key, time) in order of storage
     for step_us, base, key in steps:
         now_us += step_us * step_us
         sure = max(0, count_max - 2 * max(1, count_max // WINDOW_PARTS))
@@ -67,7 +66,7 @@ def test_a_key_is_known_for_its_window_and_among_the_newest_seven_eighths(count_
         if not left_out:
             position += 1
             stored.append((key, now_us))
-        for other in range(base % 7):  # others come, too
+        for other in range(base % 7):  # interleave other keys
             if not take(keys, base + other, first=position + 1, now_us=now_us):
                 position += 1
                 stored.append((base + other, now_us))
@@ -109,7 +108,7 @@ def filled(count: int) -> Keys:
 
 
 def test_a_lower_bound_is_reached_over_several_entries():
-    """No entry drops more than a tick has time for, and the keys that come are fewer."""
+    """Eviction per entry is limited to fit in a tick, and still outpaces new keys."""
     keys = filled(8 * DROPPED_MAX)
     keys.bound(KeyBounds(10**12, DROPPED_MAX), 6)
     held = [keys.held]
@@ -135,7 +134,6 @@ def test_i7_a_key_costs_less_than_64_bytes():
 
 
 def test_a_capture_has_the_same_segments_each_time():
-    """A sealed segment is made once: it is not copied, and nothing that comes changes it."""
     history = History()
     history.define(route("/x"))
     session = history.open()
@@ -151,7 +149,6 @@ def test_a_capture_has_the_same_segments_each_time():
 
 
 def test_i5_keys_alone_make_another_digest():
-    """The same messages at the same positions, under one key or another, are two states."""
     seen = set()
     for key, request in (("k", "r"), ("l", "r"), ("k", "s"), (None, None)):
         history = History()
@@ -162,7 +159,7 @@ def test_i5_keys_alone_make_another_digest():
 
 
 def test_the_newest_file_that_was_applied_bounds_keys():
-    """Nodes' files may differ; an order without bounds, and an older file again, change nothing."""
+    """Nodes' files may differ. A request without limits or a repeated file changes nothing."""
     history = History()
     history.define(route("/x"))
     assert history.ledger.key_bounds == KeyBounds()
@@ -188,7 +185,7 @@ def test_with_a_bound_of_none_keys_are_not_looked_at():
 
 
 def test_a_batch_that_is_refused_leaves_no_key():
-    """It took no position; its proposer offers it again under an open session."""
+    """The batch took no position, and its proposer retries it under an open session."""
     history = History()
     history.define(route("/x"))
     old = history.open("a", b"1" * 16)
@@ -209,11 +206,11 @@ def test_results_are_forgotten_with_their_proposals():
         assert history.ledger.left_out(session, number - 1) == b""
 
 
-# --- Where a key is found -------------------------------------------------------------------------
+# --- Key index ---
 
 
 class Sharing(bytes):
-    """A key whose part, and all that tells it from others there, is the same for all."""
+    """A key with a constant hash, so that all keys collide in the index."""
 
     __slots__ = ()
 
@@ -250,7 +247,7 @@ def test_a_segment_goes_and_the_others_stay(gone):
 
 
 def test_a_segments_number_is_no_others():
-    """Numbers begin again after 65 536, and an old segment may still be there."""
+    """Segment numbers wrap after 65,536, when an old segment may still exist."""
     index = KeyIndex()
     old = index.add_all(record(1))
     for n in range(2, NUMBERS + 9):
@@ -261,14 +258,14 @@ def test_a_segments_number_is_no_others():
     assert len(record(0)) == RECORD_BYTES
 
 
-# --- How batches say it ---------------------------------------------------------------------------
+# --- Encoding in batches ---
 
 SPANS = st.lists(st.tuples(st.integers(0, 6), st.integers(0, 5)), max_size=6)
-"""Each span's gap to the one before, and its count."""
+"""Spans as (gap after the previous span, count)."""
 
 
 def placed(spans):
-    """Return spans as places and counts."""
+    """Convert (gap, count) spans to (offset, count)."""
     found, end = [], 0
     for gap, count in spans:
         found.append((end + gap, count))
@@ -327,7 +324,7 @@ def test_what_was_left_out_rises_and_lies_in_the_ledger(spans, positions):
 
 @given(SPANS, st.integers(0, 20), st.integers(1, 90))
 def test_a_groups_positions_are_those_of_its_messages(spans, rest, first):
-    """What was stored takes the next position; what was known has that of its key's."""
+    """A stored message takes the next position; a duplicate has its original's."""
     spans = [(place, count, 100 + 10 * place) for place, count in placed(spans) if count]
     count = sum(spans[-1][:2]) + rest if spans else rest
     known = {place + n: at + n for place, size, at in spans for n in range(size)}
@@ -339,7 +336,7 @@ def test_a_groups_positions_are_those_of_its_messages(spans, rest, first):
 
 
 def test_a_group_under_a_known_key_takes_no_position():
-    """All of it, or nothing: and those around it are stored without a gap."""
+    """The group is deduplicated as a unit, and its neighbours get consecutive positions."""
     history = History()
     history.define(route("/x"))
     session = history.open()
@@ -355,13 +352,13 @@ def test_a_group_under_a_known_key_takes_no_position():
     assert history.ledger.key_tally.mismatches == 3
 
 
-# --- Asked without an entry -------------------------------------------------------------------------
+# --- Read-only lookups ---
 
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.integers(0, 20), st.integers(0, 1), st.integers(0, 130)), max_size=99))
 def test_what_is_known_is_what_the_next_batch_would_leave_out(steps):
-    """While there is room for all; and asking changes nothing."""
+    """This holds below the key limit. The lookup has no side effects."""
     keys, now_us, position = Keys(), 0, 0
     keys.bound(KeyBounds(WINDOW_US, 1_000), 0)
     for key, request, step_us in steps:
@@ -377,7 +374,7 @@ def test_what_is_known_is_what_the_next_batch_would_leave_out(steps):
 
 
 def test_keys_that_are_past_the_window_are_not_known_though_nothing_came_since():
-    """Sealed ones and open ones, which only the next batch drops."""
+    """Expired keys, sealed or open, stay stored until the next batch."""
     keys = Keys()
     keys.bound(KeyBounds(WINDOW_US, 32), 0)
     for n in range(3):
@@ -393,7 +390,7 @@ def test_keys_that_are_past_the_window_are_not_known_though_nothing_came_since()
 
 
 def test_messages_are_known_if_all_of_them_are():
-    """Where the first ones stand, or that one key came with another request."""
+    """The result has the original positions, or 0 for a key reused with another request."""
     history = History()
     history.define(route("/x"))
     session = history.open()

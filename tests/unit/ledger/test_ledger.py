@@ -1,4 +1,4 @@
-"""What each command changes, as its proposers and an operator would recognise it."""
+"""The effect of each command on the ledger, as seen by proposers and operators."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.unit.ledger.history import BIRTH, History, consumer, route
 
 
 def changes_nothing(history: History, *commands: object) -> None:
-    """Apply commands and check that all stays but the index, the log time and `refused`."""
+    """Apply commands; assert that only the index, the log time and `refused` change."""
     before = history.ledger.state()
     for command in commands:
         history.apply(command)
@@ -40,13 +40,13 @@ def changes_nothing(history: History, *commands: object) -> None:
 
 
 def ready(**given) -> tuple[History, int]:
-    """Return a cluster with the routes /x and /y (1 and 2) and an open session."""
+    """Return a history with routes /x and /y (IDs 1 and 2), and an open session."""
     history = History(**given)
     history.define(route("/x"), route("/y"))
     return history, history.open()
 
 
-# --- The log's order ----------------------------------------------------------------------------
+# --- Log order ---
 
 
 def test_an_entry_out_of_order_is_refused_and_changes_nothing():
@@ -142,7 +142,7 @@ def test_below_the_low_mark_nothing_is_accepted_or_known():
     history.apply(Accept(session, 4, 3, (1,), (b"",)))
     assert history.ledger.acceptance(session, 1) is None
     changes_nothing(history, Accept(session, 2, 1, (1,), (b"",)))
-    # The mark never falls, whatever an older proposal says.
+    # The low mark never decreases, even if an older proposal carries a lower one.
     history.apply(Accept(session, 3, 1, (1,), (b"",)))
     changes_nothing(history, Accept(session, 2, 2, (1,), (b"",)))
     assert history.ledger.acceptance(session, 3) == 3
@@ -166,7 +166,7 @@ def test_a_newer_session_closes_the_older_and_late_proposals_are_refused():
     assert not history.ledger.session_is_open(old)
     assert history.ledger.session_is_open(new)
     changes_nothing(history, Accept(old, 2, 1, (1,), (b"",)), Accept(old, 1, 1, (1,), (b"",)))
-    # What became of the older session's proposals can still be learnt.
+    # The results of the previous session's proposals can still be queried.
     assert history.ledger.acceptance(old, 1) == 1
     assert history.ledger.acceptance(old, 2) is None
     history.open(nonce=b"3" * 16)
@@ -246,7 +246,7 @@ def test_a_file_of_no_members_changes_nothing():
 
 @pytest.mark.parametrize("version", [1, 2])
 def test_a_file_past_the_bounds_changes_nothing_and_leaves_no_hash(version):
-    """What older nodes apply, too, goes by their bounds: those of the log's format."""
+    """The limits depend on the log format, because older nodes apply the same entries."""
     history = History()
     history.apply(RaiseFormat(version))
     routes_max, consumers_max = bounds(version)
@@ -294,7 +294,7 @@ def test_a_consumer_begins_at_a_position_within_what_there_is():
 
 
 def test_a_consumer_begins_at_a_time_by_the_logs_own():
-    """An entry a second: all from that second on, and at most a minute more."""
+    """With one entry per second, it starts at that second or at most a minute earlier."""
     history, session = ready()
     first = history.ledger.applied_index + 1
     for _ in range(300):
@@ -308,7 +308,7 @@ def test_a_consumer_begins_at_a_time_by_the_logs_own():
 
 
 def test_an_order_has_its_effect_once_however_often_it_comes():
-    """Added, removed, and not back by a second copy; the digest shows what was heard."""
+    """A duplicate does not restore a removed consumer. Request IDs are part of the digest."""
     history = History()
     add = Once(b"1" * 16, Define("a", NO_FILE, (), (consumer("c"),)))
     history.apply(add)
@@ -362,7 +362,7 @@ def test_changed_routes_count_for_what_is_accepted_from_then_on():
 
 
 def test_i7_routes_changed_often_leave_nothing_behind_once_all_is_settled():
-    """What a consumer once took is forgotten when its watermark has passed it."""
+    """Old route subscriptions are dropped once the watermark passes them."""
     history, session = ready()
     for n in range(20):
         history.define(consumer("c", ("/x", "/y")[n % 2]))
@@ -468,7 +468,7 @@ def test_i7_a_full_consumer_that_skips_is_left_out_until_it_has_room():
     assert ledger.pending(2, 0, 9) == [1, 2, 3, 4, 5, 6]
     assert not ledger.full_routes()
     history.settle(1, (1, 1))
-    history.accept(session, 1, 1, 1, size=5)  # the bound is passed by one batch, and no more
+    history.accept(session, 1, 1, 1, size=5)  # the limit is exceeded by at most one batch
     assert ledger.pending(1, 0, 9) == [3, 7, 8, 9]
     history.accept(session, 2)
     history.settle(1, (1, 99))
@@ -485,7 +485,7 @@ def test_i7_a_full_consumer_that_refuses_is_told_of_by_its_routes():
     history.define(consumer("all", backlog_bytes=1))
     assert history.ledger.full_routes() == {1: ["c", "all"], 2: ["all"]}
     assert history.ledger.full_consumers(2) == ["all"]
-    history.accept(session, 1)  # the door is elsewhere: what comes is taken
+    history.accept(session, 1)  # admission enforces the limit, not the ledger
     assert history.ledger.pending(1, 0, 9) == [1, 2, 3]
 
 
@@ -503,7 +503,7 @@ def test_messages_that_no_consumer_takes_hold_nothing_up():
 
 
 def test_i7_settled_messages_among_others_are_few_ranges():
-    """A consumer of every other message settles all but its first: one range, not many."""
+    """The consumer gets every other message and settles all but the first: one range."""
     history, session = ready()
     history.define(consumer("xs", "/x"))
     history.accept(session, *[1, 2] * 500)
@@ -518,7 +518,7 @@ def test_i7_settled_messages_among_others_are_few_ranges():
     assert history.ledger.watermark(1) == 1000
 
 
-# --- Releasing and forgetting -------------------------------------------------------------------
+# --- Release and compaction ---
 
 
 def test_i3_entries_are_released_once_no_consumer_needs_them():
@@ -526,10 +526,10 @@ def test_i3_entries_are_released_once_no_consumer_needs_them():
     ledger = history.ledger
     history.accept(session, 1, 1)
     first = ledger.applied_index
-    changes_nothing(history, Release(first))  # nobody consumes yet, and nobody can have had it
+    changes_nothing(history, Release(first))  # no consumer exists yet, so nothing is settled
     history.define(consumer("c", from_="beginning"))
     history.settle(1, (1, 1))
-    changes_nothing(history, Release(first))  # position 2 stands in that entry too
+    changes_nothing(history, Release(first))  # position 2 is in that entry too
     history.apply(Release(first - 1))
     assert (ledger.released_index, ledger.beginning) == (first - 1, 0)
     history.settle(1, (2, 2))
@@ -539,7 +539,7 @@ def test_i3_entries_are_released_once_no_consumer_needs_them():
     assert (ledger.released_index, ledger.beginning) == (first, 2)
     changes_nothing(history, Release(ledger.applied_index))
     history.settle(1, (3, 3))
-    history.apply(Release(ledger.applied_index + 1))  # its own entry is the last one applied
+    history.apply(Release(ledger.applied_index + 1))  # the index of the Release entry itself
     assert (ledger.released_index, ledger.beginning) == (ledger.applied_index, 3)
 
 
@@ -570,7 +570,7 @@ def test_forgetting_does_not_change_the_state_and_never_takes_what_was_not_relea
     digest = history.ledger.digest()
     assert history.ledger.live_rows == 20
     history.ledger.forget(needed.index)
-    assert history.ledger.live_rows == 12  # whole chunks of four
+    assert history.ledger.live_rows == 12  # rows are dropped in chunks of four
     with pytest.raises(AssertionError):
         history.ledger.forget(needed.index + 1)
     assert history.ledger.digest() == digest

@@ -1,4 +1,4 @@
-"""What becomes of messages that leave their backlog, as operators would recognise it."""
+"""Dead letters, consumer removal and retry state in the ledger."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.unit.ledger.test_ledger import changes_nothing
 
 
 def with_messages(count: int = 10, *consumers, **given) -> tuple[History, int]:
-    """Return a history with consumers (c and d, if none are given) and so many messages."""
+    """Return a history with `count` messages and its session. Consumers default to c and d."""
     history = History(**given)
     history.define(route("/x"), *(consumers or (consumer("c"), consumer("d"))))
     session = history.open()
@@ -40,7 +40,7 @@ def with_messages(count: int = 10, *consumers, **given) -> tuple[History, int]:
     return history, session
 
 
-# --- Buried ---------------------------------------------------------------------------------------
+# --- Dead-lettering ---
 
 
 def test_i3_a_buried_message_is_settled_and_kept_with_what_is_known_of_it():
@@ -79,7 +79,7 @@ def test_a_watermark_passes_what_is_parked():
 
 
 def test_a_letter_that_waits_dies_under_a_new_number():
-    """Parked or replayed, and given up: its age begins anew, and its older number is gone."""
+    """Applies to parked and replayed letters. The age restarts, and the old number is removed."""
     history, _ = with_messages()
     ledger = history.ledger
     history.bury(1, burial(1, "parked"), burial(2))
@@ -100,7 +100,7 @@ def test_a_letter_that_waits_dies_under_a_new_number():
 
 
 def test_i7_at_the_bound_a_message_stays_in_its_backlog():
-    """Words of the longest kind count for it: some 24 000 letters then fill 96 MiB."""
+    """Error text counts toward the limit: about 24,000 letters with the longest fill 96 MiB."""
     count = RECORDS_BYTES_MAX // 4_096
     history, session = with_messages(0)
     while history.ledger.tip < count:
@@ -114,7 +114,7 @@ def test_i7_at_the_bound_a_message_stays_in_its_backlog():
     held = len(history.ledger.letters)
     assert count * 0.95 < held < count
     assert history.ledger.pending(1, 0, 1) == [held + 1]
-    for position in range(held + 1, held + 40):  # one by one, until not one more fits
+    for position in range(held + 1, held + 40):  # one by one, until none fits
         history.bury(1, burial(position, words=words))
     assert len(history.ledger.letters) < held + 39
     history.bury(2, burial(1, words=words))
@@ -134,7 +134,7 @@ def test_i7_records_have_room_up_to_their_bound():
     assert not records.has_room(1, 900)
 
 
-# --- What happens to letters ----------------------------------------------------------------------
+# --- Replay, expiry and purge ---
 
 
 def test_dead_letters_are_replayed_to_any_consumer_and_concluded():
@@ -143,7 +143,7 @@ def test_dead_letters_are_replayed_to_any_consumer_and_concluded():
     history.bury(1, 1, 2, burial(3, "parked"))
     history.apply(Replay(2, (1, 2, 3, 99)))
     assert ledger.letters_due(2, 0, 9) == [1, 2]
-    assert ledger.letters_due(1, 0, 9) == [3]  # a parked one is tried anyway
+    assert ledger.letters_due(1, 0, 9) == [3]  # a parked letter is already being retried
     history.apply(Replay(1, (2,)))
     assert ledger.letters_due(1, 0, 9) == [2, 3]
     assert ledger.letter_counts(1) == {"dead": 0, "parked": 1, "replay": 2}
@@ -156,7 +156,6 @@ def test_dead_letters_are_replayed_to_any_consumer_and_concluded():
 
 
 def test_a_letter_ordered_elsewhere_is_not_ended_by_whom_it_waited_for_before():
-    """Neither delivered nor given up: what was under way there is nothing to who is named now."""
     history, _ = with_messages()
     history.bury(1, 1, 2)
     history.apply(Replay(1, (1, 2)))
@@ -169,7 +168,7 @@ def test_a_letter_ordered_elsewhere_is_not_ended_by_whom_it_waited_for_before():
 
 
 def test_ordered_elsewhere_and_back_a_letter_is_ended_by_the_first_delivery():
-    """It is to be had by the consumer named last, and that one has had it."""
+    """The latest target has received it, which is all that the replay requested."""
     history, _ = with_messages()
     history.bury(1, 1)
     for target in (1, 2, 1):
@@ -206,7 +205,7 @@ def test_letters_go_by_age_only_if_they_are_dead_and_old_enough():
     assert (ledger.letter_tally(1).expired, ledger.letter_tally(1).purged) == (1, 2)
 
 
-# --- Consumers that go ----------------------------------------------------------------------------
+# --- Consumer removal ---
 
 
 def test_a_consumer_that_went_leaves_its_name_and_what_became_of_its_backlog():
@@ -294,7 +293,7 @@ def test_i7_of_many_that_went_the_oldest_without_letters_is_forgotten():
     assert list(history.ledger.gone) == list(range(3, GONE_MAX + 3))
 
 
-# --- What leaders remember ------------------------------------------------------------------------
+# --- Retry state ---
 
 
 def test_the_newest_memory_of_a_consumer_is_kept():
@@ -390,7 +389,7 @@ def test_sections_that_are_not_joined_as_they_should_be_are_refused():
 
 
 def test_a_letter_costs_less_than_500_bytes():
-    """So that as many as there may be take about 100 MB (I7)."""
+    """The maximum number of letters then takes about 100 MB (I7)."""
     count = 20 * LETTERS_MAX
     history, session = History(chunk_rows=4096), None
     history.define(route("/x"), consumer("c"))

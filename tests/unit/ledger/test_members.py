@@ -1,4 +1,4 @@
-"""Who is a member and who votes, one change at a time."""
+"""Membership in the ledger: voters, learners and single-server changes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ JOURNALS = (b"1" * 16, b"2" * 16)
 
 
 def change(history: History, kind, *fields) -> bool:
-    """Apply a change by a proposer who saw the last one; return whether it had an effect."""
+    """Apply a change based on the current configuration; return whether it took effect."""
     before = history.ledger.members_index
     index = history.apply(kind(*fields, before))
     assert history.ledger.members_index in {before, index}
@@ -77,7 +77,7 @@ def test_what_is_so_already_is_no_change():
 
 
 def test_a_voter_gets_no_other_journal_before_it_was_demoted():
-    """D14: the old journal's vote and the new one's would be two changes at once."""
+    """D14: replacing a voter's journal would be two membership changes at once."""
     history = History()
     assert not change(history, Promote, "a", JOURNALS[0])
     assert change(history, Demote, "a")
@@ -127,7 +127,7 @@ def test_an_expelled_members_sessions_and_file_go_with_it():
     assert ledger.session_of("b", b"m" * 16) is None
     assert ledger.route_id("/y") is None
     assert ledger.session_is_open(other)
-    # One that comes back under its name begins anew.
+    # A member that rejoins under the same name starts with fresh state.
     assert change(history, Enroll, "b", "b:2104")
     assert ledger.session_is_open(history.open("b"))
 

@@ -1,4 +1,4 @@
-"""The ledger against a simple model: lists and sets of positions, kept one by one."""
+"""Model-based tests: the ledger against plain lists and sets of positions."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ NAMES = ("c1", "c2")
 CHOSEN = st.sets(st.sampled_from(PATHS)).map(lambda paths: tuple(sorted(paths)))
 FEW = st.sets(st.integers(1, 12), min_size=1, max_size=5).map(sorted)
 DEAD_FOR_US = 20_000_000
-"""Twenty entries of a history."""
+"""The log time of twenty `History` entries."""
 
 STEP = st.one_of(
     st.tuples(
         st.just("accept"),
         st.lists(st.integers(1, 3), min_size=1, max_size=6),
-        st.sampled_from([0, 1, 2]),  # how often the same proposal comes again
+        st.sampled_from([0, 1, 2]),  # number of duplicates of the proposal
     ),
     st.tuples(
         st.just("keyed"),
@@ -49,7 +49,7 @@ STEP = st.one_of(
                 st.integers(1, 3),
                 st.none() | st.integers(1, 40),
                 st.sampled_from("rrrs"),
-                st.sampled_from([1, 1, 1, 2, 5]),  # so many in one request
+                st.sampled_from([1, 1, 1, 2, 5]),  # messages in the request
             ),
             min_size=1,
             max_size=6,
@@ -58,7 +58,7 @@ STEP = st.one_of(
     ),
     st.tuples(
         st.just("bound"),
-        st.sampled_from([3, 8, 100]),  # entries
+        st.sampled_from([3, 8, 100]),  # window, in entries
         st.sampled_from([0, 1, 2, 7, 40, 500]),
     ),
     st.tuples(
@@ -83,14 +83,14 @@ STEP = st.one_of(
         st.integers(1, 3),
         st.lists(st.tuples(st.integers(1, 4), st.integers(0, 5)), min_size=1, max_size=3),
     ),
-    st.tuples(st.just("release"), st.integers(0, 8)),  # how many entries below the newest
+    st.tuples(st.just("release"), st.integers(0, 8)),  # entries below the newest
     st.tuples(st.just("skip")),
     st.tuples(
         st.just("bury"),
         st.integers(1, 3),
         FEW,
         st.sampled_from(["dead", "parked"]),
-        st.sampled_from([0, 0, 0, 1, 2, 3]),  # who it waits for
+        st.sampled_from([0, 0, 0, 1, 2, 3]),  # target consumer
     ),
     st.tuples(st.just("replay"), st.integers(1, 3), FEW),
     st.tuples(st.just("conclude"), st.integers(1, 3), FEW),
@@ -102,9 +102,9 @@ STEP = st.one_of(
 
 
 class Model:
-    """Each consumer's own and settled positions as plain sets, by its name while it lives.
+    """Reference model: each live consumer's assigned and settled positions, as sets by name.
 
-    Letters are ``[consumer, position, state, target, message, when]`` by number.
+    `letters` maps a number to ``[consumer, position, state, target, message, index]``.
     """
 
     def __init__(self):
@@ -155,7 +155,7 @@ class Model:
                         self.skipped[name] += 1
 
     def define(self, name, paths, from_, full, begins):
-        """Begin behind `begins`, where that is not for the model to say."""
+        """Define a consumer; it starts after `begins` if `from_` is a position or a time."""
         takes = self.takes[name] = {PATHS.index(path) + 1 for path in paths}
         self.full[name] = full
         if name in self.own:
@@ -243,9 +243,9 @@ class Model:
 
 
 class KeyModel:
-    """Known keys as dictionaries, one for each segment; the newest one is still open.
+    """Reference model of idempotency keys: one dictionary per segment, the newest still open.
 
-    A segment is ``[since, last, {key: (request, position)}]``, its times in entries.
+    A segment is ``[since, last, {key: (request, position)}]``, with times counted in entries.
     """
 
     def __init__(self):
@@ -263,7 +263,7 @@ class KeyModel:
             self.seal(now)
 
     def take(self, messages, tip, now):
-        """Return what is left out: a first position by its place, or 0."""
+        """Return each duplicate's original position by offset, or 0 for a request mismatch."""
         if self.opened and self.opened[0] + self.window / 16 <= now:
             self.seal(now)
         else:
@@ -318,7 +318,7 @@ TALLY = ("dead", "parked", "again", "concluded", "purged", "expired")
 
 
 def play(steps, *, chunk_rows=3):
-    """Play steps to a ledger and to the model; yield both after each."""
+    """Apply `steps` to a ledger and the model; yield both after each step."""
     history, model = History(chunk_rows=chunk_rows), Model()
     history.define(*map(route, PATHS))
     session = history.open()
@@ -328,7 +328,7 @@ def play(steps, *, chunk_rows=3):
 
 
 def play_one(history, model, session, what, *given_):
-    """Play one step to both."""
+    """Apply one step to the ledger and the model."""
     following = history.ledger.applied_index + 1
     if what == "accept":
         routes, repeats = given_
@@ -383,7 +383,7 @@ def play_one(history, model, session, what, *given_):
 
 
 def play_keyed(history, model, session, index, messages, repeats):
-    """Accept messages of which some have keys; what is offered again has the same results."""
+    """Accept partly keyed messages; check that a repeated proposal has the same results."""
     left_out = model.keys.take(messages, len(model.route_of), index)
     number = history.accept_keyed(session, *messages)
     again = history.commands[-1]
@@ -397,12 +397,12 @@ def play_keyed(history, model, session, index, messages, repeats):
 
 
 def spelt_out(messages):
-    """Return each message, or group, with its count."""
+    """Return each message or group with an explicit count."""
     return [(*each, 1)[:4] for each in messages]
 
 
 def spread(spans):
-    """Return the position under its key of each message that was left out, 0 for a refusal."""
+    """Expand spans to each duplicate's original position by offset; 0 is a mismatch."""
     return {
         place + n: position and position + n
         for place, count, position in spans
@@ -411,7 +411,7 @@ def spread(spans):
 
 
 def play_to_one(history, model, index, what, consumer_id, *given_):
-    """Play a step that is about one consumer, which may not be there."""
+    """Apply a step that targets one consumer, which may not exist."""
     name = model.name_of(consumer_id)
     if what == "settle":
         ranges, last = [], 0
@@ -450,7 +450,7 @@ def play_to_one(history, model, index, what, consumer_id, *given_):
 
 
 def check_beginning(model, from_, begins):
-    """A time takes all that was accepted at it or later; a position is the first one taken."""
+    """Check the start: a time includes all messages since then, and a position is inclusive."""
     tip = len(model.route_of)
     assert model.beginning <= begins <= tip
     if from_ == "position:7":
@@ -548,7 +548,7 @@ def check_letters(ledger, model):
 
 
 def check_ranges(ledger, consumer_id, left):
-    """Each settled range lies above the watermark and begins right behind an unsettled one."""
+    """Check that each settled range is above the watermark and follows an unsettled message."""
     for first, last in ledger.consumers[consumer_id].settled:
         assert ledger.watermark(consumer_id) < first <= last <= ledger.tip
         assert first - 1 in left
@@ -574,7 +574,7 @@ def test_i3_the_ledger_is_what_its_model_is_after_every_entry(steps):
 @settings(deadline=None)
 @given(st.lists(STEP, max_size=30), st.data())
 def test_i5_one_history_is_one_digest_whatever_was_asked_meanwhile(steps, data):
-    """Ledgers with other chunks, asked, cut and restored at other times, are the same state."""
+    """Chunk size, queries, compaction and restores must not affect the state."""
     asked = []
     for history, model in play(steps, chunk_rows=2):
         ledger = history.ledger
@@ -595,7 +595,7 @@ def test_i5_one_history_is_one_digest_whatever_was_asked_meanwhile(steps, data):
 @settings(deadline=None)
 @given(st.lists(STEP, min_size=1, max_size=15), st.integers(0, 14))
 def test_i5_another_history_is_another_digest(steps, drop):
-    """One message more, anywhere, shows in the digest for ever after."""
+    """One extra message anywhere changes the final digest."""
     place = drop % (len(steps) + 1)
     longer = [*steps[:place], ("accept", [1], 0), *steps[place:]]
     shorter = [*steps[:place], ("skip",), *steps[place:]]
@@ -604,7 +604,7 @@ def test_i5_another_history_is_another_digest(steps, drop):
 
 
 def test_i5_the_messages_themselves_are_in_the_digest():
-    """Other bodies, and other bounds between them, are another history."""
+    """Both the bodies and the boundaries between them count."""
     digests = set()
     for batch in ((b"one", b"three"), (b"two", b"three"), (b"onet", b"hree"), (b"o", b"nethree")):
         history = History()
@@ -618,7 +618,7 @@ def test_i5_the_messages_themselves_are_in_the_digest():
 
 
 def scripted() -> Ledger:
-    """Return a ledger of a history with something of everything, always the same."""
+    """Return a deterministic ledger that uses every kind of state."""
     unbounded = (0, 0, "refuse")
     steps = [
         ("define", "c1", ("/r3", "/r1"), "now", unbounded),
@@ -628,7 +628,7 @@ def scripted() -> Ledger:
         steps.append(("accept", [1 + (n + k) % 3 for k in range(1 + n % 4)], n % 2))
         steps.append(("settle", 1 + n % 2, [(n, n % 3), (2, 1)] if n else [(1, 0)]))
     steps += [("settle", 1, [(1, 50)]), ("settle", 2, [(1, 30)]), ("release", 100)]
-    # Keys in segments, of which the oldest went early; then known ones of either kind.
+    # Fill several key segments and evict the oldest; then send duplicates and a mismatch.
     steps.append(("bound", 10_000, 96))
     steps += [("keyed", [(1 + n % 3, n, "r"), (1, n + 20, "r"), (2, n, "r")], 0) for n in range(20)]
     steps.append(("bound", 10_000, 32))
@@ -647,7 +647,7 @@ def scripted() -> Ledger:
 
 
 def bury_some(history: History) -> None:
-    """Have letters of each state in several sections, and consumers with and without memory."""
+    """Add letters of each state in several sections, and retry state for some consumers."""
     ledger = history.ledger
     history.define(consumer("c4", from_="beginning"), consumer("c5", from_="beginning"))
     first = ledger.beginning + 1
@@ -668,7 +668,7 @@ def bury_some(history: History) -> None:
 
 
 def test_i5_every_process_finds_the_same_digest():
-    """The order of hash tables, which differs between processes, does not show."""
+    """Hash table order, which differs between processes, must not affect it."""
     script = "from tests.unit.ledger.test_model import scripted; print(scripted().digest().hex())"
     root = os.fspath(__file__).split("/tests/", maxsplit=1)[0]
     expected = scripted().digest().hex()

@@ -1,4 +1,4 @@
-"""Routes that no file names any more make room for others, and not before that."""
+"""Routes that no configuration file references are evicted, but only at the route limit."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from crowd.model.message import Position
 from tests.unit.ledger.history import History, consumer, route
 
 MANY = ROUTES_MAX * 3 // 8
-"""Routes of one file: those of two have room beside each other, and those of three do not."""
+"""Routes per file: two files fit within the limit, and three do not."""
 
 
 def paths(week):
@@ -28,14 +28,14 @@ def history():
 
 
 def change(history, week, nodes="abc"):
-    """Have nodes read a file of that week's routes; return how many there are then."""
+    """Apply that week's routes from each of `nodes`; return the ledger's route count."""
     for node in nodes:
         history.define(*map(route, paths(week)), node=node)
     return len(history.ledger.routes)
 
 
 def test_routes_go_when_no_file_names_them_and_others_need_the_room(history):
-    """Their ids are nobody's, a restored ledger knows as much, and files may change for years."""
+    """Route IDs are never reused, and the references survive a restore."""
     assert change(history, 1) == MANY
     assert change(history, 2) == 2 * MANY
     for week in range(3, 12):
@@ -72,7 +72,7 @@ def test_a_route_stays_while_a_message_of_it_may_be_wanted(history):
     assert standing_of(history.ledger, Position(1)).route == "/1/4"
     assert change(history, 4) == 2 * MANY
     assert history.ledger.route_id("/1/4") is None
-    with pytest.raises(LookupError):  # as of any message that was released
+    with pytest.raises(LookupError):  # as for any released message
         standing_of(history.ledger, Position(1))
     copy = Ledger()
     copy.restore(history.ledger.capture())
@@ -80,7 +80,7 @@ def test_a_route_stays_while_a_message_of_it_may_be_wanted(history):
 
 
 def test_what_files_named_before_is_not_known():
-    """Files that came in format 1 of the log are read again, each once, before anything goes."""
+    """Format 1 did not record references, so each file is reapplied before any eviction."""
     history = History()
     few = [route(f"/old/{number}") for number in range(900)]
     for node in "abc":

@@ -1,4 +1,4 @@
-"""Rejected writes in the ledger: their keys, their limit, and checkpoints."""
+"""Rejected writes in the ledger: their idempotency keys, their limit, and checkpoints."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def restart(cluster):
 @pytest.mark.parametrize("request_number", [0, 1], ids=["same request", "corrected request"])
 @pytest.mark.parametrize("rejected", [1, 10, 11, 37, 55])
 def test_rejection_releases_its_key_and_no_other(cluster, rejected, request_number, restarts):
-    """The key may be in a sealed segment or in the open one, of either share."""
+    """The key may be in a sealed or the open segment of either partition."""
     assert all(accept(cluster, key) for key in range(1, 56))
     cluster.append(Reject(1, (rejected,), False))
     if restarts:

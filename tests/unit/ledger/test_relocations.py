@@ -39,7 +39,7 @@ def copies(after, through, *positions):
 
 @pytest.fixture
 def history():
-    """Positions 1 and 6 are pending for the mailer; the shop has had the eight others."""
+    """Return a history: positions 1 and 6 are pending for the mailer, and the rest are settled."""
     history = History(chunk_rows=1)
     history.apply(RaiseFormat(3))
     history.define(

@@ -1,4 +1,4 @@
-"""A replay is a consumer with an end: of what was accepted once, as its consumer is defined, and as long as that is there."""
+"""Replays in the ledger: temporary consumers of a fixed range that follow a parent consumer."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CRM = consumer("crm", "/x", from_="beginning")
 
 @pytest.fixture
 def history():
-    """Ten messages, the odd ones on /x, all settled."""
+    """Return a history of ten settled messages, the odd ones on /x."""
     history = History()
     history.apply(RaiseFormat(2))
     history.define(route("/x"), route("/y"), CRM)
@@ -92,7 +92,7 @@ def test_it_goes_with_its_consumer_and_not_the_other_way(history):
 
 
 def test_who_is_paused_is_not_replayed_to(history):
-    """The service may be down for a reason; one replay can rest alone."""
+    """The service may be down on purpose. A replay can also be paused on its own."""
     first = begin(history, 3, 8)
     history.apply(Control(1, "pause"))
     second = begin(history, 1, 8, name="crm.replay-2")
@@ -104,7 +104,7 @@ def test_who_is_paused_is_not_replayed_to(history):
 
 
 def test_it_keeps_its_messages_in_the_log_and_no_producer_out(history):
-    """What it needs is retained: the backlog is of those who have not had a message."""
+    """The backlog limits count only messages that await their first delivery."""
     replay = begin(history, 3, 8)
     ledger = history.ledger
     assert (ledger.lowest_watermark, ledger.backlog_messages, ledger.backlog_bytes) == (2, 0, 0)

@@ -1,4 +1,4 @@
-"""Rows against a plain list of (index, offset, route, size) by position."""
+"""The position index against a plain list of (index, offset, route, size)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MESSAGE = st.tuples(
 BATCHES = st.lists(
     st.tuples(st.integers(1, 3), st.lists(MESSAGE, min_size=1, max_size=6)), max_size=30
 )
-"""Steps of the index, and of each message its route, its size, and whether it is stored."""
+"""Batches as (index increment, messages); a message is (route, size, is stored)."""
 
 
 def built(batches):
@@ -38,7 +38,7 @@ def built(batches):
 
 
 def rows_of(model):
-    """Yield a run of messages of one route, next to each other in one entry, for each there is."""
+    """Group the model into runs of adjacent messages with the same entry and route."""
 
     def run(numbered):
         position, (index, offset, route_id, _) = numbered
@@ -75,7 +75,7 @@ def test_matches_are_the_positions_of_those_routes(batches, routes, first, lengt
     assert rows.last_match(first, last, routes) == (wanted[-1] if wanted else None)
     count, size = rows.amount(first, last, routes)
     assert count == len(wanted)
-    # Rows that are cut share their bytes evenly; so parts of a span add up to the whole.
+    # A row's bytes are split evenly among its messages, so partial spans sum to the total.
     assert size == sum(rows.amount(position, position, routes)[1] for position in wanted)
     if first == 1 and last >= len(model):
         assert size == sum(size for _, _, route, size in model if routes >> route & 1)
@@ -85,7 +85,7 @@ def test_matches_are_the_positions_of_those_routes(batches, routes, first, lengt
 
 @given(BATCHES, st.integers(0, 90), st.integers(0, 90))
 def test_the_last_position_through_an_entry(batches, below, index):
-    """Forgotten rows do not change it, as long as those above the entry are there."""
+    """Dropping rows does not change it, as long as the rows above the entry remain."""
     rows, model = built(batches)
     wanted = sum(at <= index for at, *_ in model)
     assert rows.last_through(index) == wanted
@@ -128,9 +128,9 @@ def test_forgetting_drops_only_what_is_below(batches, below):
 
 @pytest.mark.long
 def test_a_row_costs_less_than_three_bytes():
-    """A backlog of messages that came one by one fits in memory, by the million (I7).
+    """Millions of messages that arrived one by one must fit in memory (I7).
 
-    What is still open costs the same for any backlog; of so many rows it does not decide.
+    The open chunk has a fixed cost, which is negligible at this row count.
     """
     chance = random.Random(1)
     count, index = 300_000, 0

@@ -1,4 +1,4 @@
-"""Where a message stands, as a ledger knows it."""
+"""Message status derived from the ledger."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.ledger.history import History, burial, consumer, route
 
 @pytest.fixture
 def history():
-    """Ten messages on /x, of which c and d take all; and one on /y, which only d takes."""
+    """Return a history of ten messages on /x, for c and d, and one on /y, for d only."""
     made = History()
     made.define(route("/x"), route("/y"), consumer("c", "/x"), consumer("d"))
     session = made.open()
@@ -73,7 +73,7 @@ def test_letters(history):
 
 
 def test_where_something_was_given_up_no_more_is_claimed_than_is_kept(history):
-    """A ledger keeps that a message is settled, not why."""
+    """The ledger records that a message is settled, not why."""
     history.apply(Settle(1, ((1, 1),)))
     history.apply(Bury(1, (burial(2),)))
     history.apply(Purge("operator", (1,)))
@@ -83,7 +83,7 @@ def test_where_something_was_given_up_no_more_is_claimed_than_is_kept(history):
 
 
 def test_how_a_message_ended_for_a_consumer(history):
-    """Not before it is there, nor while it is tried; and no more is claimed than is kept."""
+    """The result is None for a message that is not yet accepted or is still being retried."""
     ended_as = history.ledger.ended_as
     history.apply(Settle(1, ((1, 1),)))
     history.apply(Bury(1, (burial(2), burial(4, "parked"))))
@@ -95,7 +95,7 @@ def test_how_a_message_ended_for_a_consumer(history):
 
 
 def test_of_what_came_under_other_routes_no_more_is_claimed_than_is_kept(history):
-    """Whether it was the consumer's is known above its watermark alone."""
+    """The ledger knows a consumer's former routes only above its watermark."""
     history.apply(Settle(1, ((1, 10),)))
     history.define(route("/x"), route("/y"), consumer("c", "/x", "/y"), consumer("d"))
     history.accept(history.open("b"), 1)
@@ -106,7 +106,7 @@ def test_of_what_came_under_other_routes_no_more_is_claimed_than_is_kept(history
 
 
 def test_of_what_was_released_no_more_is_claimed_than_is_kept():
-    """A letter is there still; of all others nobody knows whose they were."""
+    """Letters remain known, but the routes of released messages are gone."""
     history = History(chunk_rows=2)
     history.define(route("/x"), consumer("c", "/x"))
     session = history.open()
@@ -127,7 +127,7 @@ def test_a_consumer_that_came_later_has_no_part_in_it(history):
 
 
 def test_a_consumer_of_other_routes_later(history):
-    """Whose a message is was decided when it was accepted."""
+    """A message is assigned to consumers when it is accepted."""
     history.define(route("/x"), route("/y"), consumer("c", "/y"), consumer("d"))
     assert len(standing_of(history.ledger, 1).consumers) == 2
     assert len(standing_of(history.ledger, 11).consumers) == 1

@@ -1,4 +1,4 @@
-"""Messages that nobody gets are told of."""
+"""Warnings about messages and routes that have no consumer."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_the_sentence_stays_short():
 
 @pytest.fixture
 def history():
-    """Five messages each on /x and /y, then `y`, which takes /y, and two more on each."""
+    """Return a history: five messages per route, a new consumer of /y, then two more each."""
     made = History()
     made.define(route("/x"), route("/y"))
     made.session = made.open()
@@ -61,12 +61,12 @@ def test_what_was_released_is_not_offered(history):
     assert left_behind(history.ledger, consumer("new")) == 0
 
 
-# --- A route that gets another name ---------------------------------------------------------------
+# --- Renamed routes ---
 
 
 @pytest.fixture
 def renamed():
-    """Two messages on /old, which a's file then calls /new; `crm` takes what the newest file says."""
+    """Return a history with two messages on /old; the route and `crm` then move to /new."""
     made = History()
     made.define(route("/old"), consumer("crm", "/old"))
     made.session = made.open()

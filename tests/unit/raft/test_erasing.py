@@ -1,4 +1,4 @@
-"""What is erased is gone from every disk, and all nodes go on with one history."""
+"""Erasure removes a message from every disk, and all nodes keep the same ledger."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SECRET = b"\x88ana@example.com" * 8
 
 
 def begin(*names, **options):
-    """Start a cluster whose log has the format that can erase."""
+    """Start a cluster whose log format supports erasure."""
     cluster = Cluster(**options).start(*names, peers=names or None)
     cluster.run_until(lambda: cluster.leader and cluster.engines[cluster.leader].ledger.tag)
     cluster.engines[cluster.leader].propose(RaiseFormat(2))
@@ -38,7 +38,7 @@ def begin(*names, **options):
 
 
 def erase(cluster, *positions, but=()):
-    """Have the leader propose it; wait for all but these members."""
+    """Propose an erasure and wait until all members except those in `but` have applied it."""
     assert cluster.engines[cluster.leader].propose(Erase(positions))
     ledgers = [engine.ledger for name, engine in cluster.engines.items() if name not in but]
     cluster.run_until(lambda: all(ledger.is_erased(positions[-1]) for ledger in ledgers))
@@ -46,7 +46,7 @@ def erase(cluster, *positions, but=()):
 
 
 def disks_with(cluster, text=SECRET):
-    """Return the members' files in which a text stands."""
+    """Return (member, path) for each file that contains `text`."""
     return [
         (name, path)
         for name, disk in cluster.disks.items()
@@ -60,7 +60,7 @@ def settled(cluster):
 
 
 def test_a_message_is_erased_on_every_disk_and_nobody_waits_for_it():
-    """It is in the log of all; the one beside it in the same entry stays."""
+    """Other messages in the same entry are kept."""
     cluster = begin()
     cluster.fill(3)
     heard = [cluster.post(cluster.leader, body) for body in (b"\x88before", SECRET, b"\x88after")]
@@ -79,7 +79,7 @@ def test_a_message_is_erased_on_every_disk_and_nobody_waits_for_it():
 
 
 def test_a_letter_goes_with_it_and_the_entry_that_made_it():
-    """Its bytes are in the letters' store, and twice in the log."""
+    """The payload is in the letter store and twice in the log."""
     cluster = begin()
     (number,) = cluster.bury_new(1, SECRET)
     leader = cluster.engines[cluster.leader]
@@ -93,7 +93,6 @@ def test_a_letter_goes_with_it_and_the_entry_that_made_it():
 
 
 def test_who_was_away_erases_it_when_it_returns():
-    """It has the message on its disk, and hears of the order with what it missed."""
     cluster = begin()
     cluster.fill(2, SECRET)
     cluster.run(0.5)
@@ -109,7 +108,7 @@ def test_who_was_away_erases_it_when_it_returns():
 
 @pytest.mark.parametrize("lacked", [True, False])
 def test_who_gets_the_erased_entries_has_the_same_ledger_in_the_end(lacked):
-    """A node that lacked them, or applies them again after a start, sees blanks before it knows why."""
+    """A node that catches up or restarts applies blanked messages before the Erase command."""
     cluster = begin(pace=BRISK)
     late = cluster.followers[0]
     if lacked:
@@ -151,11 +150,11 @@ def test_an_erasure_that_arrives_during_a_rewrite_makes_the_sweep_skip_nothing()
 
 
 def test_no_checkpoint_covers_an_erasure_before_it_is_done():
-    """A node that ends in the middle begins with it again."""
+    """A node that crashes during the erasure therefore repeats it."""
     cluster = begin("a", size=1, pace=BRISK)
     cluster.fill(3, SECRET)
     engine = cluster.engines["a"]
-    engine.journal.replace = lambda entry, done: None  # its disk is slow
+    engine.journal.replace = lambda entry, done: None  # a stalled disk
     engine.propose(Erase((2,)))
     cluster.run(0.2)
     asked = engine.ledger.applied_index
@@ -173,7 +172,7 @@ def test_no_checkpoint_covers_an_erasure_before_it_is_done():
 
 
 def test_a_batch_that_was_proposed_again_is_erased_wherever_it_stands():
-    """The second time it took no position; its bytes are in the log all the same."""
+    """A duplicate gets no position, but its bytes are still in the log."""
     cluster = begin()
     cluster.fill(1, SECRET)
     leader = cluster.engines[cluster.leader]
@@ -187,7 +186,8 @@ def test_a_batch_that_was_proposed_again_is_erased_wherever_it_stands():
     leader.wake()
     cluster.run(0.5)
     erase(cluster, 1)
-    leader.raft.propose(b"\x82\x1b" + bytes(8), encode_command(again))  # and once more behind it
+    # and again after the erasure
+    leader.raft.propose(b"\x82\x1b" + bytes(8), encode_command(again))
     leader.wake()
     cluster.run(1).run_until(lambda: settled(cluster))
     assert disks_with(cluster) == []
@@ -200,7 +200,7 @@ def command_at(engine, index):
 
 
 def test_what_was_released_is_erased_with_all_that_is_released():
-    """Nobody knows any more in which entry it stands, and nobody needs what stands there."""
+    """The message's entry is no longer known, and released entries are no longer needed."""
     cluster = begin(pace=BRISK, segment_bytes=1 << 20)
     for engine in cluster.engines.values():
         engine.ledger._rows._chunk_rows = 8
@@ -219,7 +219,7 @@ def test_what_was_released_is_erased_with_all_that_is_released():
 
 
 def test_a_damaged_entry_does_not_hold_it_up_for_ever():
-    """On a node of its own nobody has the entry; the log says which one it passed over."""
+    """A single-node cluster has no peer to repair the entry from."""
     cluster = begin("a", size=1)
     cluster.fill(60, SECRET)
     engine = cluster.engines["a"]
@@ -237,7 +237,7 @@ def test_a_damaged_entry_does_not_hold_it_up_for_ever():
 
 
 def test_what_was_posted_again_goes_after_its_first_entry_left_the_log():
-    """Nothing says any more what it was a copy of, and nobody reads it. What has a position stays."""
+    """Their original is unknown and they are never read. Messages with a position are kept."""
     batch = Accept(1, 1, 1, (1, 1, 1), (SECRET,) * 3, b"")
     entry = REGULAR + stamp(1) + encode_command(batch), 9, 1
     ledger = SimpleNamespace(
@@ -249,14 +249,14 @@ def test_what_was_posted_again_goes_after_its_first_entry_left_the_log():
 
 
 class Disk:
-    """A node's log as it becomes: what the ledger has erased is swept out of it at once."""
+    """Model of a node's log, in which erasures are applied immediately."""
 
     def __init__(self):
         self.entries = {}
         self.commands = 0
 
     def take(self, history, index):
-        """Keep what was applied from an index on: some commands, or a no-op of the engine's."""
+        """Store the newly applied commands from `index` on, then apply pending erasures."""
         ledger, commands = history.ledger, history.commands[self.commands :]
         self.commands = len(history.commands)
         for command in commands:
@@ -271,7 +271,7 @@ class Disk:
                     self.entries[at] = blank or self.entries[at]
 
     def replay(self, until):
-        """Apply it all again, as a node does that has no checkpoint; yield each ledger."""
+        """Replay the log without a checkpoint, yielding the ledger after each entry."""
         ledger = Ledger(chunk_rows=3)
         for index in range(1, until + 1):
             if index in self.entries:
@@ -285,7 +285,7 @@ class Disk:
 @settings(deadline=None, max_examples=300)
 @given(st.lists(STEP, min_size=1, max_size=40), st.data())
 def test_i5_who_applies_what_was_erased_since_comes_to_the_same_ledger(steps, data):
-    """Whatever else the log has; and says meanwhile that its ledger is not whole."""
+    """Digests may differ only while the ledger reports that it is incomplete."""
     disk, digests, gone, index = Disk(), {}, set(), 2
     for history, _ in play(steps):
         ledger = history.ledger

@@ -1,4 +1,4 @@
-"""The log's format: raised when something needs it and all members know it, and not before."""
+"""The log format is upgraded only when a command needs it and all members support it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LATER = FORMAT + 1
 
 
 def using(*names):
-    """Return an operator's definition of a consumer with these options."""
+    """Return an operator's command that defines a consumer with these options."""
     given = tuple((name, "true") for name in names)
     consumer = msgspec.structs.replace(REST_API, name="audit", options=given)
     return Once(b"o" * 16, Define("a", NO_FILE, (), (consumer,)))
@@ -54,7 +54,7 @@ def formats(ledger):
 
 
 def test_what_an_older_member_lacks_waits_and_names_it(formats):
-    """Whatever else is wanted goes on."""
+    """Other commands are not blocked."""
     settle = Settle(1, ((1, 1),))
     assert formats.fit([using("keep_host"), settle]) == [settle, RaiseFormat(2)]
     formats.heard("b", 1)
@@ -84,7 +84,7 @@ def test_what_is_as_before_needs_nobody(formats):
 
 
 def paths(first, last):
-    """Return a file with so many routes."""
+    """Return a Define command with routes numbered from `first` up to `last`, exclusive."""
     names = (f"/{number}" for number in range(first, last))
     return Define(
         "a", b"f" * 32, tuple(RouteDefinition(name, (), "refuse", None) for name in names), ()
@@ -92,7 +92,7 @@ def paths(first, last):
 
 
 def test_more_routes_than_older_members_know_take_the_next_format(formats, ledger):
-    """Counted with those that the cluster has, whichever files they came from."""
+    """The count includes the cluster's existing routes from all configuration files."""
     ledger.apply(3, 1, 6, paths(0, 1_000))
     more = paths(990, 1_030)
     assert formats.fit([paths(990, 1_024)]) == [paths(990, 1_024)]
@@ -127,7 +127,7 @@ def test_many_routes_in_one_file_are_of_a_kind_that_older_nodes_refuse_as_a_whol
 
 
 def test_a_leader_looks_again(formats, ledger):
-    """Who asked may not have known that a member went back."""
+    """The proposer may not know that a member was downgraded."""
     assert formats.admits(RaiseFormat(FORMAT))
     assert not formats.admits(using("keep_host")), "the log's format comes first"
     formats.heard("c", 1)
@@ -138,7 +138,7 @@ def test_a_leader_looks_again(formats, ledger):
 
 
 def test_an_option_that_the_leader_does_not_know_is_let_in_by_the_format_alone(formats, ledger):
-    """Whoever asked for it knows more; a leader that cannot follow holds the consumer, and says so."""
+    """The proposer is newer; a leader that lacks the option suspends the consumer and reports it."""
     assert not formats.admits(using("later"))
     ledger.apply(3, 1, 6, RaiseFormat(FORMAT))
     assert formats.admits(using("later"))
@@ -149,7 +149,7 @@ def test_a_format_of_a_version_to_come_is_beyond_this_one(formats):
 
 
 def test_a_connected_member_that_the_ledger_does_not_know_yet_counts(formats):
-    """It joined a moment ago, may lead by now, and would end on what it does not know."""
+    """It may already be the leader, and an unknown command would stop it."""
     formats.heard("d", 1)
     assert "d runs an older crowd" in formats.obstacle(FORMAT)
 
@@ -158,7 +158,7 @@ def test_a_connected_member_that_the_ledger_does_not_know_yet_counts(formats):
 
 
 def known(cluster, name):
-    """Return what a member's log holds that the first format lacks, each once: it may be offered again."""
+    """Return the distinct commands in a member's log that need a format above 1."""
     commands = [
         read_command(open_entry(command, 1)[1])
         for command, _, _ in cluster.journals[name][:]
@@ -173,7 +173,7 @@ def ask(cluster, name):
 
 
 def become(cluster, name, newest):
-    """Have a member be of another version: it says hello anew."""
+    """Restart a member as a version whose newest supported format is `newest`."""
     cluster.crash(name)
     cluster.start(name)
     cluster.engines[name].formats.newest = newest
@@ -192,7 +192,6 @@ def test_the_format_is_raised_when_any_member_uses_an_option(cluster):
 
 
 def test_an_old_member_meets_nothing_that_it_does_not_know(cluster):
-    """Whoever leads, and whatever another one offers; once it is upgraded what waited goes on."""
     old, asked = cluster.followers
     become(cluster, old, 1)
     cluster.run(3)

@@ -1,6 +1,7 @@
-"""Each override on its own: one guarded member, a disk that the test holds, and no links.
+"""Each pysyncobj override, tested on a single member with a fake journal and no network.
 
-Every test names the defect (docs/internals/engine-defects.md) that its override closes.
+A prefix such as ``d1`` or ``l5`` names the defect in docs/internals/engine-defects.md that the
+override fixes.
 """
 
 import random
@@ -114,7 +115,7 @@ def test_d13_what_cannot_be_applied_ends_the_node_at_its_index():
 
 @pytest.mark.parametrize(("term", "committed"), [(5, 3), (4, 1), (0, 1)])
 def test_d14_a_change_of_members_in_force_is_committed_at_a_start(term, committed):
-    """Who refuses an older roster can say why: else a log that is longer could never lead."""
+    """A voter that rejects an older configuration must be able to report this commit index."""
     member = Member().append(entry(2), entry(3), entry(4)).sync()
     again = Member(journal=member.journal, roster=(3, term))
     assert again.raft.commit_index == committed
@@ -130,7 +131,7 @@ def test_d15_one_voter_has_one_vote():
 
 
 def test_d17_who_lacks_what_is_committed_neither_stands_nor_is_voted_for():
-    """A member that began from an older copy of its disk would make it leader."""
+    """Otherwise a member restored from an older copy of its disk could elect it."""
     member = Member().append(entry(2)).sync()
     member.append(prev=(9, 5), commit=8)
     member.wait(10).wait(10).sync()
@@ -174,7 +175,7 @@ def test_l3_only_a_window_of_entries_is_under_way():
 
 
 def leading():
-    """Return a leader, with one entry of its term committed and one under way to b."""
+    """Return a leader with one committed entry of its term and one in flight to b."""
     member = Member(gather_s=guard.GATHER_S).lead()
     member.acknowledge("b", member.journal.last_index)
     member.raft.propose(b"first")
@@ -184,7 +185,7 @@ def leading():
 
 
 def appended(member):
-    """Return how many entries each message to b has."""
+    """Return the number of entries in each AppendEntries sent to b."""
     return [len(m.entries) for _, m in member.take(AppendEntries, "b")]
 
 
@@ -267,7 +268,7 @@ def test_l5_a_leader_without_a_majority_steps_down():
 
 @pytest.mark.parametrize(("late_s", "role"), [(-0.01, Role.LEADER), (0.01, Role.CANDIDATE)])
 def test_a_vote_counts_for_as_long_as_a_leader_waits_for_a_majority(late_s, role):
-    """Who was stopped while it stood finds votes from then when it wakes, before its next tick."""
+    """A suspended candidate reads old votes when it resumes, before its next tick."""
     member = Member().stand()
     member.clock.advance(guard.LEADER_FALLBACK_S + late_s)
     member.raft.receive("b", ResponseVote(term=member.raft.term))
@@ -302,14 +303,13 @@ def test_a_hand_over_skips_the_pre_vote():
 
 
 def two_leaders():
-    """Members who know who leads their term: the leader, and a follower of b."""
+    """Return (member, term) for a leader and for a follower of b."""
     leader, follower = Member().lead(), Member().append(entry(2)).sync()
     return (leader, leader.raft.term), (follower, 5)
 
 
 @pytest.mark.parametrize("place", [0, 1], ids=["leader", "follower"])
 def test_a_second_leader_of_a_term_is_refused(place):
-    """The link to it ends; the node goes on as it was."""
     member, term = two_leaders()[place]
     before = member.state
     with pytest.raises(PeerRejectedError, match=f"it leads in term {term}"):
@@ -318,7 +318,7 @@ def test_a_second_leader_of_a_term_is_refused(place):
 
 
 def impossible(term):
-    """Messages that no peer who follows the rules can send to one in this term."""
+    """Return messages, by category, that no correct peer can send in `term`."""
     far = term + TERM_STEP_MAX + 1
     return {
         "a jump of the term": [
@@ -353,13 +353,13 @@ def test_terms_that_cannot_be_end_the_link_and_change_nothing(what, leads):
 
 
 def test_what_a_leader_heard_is_timed_by_when_it_asked():
-    """The fence rests on when a heartbeat was sent, not on when its answer was read."""
+    """The lease must not depend on when the response was read."""
     member = Member().lead()
     member.take(AppendEntries)
     asked_s = member.clock.seconds() + 0.2
     member.wait(0.2)
     stamp = max(m.stamp for name, m in member.take(AppendEntries) if name == "b")
-    member.clock.advance(60)  # stopped, and woken
+    member.clock.advance(60)  # the process was suspended
     member.acknowledge("b", 1, stamp=stamp)
     assert member.raft.quorum_heard_s() == pytest.approx(asked_s, abs=0.001)
 
@@ -380,11 +380,11 @@ def test_another_version_of_pysyncobj_is_refused(monkeypatch):
         guard.install(lambda: 0.0, random.Random(1))
 
 
-# --- A message that takes longer to send than an election -------------------------------------------
+# --- Messages that take longer to send than the election timeout ---
 
 
 def test_a_leader_whose_large_message_arrives_is_not_deposed():
-    """Its heartbeats wait behind that. It hears, too, that this member lives."""
+    """Heartbeats are queued behind the message. The follower also keeps responding."""
     member = Member()
     member.append().sync()
     member.sent.clear()
@@ -409,7 +409,7 @@ def test_bytes_of_another_one_are_no_sign_of_the_leader():
 
 
 def test_a_leader_to_whom_large_messages_come_goes_on_and_delivers_nothing():
-    """An answer waits behind them. That a majority still follows, only an answer says (I4)."""
+    """Responses are queued behind large messages, and only a response proves a quorum (I4)."""
     member = Member()
     member.lead()
     member.acknowledge("b", member.journal.last_index, stamp=int(member.clock.seconds() * 1e6))

@@ -1,4 +1,4 @@
-"""A disk that hangs: its job neither returns nor fails. The trouble stays on that machine."""
+"""A stalled disk, whose I/O neither completes nor fails, affects only its own node."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_leader_that_hung_unnoticed_makes_way_at_the_next_message(cluster):
 
 
 def test_where_all_disks_hang_the_leader_stays(cluster):
-    """No other one would do better, and elections take the disks, too."""
+    """No other node would do better, and an election also needs the disks."""
     before, term = cluster.leader, cluster.engines[cluster.leader].raft.term
     cluster.slow.update(cluster.names)
     heard = cluster.post(before)
@@ -51,7 +51,7 @@ def test_where_all_disks_hang_the_leader_stays(cluster):
 
 
 def test_where_one_follower_hangs_too_the_leader_stays():
-    """One of three is no majority: it could not serve without the leader."""
+    """The one healthy node of three is not a majority."""
     cluster = Cluster().start().run(4)
     before = cluster.leader
     cluster.slow.update([before, cluster.followers[0]])
@@ -83,7 +83,7 @@ def test_a_node_says_that_its_disk_hangs_and_does_not_stand(cluster):
 
 
 def test_a_process_that_was_stopped_does_not_take_its_disk_for_hanging(cluster):
-    """It looks once when it wakes, though many seconds have passed."""
+    """The suspension counts as one check, however long it lasted."""
     one = cluster.followers[0]
     cluster.slow.add(one)
     cluster.fill(1)
@@ -98,7 +98,7 @@ def test_a_disk_that_does_many_short_jobs_does_not_hang(cluster):
 
 
 def test_i7_a_follower_whose_disk_hangs_stays_bounded_over_many_links(cluster):
-    """With each new link a leader sends a window of entries anew."""
+    """The leader sends another window of entries on each new connection."""
     ill, leader = cluster.followers[0], cluster.leader
     journal = cluster.journals[ill]
     cluster.slow.add(ill)
@@ -132,7 +132,6 @@ def test_i7_answers_that_wait_for_a_vote_are_bounded():
 
 @pytest.mark.parametrize("seed", range(3))
 def test_what_hangs_comes_back_without_a_loss(seed):
-    """Whoever's disk hangs in turn, at most one of three at a time: what was acknowledged stays."""
     cluster = Cluster(seed=seed).start().run(4)
     heard = []
     for _ in range(4):

@@ -1,4 +1,4 @@
-"""Letters' bytes in a cluster: on every member, before the log lets them go, whatever breaks."""
+"""Letter payloads in a cluster: stored on every member before compaction, despite failures."""
 
 import pytest
 
@@ -14,12 +14,12 @@ BODY = b"letter" * 50
 
 @pytest.fixture
 def cluster():
-    """Three members with short times between checkpoints."""
+    """Three members with frequent checkpoints."""
     return Cluster(pace=BRISK).start().run(4)
 
 
 def hold(cluster, kind=LetterFetched):
-    """Have the wires lose messages of a kind until `del cluster.wires.send`; return those lost."""
+    """Drop messages of one type until `release`; return the list that collects them."""
     send, lost = cluster.wires.send, []
 
     def holding(one, two, message):
@@ -37,7 +37,7 @@ def release(cluster):
 
 
 def leave_behind(cluster, *, wiped=False, letters=3):
-    """Have a follower be away while letters are made whose entries then leave the others' logs."""
+    """Stop a follower, create letters, and compact their entries out of the leader's log."""
     away = cluster.followers[0]
     has = cluster.journals[away].last_index
     cluster.crash(away)
@@ -49,7 +49,7 @@ def leave_behind(cluster, *, wiped=False, letters=3):
     return away, numbers
 
 
-# --- Kept -----------------------------------------------------------------------------------------
+# --- Storing ---
 
 
 def test_every_member_keeps_the_bytes_of_a_letter(cluster):
@@ -88,7 +88,7 @@ def test_what_was_not_durable_when_the_power_went_is_applied_again(cluster):
     lost = hold(cluster)
     cluster.start(slow).run(4)
     assert sorted(cluster.disks[slow].letters) == numbers
-    assert lost == []  # from its own log: nobody was asked
+    assert lost == []  # restored from its own log, not from a peer
 
 
 def test_a_checkpoint_waits_for_the_letters_of_the_entries_that_it_covers(cluster):
@@ -106,7 +106,7 @@ def test_a_checkpoint_waits_for_the_letters_of_the_entries_that_it_covers(cluste
     assert engine.store.newest.index > index + 1
 
 
-# --- Fetched --------------------------------------------------------------------------------------
+# --- Fetching ---
 
 
 @pytest.mark.parametrize("wiped", [False, True], ids=["with a log", "empty"])
@@ -123,7 +123,7 @@ def test_who_gets_a_snapshot_fetches_the_letters_that_its_log_skips(cluster, wip
 
 
 def test_i3_a_learner_that_lacks_letters_is_not_promoted(cluster):
-    """Else letters could be lost with one more disk, as nobody would know that they are rare."""
+    """Otherwise the missing copies would go unnoticed, and one more disk failure could lose them."""
     away, numbers = leave_behind(cluster, wiped=True)
     lost = hold(cluster)
     cluster.start(away).run(6)
@@ -178,7 +178,7 @@ def test_the_one_that_is_asked_may_die(cluster):
 
 
 def test_a_letter_that_is_gone_meanwhile_is_not_waited_for(cluster):
-    """The snapshot's ledger has it, nobody has its bytes any more, and the log says so soon."""
+    """The snapshot lists it and no node has its payload, but a later entry purges it."""
     away, numbers = leave_behind(cluster)
     floor = cluster.engines[cluster.leader].store.floor.index
     cluster.engines[cluster.leader].propose(Purge(reason="operator", letters=tuple(numbers)))
@@ -225,7 +225,7 @@ def test_a_single_node_serves_no_bad_letter_and_still_cuts_its_log():
     cluster.settle().compact()
 
 
-# --- Too much, too slow, broken -------------------------------------------------------------------
+# --- Backpressure and disk failures ---
 
 
 def test_i7_nothing_more_is_applied_while_too_much_waits_for_the_disk(cluster):
@@ -265,7 +265,7 @@ def test_i8_a_disk_that_fails_under_the_letters_ends_the_node(cluster):
     assert [type(error) for error in cluster.fatal] == [StorageFailedError]
 
 
-# --- The guard ------------------------------------------------------------------------------------
+# --- Consensus layer ---
 
 
 def entry(index):
@@ -276,7 +276,7 @@ def test_a_host_that_cannot_take_more_is_given_none():
     member = Member()
     member.applies = False
     member.append(entry(2), entry(3), commit=3)
-    assert not member.raft.tick()  # it asks for no tick either, until the host says so
+    assert not member.raft.tick()  # no further tick is requested while applying is paused
     assert member.applied == []
     member.applies = True
     member.raft.tick()

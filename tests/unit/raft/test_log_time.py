@@ -1,4 +1,4 @@
-"""What is remembered for a time is remembered for that time, whatever the cluster went through before."""
+"""Idempotency keys last for their full window of log time after downtime and elections."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def post(cluster):
 
 def is_remembered_for_its_window(cluster):
     first = post(cluster)
-    cluster.fill(WINDOW_S + 10)  # a second for each entry would be the whole window
+    cluster.fill(WINDOW_S + 10)  # one second per entry would exceed the window
     again = post(cluster)
     cluster.run(WINDOW_S * 2, 0.1)
     cluster.fill(1)
@@ -65,7 +65,7 @@ def test_after_an_hour_in_which_nobody_posted_and_another_node_leads(cluster):
 
 
 def test_a_vote_that_comes_late_brings_no_clock_of_the_past(cluster):
-    """Two of three start after all were down, and whoever stands is not reached, or stopped, for a minute."""
+    """Two of three nodes restart after an outage, and the candidate is suspended for a minute."""
     cluster.crash("a", "b", "c")
     cluster.clock.advance(3_600)
     cluster.start("a", "b")

@@ -1,4 +1,4 @@
-"""Log time passes as time does, and one wrong clock moves it by nothing."""
+"""Log time advances with elapsed time and is robust against one wrong wall clock."""
 
 import pytest
 from hypothesis import given
@@ -19,7 +19,7 @@ def test_the_first_stamp_is_the_wall_clock():
 
 
 def test_the_first_stamp_is_what_a_majoritys_clocks_say():
-    """Entries that another leader stamped may stand before it, and are not known to be committed."""
+    """It may be preceded by another leader's entries that are not known to be committed."""
     clock = LogClock()
     clock.heard("b", WALL, 0.0)
     clock.heard("c", WALL + S, 0.0)
@@ -38,7 +38,6 @@ def test_a_wrong_clock_of_who_leads_moves_log_time_by_a_thousandth(wrong):
 
 
 def test_reading_it_moves_nothing():
-    """Whoever asks what time it is in the log does not make it later."""
     clock = LogClock()
     clock.stamp(WALL, 10.0)
     assert [clock.read(WALL + YEAR, 11.0) for _ in range(5)] == [WALL + S + S // SLEW] * 5
@@ -46,7 +45,6 @@ def test_reading_it_moves_nothing():
 
 
 def test_who_saw_the_last_entry_knows_how_long_ago_that_was():
-    """A follower that begins to lead needs no wall clock for that."""
     clock = LogClock()
     clock.follow(WALL, 100.0)
     assert clock.stamp(WALL + HOUR, 3_700.0) == WALL + HOUR
@@ -70,7 +68,7 @@ def test_who_saw_the_last_entry_knows_how_long_ago_that_was():
     ],
 )
 def test_after_all_were_down_a_majority_of_clocks_says_for_how_long(own, others, expected):
-    """One wrong clock of three moves nothing; two that say the same, any distance."""
+    """One wrong clock of three has no effect; two that agree can advance log time by any amount."""
     clock = LogClock()
     clock.follow(WALL, 5.0)
     for number, ahead in enumerate(others):
@@ -89,7 +87,7 @@ def test_a_voters_clock_goes_on_and_is_forgotten_with_it():
 
 
 def test_a_node_alone_believes_its_clock_for_a_week():
-    """More may be a clock that is wrong: what is kept then is kept longer."""
+    """A larger jump may be a wrong clock; ignoring it only keeps data longer."""
     clock = LogClock()
     clock.follow(WALL, 0.0)
     assert clock.lead(WALL + BELIEVED_US + 1, 0.0, 1) == -BELIEVED_US - 1

@@ -1,4 +1,4 @@
-"""A log that is damaged, on a node that has no peer: all that is intact goes on as it was."""
+"""Salvaging a corrupt log on a single-node cluster preserves all intact messages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.raft.written_log import Log
 
 
 def check(log, losses):
-    """No id ever stands for two messages; and all that is not told as lost is delivered."""
+    """Assert that no ID is reused and that each pending message is kept or reported lost."""
     before = log.ledger
     after, messages = log.applied()
     assert after.is_whole
@@ -33,12 +33,12 @@ def check(log, losses):
     told = {each.position for each in losses.missed}
     if losses.uncounted:
         entries = {before.place(position).index for position in missing if position not in told}
-        # At the log's end nothing says how many entries there were.
+        # At the end of the log, the number of lost entries is unknown.
         assert len(entries) <= losses.uncounted or before.applied_index - max(entries) < 30
         return
     assert after.tip == before.tip
     assert told.issuperset(missing)
-    if not losses.others:  # else it may be that the consumer had more
+    if not losses.others:  # otherwise more messages may already have been settled
         assert told == set(missing)
 
 
@@ -56,7 +56,7 @@ def test_whatever_is_damaged_all_else_is_delivered(seed, size_bytes):
 
 @pytest.mark.parametrize("seed", range(24))
 def test_a_crash_while_it_is_mended_changes_nothing(seed):
-    """No start takes a log that is half mended, and to mend it again comes to the same."""
+    """A partly salvaged log is refused at startup."""
     log = Log(seed).live(150)
     log.damage(log.chance.choice((16, 3000)))
     log.damage(16)
@@ -79,14 +79,14 @@ def test_a_crash_while_it_is_mended_changes_nothing(seed):
 
 @pytest.mark.parametrize("seed", range(12))
 def test_below_a_checkpoint_nothing_but_the_damaged_messages_is_lost(seed):
-    """It says how many there were, and what consumers had: all others keep their ids, and none comes again."""
+    """The checkpoint has the counts and consumer progress, so IDs stay and nothing is redelivered."""
     log = Log(seed).live(400)
     before = log.ledger
     log.checkpoints = [log.checkpoint()]
     log.damage(4096)
     salvage = log.salvage()
     losses = salvage.examine()
-    assert losses.uncounted <= 1  # where the log's end is damaged, one more may have been there
+    assert losses.uncounted <= 1  # corruption at the end of the log may hide one more entry
     assert not losses.again
     salvage.give_up(lambda *_: None)
     _, waits = log.started(log.checkpoints[0])
@@ -98,7 +98,7 @@ def test_below_a_checkpoint_nothing_but_the_damaged_messages_is_lost(seed):
 @pytest.mark.parametrize("is_restored", [False, True])
 @pytest.mark.parametrize("seed", [*range(12), 559])
 def test_a_log_without_its_beginning_goes_on(seed, is_restored):
-    """From the newest checkpoint, as the node does, and from the first one, as one that joins."""
+    """Startup works from the newest checkpoint and, as on a joining node, from the oldest."""
     log = Log(seed)
     log.start()
     for _ in range(150):
@@ -128,7 +128,7 @@ def test_a_log_without_its_beginning_goes_on(seed, is_restored):
         _, waits = log.started(checkpoint)
         pending = {log.messages[each] for each in before.pending(1, 0, 10_000)}
         lacks = pending - missed - set(waits.values())
-        # At the log's end nothing says how many entries there were.
+        # At the end of the log, the number of lost entries is unknown.
         assert len(lacks) <= 2 * losses.uncounted or not losses.again
     assert log.salvage().examine() == Losses([])
 

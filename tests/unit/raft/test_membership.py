@@ -1,4 +1,4 @@
-"""Who founds, who votes, who must wait, and what changes next: decided from rosters and ids."""
+"""Membership decisions from configurations and journal IDs: bootstrap, voting and changes."""
 
 import pytest
 from hypothesis import given
@@ -40,7 +40,7 @@ def hello(name, founding=b"", *, empty=True, journal_id=None):
 
 
 def born(name, roster=ROSTER, *, present="abc", journal_id=None):
-    """Return a member that remembers `roster`; those of `present` are connected."""
+    """Return a member with the stored configuration `roster`, connected to `present`."""
     made = member(name, encode_roster("leads", roster), journal_id=journal_id)
     for other in present:
         if other != name:
@@ -48,7 +48,7 @@ def born(name, roster=ROSTER, *, present="abc", journal_id=None):
     return made
 
 
-# --- Founding ---------------------------------------------------------------------------------
+# --- Bootstrap ---
 
 
 def test_only_the_first_name_founds_and_only_with_everyone_empty():
@@ -103,7 +103,7 @@ def test_the_others_take_the_roster_from_the_hello():
     b.remembered()
     assert b.standing is MembershipState.VOTER
     assert b.is_voter("a")
-    assert not b.is_voter("c")  # it is not here to show its journal
+    assert not b.is_voter("c")  # not connected, so its journal ID is unverified
 
 
 def test_a_hello_with_a_roster_of_another_cluster_is_refused():
@@ -112,7 +112,7 @@ def test_a_hello_with_a_roster_of_another_cluster_is_refused():
 
 
 def test_who_has_a_roster_takes_none_from_a_hello():
-    """What is newer comes through the log, where it is committed."""
+    """Newer configurations arrive through the log, once committed."""
     b = born("b")
     newer = Roster(9, 0, ROSTER.seats[1:])
     assert not b.arrived("a", hello("a", encode_roster("leads", newer)))
@@ -120,7 +120,7 @@ def test_who_has_a_roster_takes_none_from_a_hello():
     assert b.roster == ROSTER
 
 
-# --- Who counts -------------------------------------------------------------------------------
+# --- Voters ---
 
 
 def test_d8_a_new_journal_under_an_old_name_is_a_learner_until_promoted():
@@ -131,7 +131,7 @@ def test_d8_a_new_journal_under_an_old_name_is_a_learner_until_promoted():
     a = born("a", present="c")
     a.arrived("b", hello("b", journal_id=ID["d"]))
     assert not a.is_voter("b")
-    assert "b" in a.voters  # as many as before are needed, and it is none of them
+    assert "b" in a.voters  # the quorum size is unchanged, but b does not count towards it
     promoted = Roster(9, 0, (seat("a"), seat("b", journal_id=ID["d"]), seat("c")))
     for one in (a, wiped):
         assert one.follow(promoted)
@@ -195,11 +195,11 @@ def test_a_damaged_memory_is_said_to_be():
         member("a", b"\xff")
 
 
-# --- Who calls whom ---------------------------------------------------------------------------
+# --- Dialing direction ---
 
 
 def test_who_has_nothing_yet_calls_everybody_in_its_file():
-    """The others may be members long since, and not call who comes back empty."""
+    """Existing members might not dial a node that returns with an empty disk."""
     assert [member(name).dialled for name in "abc"] == [{"b", "c"}, {"a", "c"}, {"a", "b"}]
 
 
@@ -214,25 +214,25 @@ def test_of_any_two_voters_one_calls_the_other():
 
 
 def test_who_joined_later_calls_those_that_were_there():
-    """They may not have heard of it yet."""
+    """They may not know about it yet."""
     roster = Roster(12, 0, (seat("a", since=9), seat("b"), seat("c")))
     assert born("a", roster).dialled == {"b", "c"}
     assert born("b", roster).dialled == {"c"}
 
 
 def test_a_learner_is_called_by_all():
-    """It may not know that it was enrolled."""
+    """It may not know that it was added."""
     roster = Roster(12, 0, (seat("a"), seat("b"), Seat("d", "d:1", b"", 12)))
     assert "d" in born("a", roster).dialled
     assert "d" in born("b", roster).dialled
 
 
 def test_who_was_expelled_calls_everybody():
-    """Whoever knows of it says so."""
+    """This lets it inform members that missed the removal."""
     assert born("c", Roster(9, 0, (seat("a"), seat("b")))).dialled == {"a", "b"}
 
 
-# --- What changes next ------------------------------------------------------------------------
+# --- Next configuration change ---
 
 
 def caught_up(*names):
@@ -275,14 +275,14 @@ def test_of_two_changes_one_is_next():
 
 
 def test_nobody_is_demoted_before_the_birth_is_applied():
-    """A change names the one before it; there is none, and such an entry would end every node."""
+    """A change must name the previous one; an entry that names none would stop every node."""
     a = born("a", ROSTER, present="")
     a.arrived("b", hello("b", journal_id=ID["d"]))
     assert ROSTER.index == 0
     assert a.next_change(lambda _: True) is None
 
 
-# --- The durable form ---------------------------------------------------------------------------
+# --- Encoding ---
 
 seats = st.builds(
     Seat,
@@ -334,7 +334,7 @@ def test_a_roster_of_another_cluster_is_refused():
 
 
 def test_who_founded_a_cluster_anew_knows_where_before_it_has_read_its_log():
-    """By then others' old data must not be taken for what this log lacks."""
+    """Other nodes' old data must not be mistaken for entries missing from this log."""
     learners = [seat(name, votes=False, since=7) for name in "bc"]
     anew = Roster(7, 1, (seat("a", since=7), *learners))
     assert born("a", anew).founded_alone == 7

@@ -1,4 +1,4 @@
-"""What becomes of messages between the door and the log, on a clock that tests hold."""
+"""The proposer on a fake clock: batching, retries, deadlines, idempotency keys and groups."""
 
 import pytest
 from twisted.internet.task import Clock
@@ -27,7 +27,7 @@ from crowd.raft.proposer import (
 
 
 class FakeLedger:
-    """Sessions and accepted numbers, as the log would say."""
+    """Fake ledger that tracks sessions, accepted proposals and idempotency keys."""
 
     def __init__(self):
         self.nonces, self.accepted, self.open, self.tip = {}, {}, set(), 0
@@ -116,7 +116,7 @@ class Node:
         return self
 
     def commit(self):
-        """Apply all that was offered, as the log would."""
+        """Apply all forwarded proposals to the ledger and return them."""
         taken, self.offered = self.offered, []
         for command in taken:
             self.ledger.take(command)
@@ -135,7 +135,7 @@ def test_messages_of_one_turn_are_one_proposal():
 
 
 def in_waves(count=SECOND_MIN):
-    """Return a node whose last batch was of `count` messages."""
+    """Return a node whose last batch had `count` messages."""
     node = Node()
     for _ in range(count):
         node.accept()
@@ -145,7 +145,6 @@ def in_waves(count=SECOND_MIN):
 
 
 def test_producers_that_post_again_become_one_wave():
-    """Each posts again when it is answered; after a turn or two all share one entry."""
     node = in_waves(40)
 
     def post(count):
@@ -153,7 +152,7 @@ def test_producers_that_post_again_become_one_wave():
             node.accept()
 
     post(40)
-    node.pump()  # under way alone
+    node.pump()  # the only proposal in flight
     post(24)
     node.pump()
     sizes = []
@@ -185,7 +184,6 @@ def test_one_who_is_alone_does_not_wait_for_others():
 
 
 def test_beside_one_that_is_under_way_messages_gather_for_a_moment():
-    """Where producers come one by one, and all the time, an entry holds more than one message."""
     node = Node()
     for _ in range(4):
         node.accept()
@@ -194,7 +192,7 @@ def test_beside_one_that_is_under_way_messages_gather_for_a_moment():
     node.pump(GATHER_S)
     assert [len(accept.messages) for accept in node.offered] == [1, 3]
     node.accept()
-    node.commit()  # and not longer than any is under way
+    node.commit()  # batching ends once no proposal is in flight
     node.pump()
     assert [len(accept.messages) for accept in node.offered] == [1]
 
@@ -358,12 +356,12 @@ def test_a_producer_always_hears_something(session):
 
 
 def kinds_of(heard):
-    """Return what each producer heard: a value, or an error's type."""
+    """Return each producer's outcome: its value, or the type of its error."""
     return [one if isinstance(one, int | Replayed | Grouped) else type(one) for (one,) in heard]
 
 
 def test_each_message_of_a_batch_hears_its_own_result():
-    """New ones and those without a key get positions; a known one the first's, or a refusal."""
+    """A new message gets a position; a known key gets the original position or an error."""
     node = Node()
     known = node.accept(b"one", b"k1")
     node.pump().commit()
@@ -401,7 +399,7 @@ def test_a_batch_of_known_keys_alone_stores_nothing():
 
 
 def test_a_proposal_that_is_offered_again_has_the_same_results():
-    """The old leader may have stored it: the second copy changes nothing, and all hear the first."""
+    """The old leader may already have stored it; the duplicate has no effect."""
     node = Node()
     heard = [node.accept(b"x", b"k"), node.accept(b"x", b"k"), node.accept(b"y")]
     node.pump()
@@ -414,7 +412,6 @@ def test_a_proposal_that_is_offered_again_has_the_same_results():
 
 
 def test_keys_stay_with_their_messages_when_older_ones_were_given_up():
-    """What was never offered is taken out of a proposal; places move, keys with them."""
     node = Node()
     node.reachable = False
     early = [node.accept(b"1", b"k1"), node.accept(b"2")]
@@ -432,7 +429,6 @@ def test_keys_stay_with_their_messages_when_older_ones_were_given_up():
 
 
 def test_who_gave_up_does_not_hear_again_and_the_others_hear_their_own():
-    """Deadlines differ within a batch: an older one's outcome is unknown, the newer ones' are not."""
     node = Node()
     for _ in range(IN_FLIGHT_MAX):
         node.accept()
@@ -441,7 +437,7 @@ def test_who_gave_up_does_not_hear_again_and_the_others_hear_their_own():
     old = node.accept(b"x", b"k")
     node.pump(1.0)
     young = [node.accept(b"x", b"k"), node.accept(b"y")]
-    node.commit()  # what was under way: all else gathers in one proposal
+    node.commit()  # the remaining messages then share one proposal
     node.pump()
     (accept,) = node.offered
     assert len(accept.messages) == 3
@@ -456,7 +452,7 @@ REFUSALS = [BacklogFullError("full", retry_after_s=9), DrainingError("stopping")
 
 @pytest.mark.parametrize("refusal", REFUSALS)
 def test_i2_what_is_stored_already_is_not_refused(refusal):
-    """Its producer hears the first answer again, or 422: "not stored" would be untrue."""
+    """The producer gets the original response or a 422; reporting "not stored" would be false."""
     node = Node()
     node.accept(b"x", b"k")
     node.pump().commit()
@@ -492,7 +488,6 @@ def test_before_there_is_a_ledger_every_key_is_refused():
 
 
 def test_a_group_is_in_one_entry_and_heard_of_once():
-    """Beside others: its messages stand one behind the other."""
     node = Node()
     heard = [node.accept(b"a"), node.accept_group(b"b", b"c", b"d"), node.accept(b"e")]
     assert node.proposer.waiting_count == 3
@@ -521,7 +516,7 @@ def test_a_group_is_never_split():
 
 
 def test_keys_of_groups_move_with_them():
-    """One key for a whole group, and one for each of another's messages."""
+    """Covers one key for a whole group, and one key per message."""
     node = Node()
     whole = keyed(0, b"w" * 32, 3)
     each = keyed(0, b"x" * 32) + keyed(1, b"y" * 32)
@@ -574,7 +569,7 @@ def test_a_group_is_refused_as_a_message_is():
 
 
 def test_i2_a_group_that_is_stored_already_is_not_refused():
-    """All of it, under one key or each message's own; a part of it is not enough."""
+    """Every message of the group must be stored, under one key or one key each."""
     node = Node()
     whole, each = keyed(0, b"w" * 32, 2), keyed(0, b"x" * 32) + keyed(1, b"y" * 32)
     node.accept_group(b"1", b"2", keys=whole)
@@ -595,7 +590,6 @@ def test_i2_a_group_that_is_stored_already_is_not_refused():
 
 
 def test_i7_groups_that_wait_have_a_bound():
-    """While nothing is taken; what was taken makes room again."""
     node = Node(session=False)
     million = b"x" * (BATCH_BYTES_MAX - 100)
     heard = [node.accept_group(million) for _ in range(GROUPS_BYTES_MAX // len(million) + 2)]
@@ -606,7 +600,7 @@ def test_i7_groups_that_wait_have_a_bound():
 
 
 class Waiter:
-    """Who waits for one of many messages."""
+    """Records the outcome of one message passed to `accept_many`."""
 
     def __init__(self):
         self.heard = []
@@ -618,7 +612,7 @@ def many(node, count, waited_s=0.0, route=1):
 
 
 def wanted(node, places, waited_s=0.0, route=1):
-    """Offer messages and groups with their keys; return what each hears."""
+    """Submit messages and groups with their keys; return a list of outcomes for each."""
     waiters = [Waiter() for _ in places]
     node.proposer.accept_many(
         [
@@ -678,7 +672,7 @@ def test_what_messages_waited_before_they_came_counts():
 
 
 def test_a_deadline_is_not_before_those_of_the_messages_before_it():
-    """So one look at the oldest is enough to find who waited for too long."""
+    """Checking the oldest message is then enough to detect a timeout."""
     node = Node(session=False)
     first = node.accept()
     (late,) = many(node, 1, waited_s=4.0)
@@ -717,7 +711,7 @@ def test_i7_groups_among_many_have_the_bound_of_all():
 
 
 def test_a_group_larger_than_the_bound_gets_in_alone():
-    """However it comes, or its producer would be told to come again for ever."""
+    """Otherwise its producer would be asked to retry forever."""
     huge = b"x" * (GROUPS_BYTES_MAX + 1)
     assert not Node(session=False).accept_group(huge)
     node = Node(session=False)

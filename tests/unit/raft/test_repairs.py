@@ -1,4 +1,4 @@
-"""Damaged entries: found, asked for, mended in place, while the node goes on (I8)."""
+"""Corrupt log entries are detected, fetched from peers and repaired while the node runs (I8)."""
 
 import pytest
 from twisted.internet.task import Clock
@@ -13,7 +13,7 @@ from tests.unit.raft.cluster import BRISK, Cluster
 
 @pytest.fixture
 def cluster():
-    """Three members with forty known messages, most of them no longer in memory."""
+    """Three members with forty known messages, most of them evicted from the cache."""
     made = Cluster().start().run(4)
     for number in range(40):
         made.fill(1, needle(number))
@@ -25,7 +25,7 @@ def needle(number):
 
 
 def hit(disk, number):
-    """Change a byte of a message on a disk."""
+    """Corrupt one byte of message `number` on a disk."""
     for path, inode in disk.inodes.items():
         place = inode.seen.find(needle(number)[:10])
         if path.endswith(".segment") and place >= 0:
@@ -35,13 +35,13 @@ def hit(disk, number):
 
 
 def damage(cluster, name, number):
-    """Change a byte of a message on a member's disk; return the entry's index."""
+    """Corrupt one byte of a message on a member's disk and return its entry's index."""
     hit(cluster.disks[name], number)
     return cluster.engines[name].ledger.place(number + 1).index
 
 
 def whole(cluster, name):
-    """Tell whether every entry of a member can be read."""
+    """Return whether every entry in a member's log is readable."""
     journal = cluster.journals[name]
     try:
         return len([entry for entry in journal[:] if entry]) == len(journal)
@@ -71,7 +71,6 @@ def test_d9_a_message_that_cannot_be_delivered_is_mended_from_a_follower(cluster
 
 
 def test_d9_an_entry_for_a_follower_is_mended_before_it_is_sent(cluster):
-    """No bad bytes leave the node: the follower gets the entry a moment later."""
     away = cluster.followers[0]
     cluster.crash(away)
     cluster.wipe(away)
@@ -88,7 +87,7 @@ def test_d9_an_entry_for_a_follower_is_mended_before_it_is_sent(cluster):
 
 
 def test_d9_an_entry_that_cannot_be_applied_is_mended_first(cluster):
-    """Damage between the start, which verified it, and its turn."""
+    """The corruption occurs after startup has verified the entry."""
     name = cluster.followers[0]
     index = cluster.engines[name].ledger.place(11).index
     cluster.crash(name)
@@ -143,7 +142,7 @@ def test_d9_without_a_peer_it_waits_and_says_so():
     damage(alone, "a", 2)
     alone.run(10)
     assert describe(alone.engines["a"])["damaged_entries"] == 1
-    heard = alone.post("a")  # what does not need that entry goes on
+    heard = alone.post("a")  # work that does not need the entry continues
     alone.run(1)
     assert isinstance(heard[0], int)
     assert not alone.fatal
@@ -163,7 +162,7 @@ def test_d9_a_member_that_was_away_mends_when_its_peers_are_back(cluster):
 
 
 def test_d9_a_node_with_a_hole_does_not_lead(cluster):
-    """Its followers would wait for the entry that it cannot send."""
+    """Its followers would wait for an entry that it cannot send."""
     one, two = cluster.followers
     send = cluster.wires.send
     cluster.wires.send = lambda a, b, m: isinstance(m, Fetched) or send(a, b, m)
@@ -177,13 +176,12 @@ def test_d9_a_node_with_a_hole_does_not_lead(cluster):
 
 
 def test_d9_an_entry_that_no_other_has_yet_does_not_hold_the_cluster_up(cluster):
-    """A leader that can neither read nor ask for it leaves the lead to the others."""
     leader, send = cluster.leader, cluster.wires.send
     cluster.wires.send = lambda a, b, m: (
         (isinstance(m, AppendEntries) and bool(m.entries)) or send(a, b, m)
     )
     heard = []
-    for number in range(40, 44):  # more than the journal keeps in memory
+    for number in range(40, 44):  # more than the journal caches
         heard.append(cluster.post(leader, needle(number) * 10))
         cluster.run(0.05)
     assert not any(heard)
@@ -234,7 +232,7 @@ def test_d9_damage_anywhere_is_mended_under_load(seed):
     cluster.converge()
 
 
-# --- One member alone ---------------------------------------------------------------------------
+# --- Single member ---
 
 
 def test_nothing_is_applied_past_a_hole():
@@ -243,7 +241,7 @@ def test_nothing_is_applied_past_a_hole():
     member.append(prev=(6, 5), commit=6).wait(0.01)
     assert member.applied == [2, 3]
     assert member.holes == [4]
-    assert member.wait(0.01).raft.tick() is False  # it does not spin
+    assert member.wait(0.01).raft.tick() is False  # no busy loop
     member.journal.damaged.clear()
     member.raft.mended()
     member.wait(0.01)
@@ -263,7 +261,7 @@ def test_a_member_with_a_hole_asks_for_no_vote():
 
 
 class Node:
-    """Repairs over a log of entries 5 to 60, with peers that the test answers for."""
+    """`Repairs` over a log of entries 5 to 60, with peers simulated by the test."""
 
     def __init__(self, *peers):
         self.clock, self.peers, self.sent, self.mended, self.written = Clock(), peers, [], 0, []
@@ -375,7 +373,7 @@ def test_what_was_compacted_is_not_answered(index):
 
 @pytest.mark.parametrize("index", [51, 61, 2**53])
 def test_what_is_not_known_to_be_committed_is_not_answered(index):
-    """The peer may know of more that is committed: it is no reason to end the link."""
+    """The peer may know a higher commit index, so this is no reason to disconnect."""
     node = Node("b")
     node.repairs.asked("b", index, 50)
     assert node.sent == []
@@ -399,11 +397,11 @@ def test_a_hole_that_was_compacted_or_cut_off_is_forgotten():
     assert (node.repairs.holes, node.mended) == (0, 1)
 
 
-# --- A sector that cannot be read --------------------------------------------------------------------
+# --- Unreadable sectors ---
 
 
 def spoil(disk, number):
-    """Have the disk say EIO where a message is."""
+    """Make the sector that holds message `number` fail with EIO."""
     for path, inode in disk.inodes.items():
         place = inode.seen.find(needle(number)[:10])
         if path.endswith(".segment") and place >= 0:
@@ -435,7 +433,7 @@ def test_a_bad_sector_in_the_newest_checkpoint_has_a_start_use_the_one_before():
 
 
 def test_a_node_without_peers_reads_again_what_it_could_not_read():
-    """Nobody has another copy, and the disk may have failed for a moment only."""
+    """There is no other copy, and the disk error may be transient."""
     alone = Cluster(size=1).start().run(2)
     for number in range(40):
         alone.fill(1, needle(number))
@@ -443,7 +441,7 @@ def test_a_node_without_peers_reads_again_what_it_could_not_read():
     engine = alone.engines["a"]
     alone.run_until(lambda: engine.repairs.holes, 20)
     alone.run(1)
-    engine._scrubbing.step = lambda **_: None  # through a long log it takes hours
+    engine._scrubbing.step = lambda **_: None  # a scrub of a long log can take hours
     for inode in alone.disks["a"].inodes.values():
         inode.bad.clear()
     alone.run_until(lambda: not engine.repairs.holes, 2 * READ_AGAIN_S)

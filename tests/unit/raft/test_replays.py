@@ -1,4 +1,4 @@
-"""The leader has replays go that are done, or stand in the way of producers."""
+"""The leader removes replays that are finished or whose disk space producers need."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CRM = consumer("crm", from_="beginning")
 
 @pytest.fixture
 def history():
-    """`crm`, of whose four messages number 4 is being replayed to `other`; replay 3 has 1 to 3."""
+    """A ledger in which consumer 3 replays positions 1 to 3 of `crm`'s four messages."""
     history = History()
     history.apply(RaiseFormat(2))
     history.define(route("/x"), CRM, consumer("other"))

@@ -1,4 +1,4 @@
-"""What a leader sends to each follower, and what it believes of their answers."""
+"""Log replication on the leader: probing, flow control, snapshots and acknowledgements."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.unit.raft.alone import Member
 
 
 def leader(entries=0):
-    """Return a leader whose own disk has everything; its followers were just connected."""
+    """Return a leader with a fully durable log and newly connected followers."""
     made = Member().lead().propose(entries).sync()
     for name in ("b", "c"):
         made.raft.disconnected(name)
@@ -21,12 +21,12 @@ def leader(entries=0):
 
 
 def sent(member, name="b"):
-    """Return what was sent to a follower since it was asked for last."""
+    """Return the AppendEntries sent to a follower since the last call."""
     return [message for _, message in member.take(AppendEntries, name)]
 
 
 def join(member, index):
-    """Have follower b say that its log ends at `index`, and prove that it joins there."""
+    """Have follower b report that its log ends at `index`, then accept the probe there."""
     member.acknowledge("b", index, success=False, reset=True)
     sent(member)
     return member.acknowledge("b", index)
@@ -70,7 +70,7 @@ def test_a_probe_goes_to_where_the_follower_says_its_log_ends():
     ("ends", "told"), [(2, [("b", 2, 5)]), (4, [("b", 4, 5)]), (5, []), (6, [])]
 )
 def test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told_of(ends, told):
-    """Its directory is an older copy, or its disk lied. It is sent the rest."""
+    """Its directory is an older copy, or its disk did not honor fsync."""
     member = join(leader(10), 5)
     for _ in range(2):
         member.raft.disconnected("b")
@@ -88,7 +88,7 @@ def test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told_of(en
 
 
 def test_a_new_link_is_probed_anew():
-    """What was under way on the old one may be lost."""
+    """Entries in flight on the old connection may be lost."""
     member = join(leader(3), 1)
     assert indices(sent(member))
     member.raft.disconnected("b")
@@ -99,7 +99,7 @@ def test_a_new_link_is_probed_anew():
     assert [m.entries for m in sent(member)] == [()]
 
 
-# --- The window -------------------------------------------------------------------------------
+# --- Flow control ---
 
 
 def test_entries_are_sent_once():
@@ -148,7 +148,7 @@ def test_a_peer_that_does_not_read_is_sent_no_entries():
 
 
 def test_a_full_window_is_no_silence():
-    """Heartbeats go on, or a follower with a slow disk would stand for election."""
+    """Otherwise a follower with a slow disk would start an election."""
     member = leader()
     member.acknowledge("b", 1)
     member.propose(2 * WINDOW_MESSAGES)
@@ -158,11 +158,11 @@ def test_a_full_window_is_no_silence():
         assert [(m.entries, m.stamp > 0) for m in sent(member)] == [((), True)]
 
 
-# --- A follower behind the log ------------------------------------------------------------------
+# --- Follower behind the compacted log ---
 
 
 def behind():
-    """Return a leader whose log begins at 10, and whose follower b has entries up to 5 only."""
+    """Return a leader whose log starts at 10, with follower b's log ending at 5."""
     member = leader(20).acknowledge("c", 21).sync()
     member.journal.cut_below(10)
     member.acknowledge("b", 5, success=False, reset=True)
@@ -171,7 +171,7 @@ def behind():
 
 @pytest.mark.parametrize("has", [0, 1, 5, 9])
 def test_who_needs_what_was_compacted_is_sent_a_snapshot(has):
-    """The first entry itself is needed to prove where the follower's log joins."""
+    """The follower must have the leader's first entry for the log consistency check."""
     member = leader(20).acknowledge("c", 21).sync()
     member.journal.cut_below(10)
     sent(member)
@@ -202,14 +202,13 @@ def test_heartbeats_go_on_while_a_snapshot_is_on_its_way():
 
 
 def test_the_log_follows_the_snapshot():
-    """A follower that installed the floor goes on from there with entries."""
     member = behind()
     sent(member)
-    member.acknowledge("b", 12)  # to the heartbeat
+    member.acknowledge("b", 12)  # response to the heartbeat
     assert indices(sent(member)) == list(range(13, member.journal.last_index + 1))
 
 
-# --- What is believed -----------------------------------------------------------------------------
+# --- Validation of acknowledgements ---
 
 
 def test_an_acknowledgement_beyond_the_log_is_refused_and_changes_nothing():

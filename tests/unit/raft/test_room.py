@@ -1,4 +1,4 @@
-"""When producers are refused, and what they hear: a real ledger, a clock, and a disk of words."""
+"""Backpressure on producers and its Retry-After, with a real ledger and a fake clock and disk."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ROOMY = Space(100 * GIB, 200 * GIB)
 
 
 class Rig:
-    """A room, the history of its ledger, and time that passes."""
+    """A `Room` with a real ledger, a fake clock and fake disk space."""
 
     def __init__(self, *consumers, backlog_bytes=0, backlog_messages=0):
         self.clock, self.space = Clock(), ROOMY
@@ -31,13 +31,13 @@ class Rig:
         self.room = Room(self.clock, self.journal, self.history.ledger, bounds, lambda: self.space)
 
     def accept(self, count, *, on=1):
-        """Accept so many messages of 100 bytes."""
+        """Accept `count` messages of 100 bytes on route `on`."""
         for _ in range(count):
             self.history.accept(self.session, on, size=100)
         return self
 
     def drain(self, rate, seconds, *, who=1):
-        """Have the first unsettled messages of a consumer settled, `rate` in each second."""
+        """Settle consumer `who`'s oldest messages at `rate` per second for `seconds`."""
         self.room.look()
         for _ in range(seconds):
             self.clock.advance(1.0)
@@ -49,13 +49,13 @@ class Rig:
 
     @property
     def hears(self):
-        """What every producer hears, as (reason, seconds)."""
+        """The rejection for all routes as (reason, retry_after_s), or None."""
         error = self.room.refusal()
         return None if error is None else (error.reason, error.retry_after_s)
 
     @property
     def hears_on(self):
-        """What they hear on single routes."""
+        """The rejections by route number."""
         found = self.room.refusals().items()
         return {number: (error.reason, error.retry_after_s) for number, error in found}
 
@@ -67,24 +67,23 @@ FULL = "the configured backlog is reached"
     ("bounds", "accepted", "rate", "hears"),
     [
         ({"backlog_bytes": 10_000}, 99, 0, None),
-        ({"backlog_bytes": 10_000}, 100, 0, (FULL, 10)),  # at the bound, and not above it
+        ({"backlog_bytes": 10_000}, 100, 0, (FULL, 10)),  # exactly at the limit
         ({"backlog_messages": 100}, 99, 0, None),
         ({"backlog_messages": 100}, 100, 0, (FULL, 10)),
         ({"backlog_bytes": 10_000, "backlog_messages": 100}, 100, 0, (FULL, 10)),
-        ({"backlog_messages": 100}, 140, 2, (FULL, 11)),  # 120 left, 20 over, and some room
+        ({"backlog_messages": 100}, 140, 2, (FULL, 11)),  # 120 left: 20 over, plus a margin
         ({"backlog_bytes": 10_000}, 140, 2, (FULL, 11)),
         ({"backlog_messages": 1_000}, 1_200, 1, (FULL, 200)),
-        ({"backlog_messages": 100}, 110, 2, None),  # that drained
-        ({}, 1_000, 0, None),  # no bound
+        ({"backlog_messages": 100}, 110, 2, None),  # drained below the limit
+        ({}, 1_000, 0, None),  # no limit
     ],
 )
 def test_a_node_refuses_at_its_bounds_and_says_when_there_is_room(bounds, accepted, rate, hears):
-    """Ten seconds of draining before: what is said follows from them."""
     assert Rig(**bounds).accept(accepted).drain(rate, 10).hears == hears
 
 
 def test_a_disk_is_tight_before_it_is_short():
-    """Replays give way then; producers hear nothing of it."""
+    """A tight disk ends replays but does not affect producers."""
     rig = Rig()
     floor = rig.room.floor(rig.space)
     for free, tight, short in (
@@ -110,7 +109,7 @@ def test_what_stops_draining_is_told_so_within_a_minute():
 
 
 def test_a_full_consumer_is_told_of_by_its_own_rate_on_its_own_routes():
-    """Of two that are full the slower one decides; one that skips closes nothing."""
+    """The slower of two full consumers decides; a consumer that skips blocks nothing."""
     rig = Rig(
         consumer("slow", "/x", backlog_messages=10),
         consumer("fast", "/x", backlog_bytes=1_000),
@@ -120,7 +119,7 @@ def test_a_full_consumer_is_told_of_by_its_own_rate_on_its_own_routes():
     assert rig.hears is None
     reason = "the backlog of slow, fast is full"
     assert rig.hears_on == {1: (reason, STALLED_S)}
-    rig.drain(10, 10, who=1)  # and none of the other's
+    rig.drain(10, 10, who=1)  # only the slow consumer drains
     assert rig.hears_on == {1: (reason, 175)}
 
 
@@ -154,7 +153,6 @@ def test_a_disk_without_room_refuses_for_a_fixed_time(space, journal_is_full, re
 
 
 def test_a_ledger_that_was_replaced_begins_anew():
-    """A snapshot's counts are others: none of what is known of the old ones is kept."""
     rig = Rig(consumer("c", backlog_bytes=1_000)).accept(100).drain(2, 10)
     rig.history.ledger.restore(rig.history.ledger.capture())
     rig.room.look()

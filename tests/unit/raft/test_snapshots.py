@@ -1,4 +1,4 @@
-"""A follower that is behind its leader's log: a snapshot, then the log, whatever breaks between."""
+"""A follower behind the leader's compacted log catches up by snapshot, despite failures."""
 
 import pytest
 
@@ -8,12 +8,12 @@ from tests.unit.raft.cluster import BRISK, Cluster
 
 @pytest.fixture
 def cluster():
-    """Three members whose logs begin above 1, with a checkpoint below and above them."""
+    """Three members with checkpoints and compacted logs."""
     return Cluster(pace=BRISK).start().run(4).compact()
 
 
 def leave_behind(cluster, *, wiped=False):
-    """Have a follower be away until the others' logs no longer have what it needs."""
+    """Stop a follower and compact the leader's log past its last entry."""
     away = cluster.followers[0]
     has = cluster.journals[away].last_index
     cluster.crash(away)
@@ -29,7 +29,7 @@ def pieces(cluster):
 
 
 def hold(cluster, kind, *, after=0):
-    """Have the wires lose messages of a kind, after so many; return the list of those lost."""
+    """Drop all but the first `after` messages of a type; return the list that collects them."""
     send, passed, lost = cluster.wires.send, [], []
 
     def holding(one, two, message):
@@ -44,7 +44,7 @@ def hold(cluster, kind, *, after=0):
 
 
 def release(cluster):
-    """Have the wires carry everything again."""
+    """Stop dropping messages."""
     del cluster.wires.send
 
 
@@ -79,7 +79,7 @@ def test_the_follower_answers_producers_and_survives_a_restart_afterwards(cluste
 
 
 def test_d11_the_leaders_death_in_the_middle_costs_nothing(cluster):
-    """The next leader has a floor of its own, and sends that."""
+    """The next leader sends its own base checkpoint."""
     away = leave_behind(cluster)
     leader = cluster.leader
     lost = hold(cluster, SnapshotPiece)
@@ -92,7 +92,6 @@ def test_d11_the_leaders_death_in_the_middle_costs_nothing(cluster):
 
 @pytest.mark.parametrize("kind", [SnapshotPiece, SnapshotWanted])
 def test_d11_a_link_that_breaks_in_the_middle_costs_nothing(cluster, kind):
-    """What was under way on the old link is forgotten; the transfer begins anew."""
     away = leave_behind(cluster)
     lost = hold(cluster, kind)
     cluster.start(away).run_until(lambda: lost)
@@ -114,7 +113,7 @@ def test_a_lost_message_is_sent_again(cluster, kind):
 
 
 def test_a_leader_sends_one_to_who_its_first_commit_needs(cluster):
-    """Of three members one is gone for good, one needs a snapshot, and of that one a piece is lost."""
+    """One of three members is down, another needs a snapshot, and one chunk is lost."""
     away = leave_behind(cluster)
     leader = cluster.leader
     cluster.crash(*cluster.engines)
@@ -126,7 +125,6 @@ def test_a_leader_sends_one_to_who_its_first_commit_needs(cluster):
 
 
 def test_d5_a_crash_between_the_snapshots_last_byte_and_the_logs_beginning(cluster):
-    """The node finds it whole at its next start, and begins from it."""
     away = leave_behind(cluster)
     cluster.start(away)
     engine = cluster.engines[away]
@@ -142,7 +140,7 @@ def test_d5_a_crash_between_the_snapshots_last_byte_and_the_logs_beginning(clust
 
 
 def test_d5_a_crash_between_the_logs_beginning_and_the_snapshots_name(cluster):
-    """The next start finds both: it waits for no further write before it takes another one."""
+    """The restart finishes the install without waiting for another log write."""
     away = leave_behind(cluster)
     cluster.start(away)
     cluster.run_until(lambda: cluster.engines[away].store.received, step=0.001)
@@ -150,7 +148,7 @@ def test_d5_a_crash_between_the_logs_beginning_and_the_snapshots_name(cluster):
     cluster.slow.add(away)
     while cluster.engines[away].journal.durable_index < index:
         cluster.run(0.001)
-        cluster.writers[away][0].finish()  # the log's own disk work, and nothing behind it
+        cluster.writers[away][0].finish()  # run only the log's writer, not background jobs
     cluster.crash(away)
     cluster.slow.clear()
     cluster.wires.partition(away)
@@ -158,7 +156,7 @@ def test_d5_a_crash_between_the_logs_beginning_and_the_snapshots_name(cluster):
     engine = cluster.engines[away]
     assert engine.store.received.index == index
     assert engine.journal.durable_index >= index
-    cluster.run(2)  # cut off: nothing becomes durable
+    cluster.run(2)  # partitioned, so no new entries are written
     assert engine.store.received is None
     assert engine.store.floor.index == index
     cluster.wires.heal()
@@ -167,7 +165,6 @@ def test_d5_a_crash_between_the_logs_beginning_and_the_snapshots_name(cluster):
 
 @pytest.mark.parametrize("seed", range(12))
 def test_d5_a_crash_of_the_follower_at_any_step(seed):
-    """At each step of a transfer the power may go; what is found then leads to one history."""
     cluster = Cluster(seed=seed, pace=BRISK).start().run(4).compact()
     away = leave_behind(cluster, wiped=seed % 2 == 0)
     for _ in range(6):
@@ -189,7 +186,6 @@ def test_d5_a_crash_of_the_follower_at_any_step(seed):
 
 
 def test_heartbeats_go_on_during_a_transfer(cluster):
-    """The follower starts no election, and the leader goes on to hear of it."""
     away = leave_behind(cluster)
     leader, term = cluster.leader, cluster.engines[cluster.leader].raft.term
     lost = hold(cluster, SnapshotPiece)
@@ -224,7 +220,6 @@ def test_i3_the_floor_stays_while_it_is_sent_and_moves_on_afterwards(cluster):
 
 
 def test_d10_a_snapshot_that_the_log_reaches_beyond_keeps_what_is_behind_it():
-    """A follower that has applied more than the snapshot holds takes nothing of it."""
     cluster = Cluster(pace=BRISK).start().run(4).compact()
     away = leave_behind(cluster)
     cluster.start(away).converge()
@@ -243,7 +238,6 @@ def test_d10_a_snapshot_that_the_log_reaches_beyond_keeps_what_is_behind_it():
 
 
 def test_a_leader_whose_floor_is_damaged_leaves_the_lead_to_one_that_has_it(cluster):
-    """A follower that needs a snapshot gets a whole one, and no bad byte is installed."""
     away = leave_behind(cluster)
     leader = cluster.leader
     engine, disk = cluster.engines[leader], cluster.disks[leader]
@@ -257,7 +251,7 @@ def test_a_leader_whose_floor_is_damaged_leaves_the_lead_to_one_that_has_it(clus
 
 
 def test_a_snapshot_that_is_damaged_on_the_leaders_disk_is_never_installed(cluster):
-    """The follower finds it, the leader looks at its copy, and another one is sent."""
+    """The follower detects it, the leader verifies its copy, and another snapshot is sent."""
     away = leave_behind(cluster)
     disk = cluster.disks[cluster.leader]
     (path,) = [path for path in disk.inodes if path.endswith(".floor")]

@@ -1,4 +1,4 @@
-"""A node's directory at its start: journal and checkpoints fit together, or it says where not."""
+"""Startup from a data directory: the journal and checkpoints must be consistent."""
 
 import pytest
 
@@ -8,12 +8,12 @@ from tests.unit.raft.cluster import BRISK, Cluster
 
 @pytest.fixture
 def cluster():
-    """Three members with checkpoints, whose logs are cut."""
+    """Three members with checkpoints and compacted logs."""
     return Cluster(pace=BRISK).start().run(4).compact().fill(15).run(1)
 
 
 def files(cluster, name, *suffixes):
-    """Return the paths of a member's files of a kind, by rising index."""
+    """Return the paths of a member's files with these suffixes, in index order."""
     folder = f"/{name}"
     names = cluster.disks[name].names(folder)
     return [f"{folder}/{file}" for file in names if file.endswith(suffixes)]
@@ -24,7 +24,7 @@ def checkpoints(cluster, name):
 
 
 def applied_since_start(cluster, name):
-    """Have a member note which entries it applies from now on."""
+    """Return a list that collects the indices a member applies from now on."""
     engine, seen = cluster.engines[name], []
     apply = engine.apply
     engine.apply = lambda index, term, command: (seen.append(index), apply(index, term, command))
@@ -46,7 +46,6 @@ def test_a_restart_applies_only_what_is_above_the_checkpoint(cluster):
 
 
 def test_i5_a_restart_with_a_checkpoint_gives_the_same_ledger_as_without():
-    """The same log, read from its beginning, and from a checkpoint on."""
     cluster = Cluster(pace=BRISK).start().run(4).fill(40).converge()
     with_one, without = cluster.followers
     for name in (with_one, without):
@@ -60,7 +59,6 @@ def test_i5_a_restart_with_a_checkpoint_gives_the_same_ledger_as_without():
 
 
 def test_a_bad_newest_checkpoint_costs_a_longer_start(cluster):
-    """The one before it, and the log, bring the same ledger back."""
     name = cluster.followers[0]
     older, newest = [one.index for one in cluster.engines[name].store.checkpoints][-2:]
     cluster.crash(name)
@@ -74,7 +72,6 @@ def test_a_bad_newest_checkpoint_costs_a_longer_start(cluster):
 
 
 def test_without_a_whole_checkpoint_a_cut_log_is_damage(cluster):
-    """The node says where, and does not serve with half of its history."""
     name = cluster.followers[0]
     cluster.crash(name)
     for path in checkpoints(cluster, name):
@@ -104,7 +101,7 @@ def test_without_a_whole_checkpoint_a_whole_log_is_enough():
 
 
 def test_a_log_that_ends_below_its_checkpoint_is_damage():
-    """What a checkpoint covers was durable before it was one: so entries are gone."""
+    """Entries are durable before a checkpoint covers them, so some have been lost."""
     cluster = Cluster(pace=BRISK, segment_bytes=1 << 20).start().run(4).fill(5)
     name = cluster.followers[0]
     (path,) = files(cluster, name, ".segment")
@@ -117,7 +114,7 @@ def test_a_log_that_ends_below_its_checkpoint_is_damage():
 
 
 def test_a_directory_that_was_refused_is_let_go_of(cluster):
-    """It can be opened again, by `crowd repair` or when it was put right."""
+    """`crowd repair` or a later start must be able to open it."""
     name = cluster.followers[0]
     cluster.crash(name)
     paths = checkpoints(cluster, name)
@@ -131,7 +128,6 @@ def test_a_directory_that_was_refused_is_let_go_of(cluster):
 
 
 def test_two_starts_in_a_row_find_the_same(cluster):
-    """To open changes nothing that a second start would miss."""
     name = cluster.followers[0]
     cluster.crash(name)
     found = []
@@ -155,7 +151,7 @@ def test_all_members_restart_from_their_checkpoints(cluster):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_the_power_may_go_at_any_step_of_checkpoints_and_cuts(seed):
-    """I1, I5: at each step of taking, releasing and cutting, what is on the disk is enough."""
+    """Checks I1 and I5."""
     cluster = Cluster(seed=seed, pace=BRISK).start().run(4)
     chance = cluster.chance
     for _ in range(12):

@@ -1,4 +1,4 @@
-"""An error that nobody foresaw, in what a disk's thread reports: it ends the node, with its reason."""
+"""An unexpected exception in a disk, peer or timer callback stops the node with its reason."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def bury(cluster):
     ],
 )
 def test_i8_an_unforeseen_error_in_a_report_ends_the_node(monkeypatch, kind, name, trigger):
-    """Else it would live on, accept nothing, and say that it is ready."""
+    """Otherwise the node would report itself ready while accepting nothing."""
     cluster = Cluster(pace=BRISK, segment_bytes=1 << 12).start().run(4).fill(8)
     own, broken = getattr(kind, name), []
 
@@ -58,7 +58,6 @@ def test_i8_an_unforeseen_error_in_a_report_ends_the_node(monkeypatch, kind, nam
 
 
 def test_an_unforeseen_error_when_a_link_opens_ends_the_node(cluster):
-    """All that the engine hears is taken so: here it is a peer's hello."""
     one = cluster.engines[cluster.followers[0]]
     one.membership.arrived = None
     cluster.wires.disconnect(*cluster.names[:2], "a new link")
@@ -68,7 +67,7 @@ def test_an_unforeseen_error_when_a_link_opens_ends_the_node(cluster):
 
 
 def test_an_unforeseen_error_in_the_proposers_time_ends_the_node(cluster):
-    """Else its producers would wait for ever."""
+    """Otherwise its producers would wait forever."""
     one = cluster.followers[0]
     cluster.engines[one].proposer._offer = None
     cluster.post(one)

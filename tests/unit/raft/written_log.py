@@ -1,4 +1,4 @@
-"""The log of a node of its own, as it writes it, with what it adds up to."""
+"""Generates the log of a single-node cluster and the ledger that results from it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SEGMENT_BYTES = 20_000
 
 
 class Log:
-    """A node's log, on a disk in memory by default, and the ledger that it adds up to."""
+    """A node's log, by default on an in-memory disk, and its expected ledger."""
 
     def __init__(self, seed, disk=None, directory="/node"):
         self.chance = random.Random(seed)
@@ -45,7 +45,7 @@ class Log:
         self.ledger = Ledger()
         self.ledger.skip(1, 0)
         self.messages = {}
-        """What was accepted, by position."""
+        """Accepted messages by position."""
         self.checkpoints = []
         self.put(Birth("leads", "0000000a", (Member("a", "", bytes(16)),), 2))
         self.put(Define("a", b"f" * 32, (LEADS,), (REST_API,)))
@@ -112,13 +112,13 @@ class Log:
         return self
 
     def damage(self, size_bytes):
-        """Write other bytes somewhere in the log."""
+        """Corrupt up to `size_bytes` at a random place in the log."""
         names = sorted(name for name in self.disk.inodes if name.endswith(".segment"))
         if len(self.disk.inodes[names[-1]].disk.rstrip(b"\0")) < 200:
-            names.pop()  # it was just begun
+            names.pop()  # the last segment is nearly empty
         name = self.chance.choice(names)
         inode = self.disk.inodes[name]
-        # Not the log's end: without a batch behind it a flaw looks like a torn write.
+        # Avoid the end of the log: corruption with no later batch looks like a torn write.
         used = len(inode.disk.rstrip(b"\0")) - 60 * (name == names[-1])
         start = self.chance.randrange(1000 * (name == names[0]) + 60, used)
         for at in range(start, min(start + size_bytes, used)):
@@ -133,7 +133,7 @@ class Log:
         return Salvage(self.disk, self.directory, self.memory, self.checkpoints)
 
     def applied(self):
-        """Return the ledger and the messages that a start comes to; what is there twice is an error."""
+        """Replay the whole log and return the ledger and the messages by position."""
         journal = open_journal(
             self.directory, cluster="leads", node="a", filesystem=self.disk, writer=ManualWriter(),
             segment_bytes=SEGMENT_BYTES, seconds=lambda: 0.0,
@@ -162,7 +162,7 @@ class Log:
         return [name for name in self.disk.names(self.directory) if name.endswith(".segment")]
 
     def started(self, newest):
-        """Return the ledger that a start with a checkpoint comes to, and the messages that wait, by position."""
+        """Replay from checkpoint `newest`; return the ledger and pending messages by position."""
         journal = open_journal(
             self.directory, cluster="leads", node="a", filesystem=self.disk, writer=ManualWriter(),
             segment_bytes=SEGMENT_BYTES, seconds=lambda: 0.0, checkpoint_index=lambda: newest.index,

@@ -1,5 +1,5 @@
 # ruff: noqa: N802 - Twisted's names
-"""A front door in memory: the real channel, router and handlers; a fake message log and clock."""
+"""In-memory producer server: real channel, router and handlers; fake message log and clock."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ ROUTES = (
 
 
 class FakeMessageLog:
-    """Accepts when told to: `offered` holds each message and the Deferred of its answer."""
+    """Fake log that replies on demand; `offered` holds each message and its Deferred."""
 
     ids = MessageIds("0123abcd")
     keys_have_owners = False
@@ -80,7 +80,7 @@ class FakeMessageLog:
         return accepted
 
     def answer_group(self, number: int, outcome: Grouped | Exception) -> None:
-        """Answer one of `groups`."""
+        """Resolve the group at index `number` of `groups` with `outcome`."""
         accepted = self._answers[number]
         step = accepted.errback if isinstance(outcome, Exception) else accepted.callback
         step(outcome)
@@ -95,14 +95,14 @@ class FakeMessageLog:
             self.offered[self.answered - 1][2].callback(Position(self.answered))
 
     def answer(self, place: int) -> None:
-        """Answer one message, in whatever order; its position is its place in `offered`."""
+        """Accept the message at index `place` of `offered`, with position `place + 1`."""
         self.offered[place][2].callback(Position(place + 1))
 
 
 class FakeWaits:
-    """Waits for consumer 7, and ends when told to: `asked` has each wait and its Deferred.
+    """Fake response waits for consumer 7, which the test resolves manually.
 
-    `left` has those whose producers went.
+    `asked` holds each wait and its Deferred; `left` holds the waits that producers abandoned.
     """
 
     def __init__(self) -> None:
@@ -124,7 +124,7 @@ class FakeWaits:
 
 
 class FakeStandings:
-    """Messages up to 9 on ``/leads``, of which the first two were released."""
+    """Fake status lookup: positions 1 to 9 on ``/leads``, of which 1 and 2 are released."""
 
     ids = FakeMessageLog.ids
     route = "/leads"
@@ -139,7 +139,7 @@ class FakeStandings:
 
 
 class Transport(StringTransport):
-    """Twisted's transport for tests, with what it lacks: ends, and the producers' view of them."""
+    """Twisted's test transport, extended to record aborts, half-closes and writes."""
 
     def __init__(self) -> None:
         super().__init__(peerAddress=IPv4Address("TCP", "192.0.2.7", 4711))
@@ -159,7 +159,7 @@ class Transport(StringTransport):
 
 
 class Answers:
-    """Reads answers with llhttp, so that whatever is not HTTP fails a test."""
+    """Parses responses with llhttp, so that invalid HTTP fails the test."""
 
     def __init__(self) -> None:
         self.all: list[SimpleNamespace] = []
@@ -191,7 +191,7 @@ class Answers:
 
 
 class Producer:
-    """One connection, from the producer's side."""
+    """The producer's side of one connection."""
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
@@ -200,12 +200,12 @@ class Producer:
         channel.makeConnection(self.transport)
 
     def send(self, data: bytes) -> None:
-        """Send, in the pieces that a TCP transport reads at most."""
+        """Send `data` in chunks of 64 KiB, the most that a TCP transport reads at once."""
         for start in range(0, len(data), 65536):
             self.channel.dataReceived(data[start : start + 65536])
 
     def taken(self) -> bytes:
-        """Return the bytes that came since the last call."""
+        """Return the bytes received since the last call."""
         data: bytes = self.transport.value()
         self.transport.clear()
         return data
@@ -229,7 +229,7 @@ class Producer:
 
 
 class Door:
-    """The producers' side of a node."""
+    """A node's producer-facing server, built on fakes."""
 
     def __init__(
         self,
@@ -275,18 +275,18 @@ class Door:
         return Producer(channel)
 
     def turn(self) -> None:
-        """Let the reactor take a turn."""
+        """Run one reactor iteration."""
         self.clock.advance(0)
 
     def wait(self, wait_s: float) -> None:
-        """Let time pass in steps of the sweep."""
+        """Advance the clock past `wait_s` in steps of the timeout sweep interval."""
         for _ in range(int(wait_s / 0.5) + 1):
             self.clock.advance(0.5)
 
 
 @pytest.fixture(scope="session")
 def make_door():
-    """Return what makes a fresh door with some of the limits changed."""
+    """Return a factory for in-memory servers with the given policies, routes and limits."""
     return lambda policies=(), routes=(), proxies=None, **limits: Door(
         WebLimits(**limits), policies, routes, proxies
     )
@@ -299,7 +299,7 @@ def door(make_door):
 
 @pytest.fixture
 def post():
-    """Return what makes a request's bytes."""
+    """Return a function that builds the bytes of a POST request."""
 
     def make(target: bytes = b"/leads", body: bytes = b"", *headers: bytes) -> bytes:
         lines = [b"POST %s HTTP/1.1" % target, b"Host: crowd.test", *headers]

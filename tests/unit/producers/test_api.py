@@ -1,4 +1,4 @@
-"""What becomes of a request on its way to a message."""
+"""Conversion of a producer's request into a stored message."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ def test_bytes_are_kept_as_they_came(door):
 @pytest.mark.parametrize(
     ("ways", "status"),
     [
-        (["1.1 crowd, 2.0 Caddy, 1.1 crowd", "1.1 crowd"], 200),  # clusters behind one another
+        (["1.1 crowd, 2.0 Caddy, 1.1 crowd", "1.1 crowd"], 200),  # chained clusters
         (["1.1 crowd, 1.0 crowd", "2.0 Caddy, 1.1 Crowd ,1.1 crowd"], 508),
-        (["1.1 crowded, 1.1 crowd.example, 1.1 crowd:80, 1.1 a.crowd"], 200),  # somebody else
+        (["1.1 crowded, 1.1 crowd.example, 1.1 crowd:80, 1.1 a.crowd"], 200),  # other proxies
     ],
 )
 def test_a_message_that_comes_round_again_is_refused(door, post, ways, status):
-    """The URL of a consumer leads back to crowd: without an end, each message would make a new one."""
+    """If a consumer's URL leads back to crowd, each message would otherwise create another."""
     producer = door.connect()
     producer.send(post(b"/leads", b"x", *(b"Via: " + way.encode() for way in ways)))
     door.message_log.answer_all()
@@ -72,7 +72,6 @@ def test_a_message_that_comes_round_again_is_refused(door, post, ways, status):
 
 
 def test_what_ends_at_this_proxy_goes_no_further(door, post):
-    """Hop-by-hop fields, those that Connection names, and crowd's own names from outside."""
     producer = door.connect()
     producer.send(
         post(
@@ -88,7 +87,7 @@ def test_what_ends_at_this_proxy_goes_no_further(door, post):
 
 
 def test_an_absolute_target_becomes_a_path_and_a_host(door):
-    """RFC 9112 section 3.2.2: its authority overrides Host."""
+    """RFC 9112, 3.2.2: the target's authority overrides Host."""
     producer = door.connect()
     producer.send(b"POST http://b.test:81/leads?x=1 HTTP/1.1\r\nHost: a.test\r\n\r\n")
     (message,) = door.message_log.messages
@@ -115,7 +114,7 @@ def test_a_path_is_matched_decoded_and_kept_encoded(door, post):
     ],
 )
 def test_a_refusal_says_whether_the_message_is_stored(door, post, error, name):
-    """Only an unknown outcome is called unknown; each says when to try again."""
+    """Only an unknown outcome is reported as unknown; every error has Retry-After."""
     producer = door.connect()
     producer.send(post(b"/leads", b"x"))
     door.message_log.offered[0][2].errback(error)
@@ -134,7 +133,7 @@ def test_a_refusal_says_whether_the_message_is_stored(door, post, error, name):
 
 
 def test_a_route_that_the_ledger_lacks_is_not_stored(door, post):
-    """A node that just started knows its file's routes before the cluster does."""
+    """A node that has just started knows its configured routes before the cluster does."""
     door.message_log.routes.clear()
     producer = door.connect()
     producer.send(post(b"/leads", b"x"))
@@ -143,7 +142,7 @@ def test_a_route_that_the_ledger_lacks_is_not_stored(door, post):
 
 
 def test_a_route_for_all_below_takes_the_top_itself(door, post):
-    """``/<path:rest>`` takes ``/`` too: it is what stands in front of a whole API."""
+    """``/<path:rest>`` also matches ``/``, because it is used to front a whole API."""
     producer = door.connect()
     producer.send(post(b"/any/"))
     producer.send(post(b"/any/deep/er"))

@@ -1,4 +1,4 @@
-"""Bodies that cost much to check: whose turn it is, and what becomes of each."""
+"""Validation of large bodies in a child process: fair queueing, timeouts and results."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def typed(media):
 
 
 class Process:
-    """The other process, in a thread: it answers when it is told to go on."""
+    """Fake validation process, run in a thread; it replies when `go_on` is called."""
 
     def __init__(self):
         self.started = self.ended = 0
@@ -61,7 +61,7 @@ class Process:
         self.ended += 1
 
     def go_on(self):
-        """Answer what it was asked last."""
+        """Process the pending request and deliver the reply."""
         sent = self.transport.value()
         self.transport.clear()
         assert sent, "nothing is asked"
@@ -127,7 +127,6 @@ def test_the_other_process_finds_the_same(checks, process, one):
 
 
 def test_producers_take_turns(checks, process):
-    """One who posts many waits for its own; another's first comes next."""
     done = []
     for name, producer in [("a1", "a"), ("a2", "a"), ("a3", "a"), ("b1", "b")]:
         looked = checks.look(CHECK, asked(b"{}"), producer)
@@ -151,7 +150,7 @@ def test_who_waits_too_long_hears_so(checks, process, clock):
 
 
 def test_a_check_without_end_ends_its_process(checks, process, clock):
-    """Its own producer is refused; the next one's body is checked by another process."""
+    """Its request is rejected, and a new process checks the next body."""
     first, second = (checks.look(CHECK, asked(b"{}"), name) for name in "ab")
     clock.advance(CHECK_S - 1)
     assert process.ended == 0
@@ -177,7 +176,6 @@ def test_without_a_process_the_producer_may_come_again(checks, process):
 
 
 def test_more_checks_than_are_kept(checks, process):
-    """The one that went is told anew when it is needed."""
     kinds = [
         Check(BodyQuestions(None, many=True, by_event=False, decoded_bytes_max=1000 + number))
         for number in range(KEPT + 1)
@@ -203,7 +201,7 @@ def test_what_is_small_is_seen_without_a_check():
 
 
 class Later:
-    """Checks when told to."""
+    """Fake validation queue whose results the test supplies."""
 
     def __init__(self):
         self.asked = []
@@ -214,7 +212,7 @@ class Later:
 
 
 def test_a_request_goes_on_when_its_body_was_checked(make_door, post):
-    """Others are answered meanwhile; what is stored is what came."""
+    """Other requests are served meanwhile, and the body is stored unchanged."""
     door = make_door(policies=(Policy("/leads", content=JSON),))
     door.route_doors._checks = later = Later()
     large, small, bad = (door.connect() for _ in range(3))

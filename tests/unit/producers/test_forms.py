@@ -1,4 +1,4 @@
-"""Who posts a form sees a page, whether or not it is stored; programs see crowd's own answer."""
+"""HTML form redirects: browsers get a success or error page, other clients the usual response."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def door(make_door):
 
 @pytest.fixture
 def ask(door, post):
-    """Return what posts a form, and returns the producer before its message is stored."""
+    """Return a function that posts a form and returns the producer before the message is stored."""
 
     def send(*headers):
         producer = door.connect()
@@ -67,7 +67,7 @@ def test_a_form_that_was_stored_before_leads_there_too(door, ask):
 
 
 def test_what_is_not_stored_leads_to_the_other_page(make_door, post):
-    """If there is one; else the problem is shown, as it is to programs."""
+    """Without a `sorry` page, browsers get the same problem response as other clients."""
     texts = ("thanks", json.dumps(PAGE)), ("sorry", json.dumps(OTHER))
     for options, headers, expected in (
         (texts, (BROWSER,), (303, OTHER.encode())),
@@ -87,7 +87,7 @@ def test_what_is_not_stored_leads_to_the_other_page(make_door, post):
 
 
 def test_the_apis_own_answer_comes_first(door, ask):
-    """A route may pass back what the API says; while it says nothing, the page is what people see."""
+    """The redirect is used only if the wait ends without a response."""
     for ending, expected in ((Ending("delivered", 201, (), b""), 201), (None, 303)):
         producer = ask(BROWSER, b"Prefer: wait=10")
         door.message_log.answer_all()
@@ -123,7 +123,8 @@ def test_where_it_may_not_be(typed):
         ((BROWSER,), True),
         ((b"Sec-Fetch-Mode: navigate", b"Accept: text/html"), True),
         ((BROWSER, b"Sec-Fetch-Mode: cors"), False),  # a script in a page
-        ((b"Accept: text/html, image/gif, image/jpeg, */*; q=0.2",), False),  # Java's own client
+        # Java's default Accept
+        ((b"Accept: text/html, image/gif, image/jpeg, */*; q=0.2",), False),
     ],
 )
 def test_who_looks_at_the_answer(door, ask, headers, is_page):
@@ -133,7 +134,7 @@ def test_who_looks_at_the_answer(door, ask, headers, is_page):
 
 
 def test_what_is_refused_before_it_is_read_leads_to_the_other_page(make_door, post):
-    """A photo that is too large, and a route that the log does not have yet."""
+    """Covers an oversized body, and a route that is not in the log yet."""
     policy = Policy("/leads", options=(("sorry", json.dumps(OTHER)),))
     door = make_door(policies=[policy], body_bytes_max=50_000)
     large = b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 50001\r\n%s\r\n\r\n"

@@ -1,4 +1,4 @@
-"""What producers and proxies say of a request's way here: consumers and upstreams get what is true."""
+"""Forwarding headers: consumers and upstreams receive only values from trusted sources."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ def lines_of(fields):
 
 @pytest.mark.parametrize("networks", [None, ("10.0.0.0/8", "unix")])
 def test_where_a_request_was_sent_is_not_for_a_stranger_to_say(make_door, post, networks):
-    """APIs build links and redirects from it. Lists, and all else, travel on."""
+    """APIs build links and redirects from them. X-Forwarded-For, Via and the rest are kept."""
     proxies = networks and Proxies(networks, "X-Forwarded-For")
     door = make_door(proxies=proxies)
     producer = door.connect()
-    for _ in range(2):  # the second time the fields are known
+    for _ in range(2):  # the second request uses the header cache
         producer.send(post(b"/leads", b"x", *CLAIMS, *PLAIN))
     for message in door.message_log.messages:
         assert lines_of(message.headers) == [b"Host: crowd.test", *PLAIN, b"Content-Length: 1"]
@@ -51,7 +51,6 @@ def test_where_a_request_was_sent_is_not_for_a_stranger_to_say(make_door, post, 
 
 
 def test_a_trusted_proxy_is_believed(make_door, post):
-    """It saw the producer itself. All that it says stays as it came."""
     door = make_door(proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"))
     door.connect().send(post(b"/leads", b"x", *CLAIMS, *PLAIN))
     (message,) = door.message_log.messages
@@ -61,7 +60,7 @@ def test_a_trusted_proxy_is_believed(make_door, post):
 
 
 def test_names_that_servers_take_for_forwarding_ones_do_not_pass(make_door, post):
-    """To CGI-like servers X_Forwarded_For and X-Forwarded-For are one (RFC 3875, 4.1.18)."""
+    """CGI-like servers treat X_Forwarded_For as X-Forwarded-For (RFC 3875, 4.1.18)."""
     door = make_door(proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"))
     door.connect().send(post(b"/leads", b"x", *TWINS, b"X_Forward: a", b"My_X_Forwarded_For: b"))
     (message,) = door.message_log.messages
@@ -71,7 +70,6 @@ def test_names_that_servers_take_for_forwarding_ones_do_not_pass(make_door, post
 
 
 def test_an_ipv4_producer_on_a_port_for_both(door, post):
-    """The socket says ::ffff:192.0.2.9; nobody else does."""
     producer = door.connect()
     producer.transport.peerAddr = IPv6Address("TCP", "::ffff:192.0.2.9", 4711)
     producer.transport.unregisterProducer()
@@ -81,7 +79,6 @@ def test_an_ipv4_producer_on_a_port_for_both(door, post):
 
 
 def test_the_version_that_a_request_came_by_is_kept(door):
-    """Consumers and upstreams find it in Via."""
     for version in (b"1.0", b"1.1"):
         door.connect().send(
             b"POST /leads HTTP/%b\r\nHost: a\r\nContent-Length: 1\r\n\r\nx" % version
@@ -101,13 +98,13 @@ def test_the_version_that_a_request_came_by_is_kept(door):
     ],
 )
 def test_what_says_to_be_an_event_is_marked(door, post, field, is_event):
-    """By that, forms that are events keep its name."""
+    """The mark lets CloudEvents delivery formats keep the event's identity."""
     door.connect().send(post(b"/leads", b"{}", field))
     assert (EVENT_MARK in door.message_log.messages[0].headers) is is_event
 
 
 def test_a_proxy_that_is_not_named_is_told_of_once(door, post):
-    """An operator whose proxy ends TLS learns why the API takes http for the scheme."""
+    """This tells an operator whose proxy terminates TLS why the API sees the http scheme."""
     lines = []
     globalLogPublisher.addObserver(lines.append)
     try:

@@ -1,4 +1,4 @@
-"""Many messages in one request: what is stored of each, and what their producer hears."""
+"""Bulk requests: the message stored for each element, and the response to the producer."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def problem_of(producer):
 
 
 def test_i9_each_element_is_a_message_with_its_requests_fields(make_door):
-    """In their order: but its own type, and what was said of the whole body."""
+    """Order is kept; Content-Type is replaced and headers about the whole body are dropped."""
     door = make_door([MANY])
     body = gzip.compress(b'{"a" : 1}\r\n"\xc3\xa9"\n')
     post(
@@ -69,7 +69,7 @@ WHOLE = (
 
 
 def test_an_element_has_nothing_that_is_its_whole_requests(make_door):
-    """Under one key a consumer that knows keys would take the first element and no other."""
+    """With a shared idempotency key, a consumer would accept only the first element."""
     door = make_door([MANY])
     post(door, b"1\n2\n", LINES, *WHOLE, b"X-After: 2")
     for message in door.message_log.groups[0]:
@@ -96,7 +96,7 @@ def test_the_answer_has_every_id_and_the_first_ones_field(make_door):
 
 
 def test_many_conditional_writes_are_not_known_to_be_done(make_door):
-    """Nobody waits for the answers to all of them, so nobody says 200."""
+    """The responses to the elements are not awaited, so 200 cannot be returned."""
     door = make_door([MANY])
     producer = post(door, b"1\n2\n", LINES, b'If-Match: "v1"')
     door.message_log.answer_group(0, Grouped(Position(7), 2))
@@ -195,7 +195,7 @@ def test_each_event_of_a_batch_has_its_own_key(make_door):
 
 
 def test_an_event_is_its_own_key_whatever_it_says(make_door):
-    """In either mode, with or without many; an Idempotency-Key goes before it."""
+    """This holds in either mode, with or without `many`; Idempotency-Key takes precedence."""
     door = make_door([ONE_EVENT])
     structured = b"application/cloudevents+json"
     post(door, event("1"), structured)

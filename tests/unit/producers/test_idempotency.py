@@ -1,4 +1,4 @@
-"""``Idempotency-Key``: which values are one, what the log hears of it, and what a producer does."""
+"""``Idempotency-Key``: parsing, the digests passed to the log, and the producer's response."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ PIECES = st.tuples(
 
 @given(PIECES, PIECES)
 def test_equal_digests_are_equal_keys_and_equal_requests(one, other):
-    """No two triples run together, wherever the one ends and the next begins."""
+    """Shifting the boundaries between the hashed parts must not cause a collision."""
     ours, theirs = digests_of(*one), digests_of(*other)
     assert len(ours) == DIGESTS_BYTES
     assert (ours[:DIGEST_BYTES] == theirs[:DIGEST_BYTES]) == (one[:3] == other[:3])
@@ -80,7 +80,7 @@ def test_equal_digests_are_equal_keys_and_equal_requests(one, other):
 
 
 def test_a_key_says_whose_it_is_where_the_log_asks():
-    """A credential's, or else an address's; and it is the same key by all that tells it from others."""
+    """The owner does not change the part of the digest that identifies the key."""
     owners = {
         owner_of("/a", "", b"192.0.2.1"), owner_of("/a", "", b"192.0.2.2"),
         owner_of("/a", "shop", b"192.0.2.1"), owner_of("/b", "shop", b"192.0.2.1"),
@@ -94,7 +94,7 @@ def test_a_key_says_whose_it_is_where_the_log_asks():
     assert owned == plain[:NAME_BYTES] + b"me" + plain[DIGEST_BYTES:]
 
 
-# --- At the door ----------------------------------------------------------------------------------
+# --- Through the server -------------------------------------------------------------------------
 
 
 def test_a_request_without_a_key_has_no_digests(door, post):
@@ -103,7 +103,7 @@ def test_a_request_without_a_key_has_no_digests(door, post):
 
 
 def test_the_key_goes_to_the_log_as_a_digest_and_to_consumers_as_it_came(door, post):
-    """I9: in its own case, quotes and place among the other fields."""
+    """I9: the header keeps its case, quotes and position."""
     door.connect().send(post(b"/leads?a=1", b"x", b'idempotency-KEY: "k"', b"X-A: 1"))
     assert door.message_log.digests == [
         digests_of("/leads", "", b"k", b"POST", b"/leads?a=1", b"x")
@@ -131,7 +131,7 @@ def test_quoted_and_bare_are_the_same_key(door, post):
 
 
 def test_a_route_has_its_own_keys(door, post):
-    """The route, not the path: a key is one for all paths of a route, and the request differs."""
+    """The scope is the route, not the path: another path is a different request, same key."""
     for target in (b"/leads", b"/any/a", b"/any/b"):
         door.connect().send(post(target, b"x", b"Idempotency-Key: k"))
     leads, one, other = door.message_log.digests
@@ -140,7 +140,7 @@ def test_a_route_has_its_own_keys(door, post):
 
 
 def test_an_empty_key_is_none(door, post):
-    """Programs that forgot to set it would otherwise send one order and repeat it for ever."""
+    """Otherwise a client that forgot to set it would have every request treated as a retry."""
     for field in (b"Idempotency-Key:", b'Idempotency-Key: ""'):
         door.connect().send(post(b"/leads", b"x", field))
     assert door.message_log.digests == [b"", b""]
@@ -173,7 +173,7 @@ def test_a_key_of_another_request_is_422(door, post):
 
 
 def test_a_key_that_connection_names_counts_and_goes_no_further(door, post):
-    """It was said to this hop: so it is heard here."""
+    """Connection marks the header as addressed to this hop."""
     fields = (b"Connection: idempotency-key", b"Idempotency-Key: k")
     door.connect().send(post(b"/leads", b"x", *fields))
     assert door.message_log.digests == [digests_of("/leads", "", b"k", b"POST", b"/leads", b"x")]

@@ -20,7 +20,7 @@ POLICIES = {
 
 
 def keys(door, post, *requests):
-    """Return how many different keys the log gets for one `Idempotency-Key` with these headers."""
+    """Return the number of distinct digests for one `Idempotency-Key` with these header sets."""
     for headers in requests:
         door.connect().send(post(b"/leads", b"{}", b"Idempotency-Key: k", *headers))
     assert len(door.message_log.digests) == len(requests)

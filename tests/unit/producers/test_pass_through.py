@@ -1,5 +1,5 @@
 # ruff: noqa: N802 - Twisted's names
-"""Pass-through routes in memory: the real configuration, router, channel and pool between two fake sockets."""
+"""Pass-through routes: real configuration, router, channel and pool between two fake sockets."""
 
 from __future__ import annotations
 
@@ -380,7 +380,7 @@ class TestUploads:
 
     @pytest.mark.parametrize("seed", range(60))
     def test_fuzz_api_receives_exactly_the_requests_that_were_sent(self, seed):
-        """Pipelined requests, cut anywhere, with random backpressure. h11 reads what the API gets."""
+        """Pipelined requests, split anywhere, with random backpressure; h11 parses the output."""
         rng, proxy = random.Random(seed), Proxy()
         bodies, wire = [], b""
         for _ in range(rng.randint(1, 4)):

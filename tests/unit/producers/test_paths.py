@@ -1,4 +1,4 @@
-"""Which other paths one might be taken for."""
+"""Path ambiguity: the other paths that a consumer might resolve a request path to."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_paths_that_are_nobodys(path):
 
 
 def overlong(octet, length):
-    """Return an ASCII octet in as many octets as `length`, percent-encoded."""
+    """Return the percent-encoded overlong UTF-8 form of an ASCII octet, `length` octets long."""
     lead = {2: 0xC0, 3: 0xE0, 4: 0xF0, 5: 0xF8, 6: 0xFC}[length]
     octets = [0x80 | octet >> 6 * place & 0x3F for place in range(length)][::-1]
     octets[0] = lead | octet >> 6 * (length - 1)
@@ -84,7 +84,7 @@ def overlong(octet, length):
 @pytest.mark.parametrize("length", [2, 3, 4, 5, 6])
 @pytest.mark.parametrize("octet", range(1, 128))
 def test_overlong_forms_are_seen_as_what_they_mean(octet, length):
-    """To old decoders they are that character, wherever it stands."""
+    """Old decoders accept overlong forms in any position."""
     plain = b"/a/..%%%02x" % octet + b"b/..%%%02x" % octet
     try:
         text, *others = readings(plain)
@@ -122,7 +122,7 @@ SEGMENTS = st.sampled_from(
 
 @given(st.lists(SEGMENTS, max_size=8))
 def test_no_reading_has_dot_segments_left(segments):
-    """Whatever a consumer resolves is among the readings, and those have nothing left to resolve."""
+    """The normalized path is always among the interpretations."""
     path = ("/" + "/".join(segments)).encode()
     try:
         text, *others = readings(path)

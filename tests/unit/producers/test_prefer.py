@@ -1,4 +1,4 @@
-"""``Prefer: wait``: what is read of it, and what travels on."""
+"""Parsing of ``Prefer: wait``, and forwarding of the other preferences."""
 
 from __future__ import annotations
 
@@ -48,6 +48,5 @@ def test_of_several_fields_the_first_wait_counts():
 
 @given(st.lists(st.sampled_from([b"wait", b"=", b"7", b'"', b",", b";", b"\\", b" ", b"a"])))
 def test_whatever_stands_there_is_read_in_one_way(pieces):
-    """What is left has no wait: read again it says the same, and is left alone."""
     _, rest = read_wait([(b"Prefer", b"".join(pieces))])
     assert read_wait(rest) == (None, rest)

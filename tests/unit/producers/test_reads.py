@@ -1,4 +1,4 @@
-"""Reads through the door: the real channel, handlers and pool; both ends in memory."""
+"""Proxied reads through the real channel, handlers and pool, with both ends in memory."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
 def get(target=b"/api/a", *headers, method=b"GET", version=b"1.1"):
-    """Return a read's bytes."""
+    """Return the bytes of a read request."""
     lines = [b"%b %b HTTP/%b" % (method, target, version), b"Host: crowd.test", *headers]
     return b"\r\n".join([*lines, b"", b""])
 
 
 @pytest.fixture
 def ask(door):
-    """Return what has a read asked on a new connection: (reader, upstream's side)."""
+    """Return a function that sends a read on a new connection and returns (client, upstream)."""
 
     def run(*arguments, **options):
         reader = door.connect()
@@ -38,18 +38,17 @@ def ask(door):
 
 
 def taken(reader):
-    """Return a reader's new bytes: head and body."""
+    """Return the head lines and body that the client has received since the last call."""
     head, _, body = reader.taken().partition(b"\r\n\r\n")
     return head.split(b"\r\n"), body
 
 
 def why(door):
-    """Return the failures so far."""
+    """Return the nonzero failure counts by kind."""
     return {kind: count for kind, count in door.upstreams.tally.failures.items() if count}
 
 
 def test_a_read_and_its_answer(door, ask):
-    """The upstream sees the reader's request; the reader the upstream's answer."""
     reader, upstream = ask(b"/api/a%20b?c=%2f", b"Range: bytes=0-1", b"Crowd-Evil: 1")
     lines = upstream.taken().split(b"\r\n")
     assert lines[:3] == [
@@ -71,7 +70,6 @@ def test_a_read_and_its_answer(door, ask):
 
 
 def test_writes_of_the_route_are_messages_still(door, post):
-    """One name stands for both."""
     reader = door.connect()
     reader.send(post(b"/api/a", b"x"))
     door.message_log.answer_all()
@@ -80,7 +78,7 @@ def test_writes_of_the_route_are_messages_still(door, post):
 
 
 def test_reads_need_no_route_in_the_ledger(door, ask):
-    """No quorum, no leader, no log: a read goes through."""
+    """Reads work without a quorum, a leader or a log."""
     door.message_log.routes.clear()
     reader, upstream = ask()
     upstream.says(HEAD % 0)
@@ -88,7 +86,6 @@ def test_reads_need_no_route_in_the_ledger(door, ask):
 
 
 def test_only_routes_that_say_so_pass_reads_on(door):
-    """The others refuse as ever."""
     reader = door.connect()
     reader.send(get(b"/leads") + get(b"/api/a", method=b"TRACE") + get(b"/none"))
     door.turn()
@@ -98,7 +95,6 @@ def test_only_routes_that_say_so_pass_reads_on(door):
 
 
 def test_a_body_goes_out_as_it_comes(door, ask):
-    """Nothing waits for the end."""
     reader, upstream = ask()
     upstream.says(HEAD % 6 + b"abc")
     assert taken(reader)[1] == b"abc"
@@ -108,7 +104,7 @@ def test_a_body_goes_out_as_it_comes(door, ask):
 
 
 def test_a_body_of_unknown_length_goes_out_in_chunks(door, ask):
-    """Pieces of one read make one chunk; the end is an end only when it was one."""
+    """Data from one socket read forms one chunk; the last chunk follows only a complete body."""
     reader, upstream = ask()
     upstream.says(CHUNKED + b"1\r\na\r\n2\r\nbc\r\n")
     lines, body = taken(reader)
@@ -126,7 +122,7 @@ def test_a_body_of_unknown_length_goes_out_in_chunks(door, ask):
     "headers", [(), (b"Connection: keep-alive",), (b"Proxy-Connection: keep-alive",)]
 )
 def test_to_http_1_0_the_body_ends_with_the_connection(door, ask, headers):
-    """There are no chunks in HTTP/1.0."""
+    """HTTP/1.0 has no chunked encoding."""
     reader, upstream = ask(b"/api/a", *headers, version=b"1.0")
     reader.send(get(b"/api/b", *headers, version=b"1.0"))
     upstream.says(CHUNKED + b"3\r\nabc\r\n")
@@ -141,7 +137,7 @@ def test_to_http_1_0_the_body_ends_with_the_connection(door, ask, headers):
 
 @pytest.mark.parametrize("answer", [HEAD % 1000, CHUNKED, b"HTTP/1.1 200 OK\r\n\r\n"])
 def test_head_has_the_head_alone(door, ask, answer):
-    """Its Content-Length stands, and the connection goes on."""
+    """Content-Length is preserved and the connection stays open."""
     reader, upstream = ask(method=b"HEAD")
     assert upstream.taken().startswith(b"HEAD /api/a HTTP/1.1\r\n")
     upstream.says(answer)
@@ -157,7 +153,6 @@ def test_head_has_the_head_alone(door, ask, answer):
 
 
 def test_not_modified(door, ask):
-    """A 304 has no body, whatever its length says; the next answer is its own."""
     reader, upstream = ask(b"/api/a", b'If-None-Match: "1"')
     assert b'\r\nIf-None-Match: "1"\r\n' in upstream.taken()
     upstream.says(b"HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\n\r\n")
@@ -168,7 +163,6 @@ def test_not_modified(door, ask):
 
 
 def test_a_slow_reader_pauses_the_upstream(door, ask):
-    """Back-pressure: nothing more is read until what went out was taken."""
     reader, upstream = ask()
     upstream.says(HEAD % 12 + b"abcd")
     reader.channel.pauseProducing()  # the transport's buffer is full
@@ -182,7 +176,7 @@ def test_a_slow_reader_pauses_the_upstream(door, ask):
 
 
 def test_a_reader_that_takes_nothing_is_let_go(door, ask):
-    """What its connection holds must be taken within 30 s: no place is held for ever."""
+    """The write buffer must drain within 30 s, so that no slot is held forever."""
     reader, upstream = ask()
     upstream.says(HEAD % 12 + b"abcd")
     for _ in range(3):
@@ -200,14 +194,13 @@ def test_a_reader_that_takes_nothing_is_let_go(door, ask):
 
 
 def test_what_a_slow_reader_has_not_taken_is_under_way(door, ask):
-    """A place is given back when the answer went out, not when it came."""
     reader, upstream = ask()
     upstream.says(HEAD % 12 + b"abcd")
     reader.channel.pauseProducing()
-    upstream.protocol.dataReceived(b"efghijkl")  # TLS had it already
+    upstream.protocol.dataReceived(b"efghijkl")  # already buffered by TLS
     assert taken(reader)[1] == b"abcdefghijkl"
     assert door.upstreams.tally.in_flight == 1
-    assert not upstream.paused  # idle, and to be heard if it closes
+    assert not upstream.paused  # idle, but still read to detect a close
     reader.channel.resumeProducing()
     assert door.upstreams.tally.in_flight == 0
     door.turn()
@@ -217,7 +210,7 @@ def test_what_a_slow_reader_has_not_taken_is_under_way(door, ask):
 
 
 def test_what_went_out_before_is_taken_before_an_answer_begins(door, ask):
-    """A transport that is full may have said so once, and for answers before this one."""
+    """The transport may have signalled the pause only once, during an earlier response."""
     reader, upstream = ask()
     reader.channel.pauseProducing()
     upstream.says(HEAD % 8 + b"abcd")
@@ -231,7 +224,7 @@ def test_what_went_out_before_is_taken_before_an_answer_begins(door, ask):
 
 
 def test_a_reader_that_takes_nothing_is_let_go_before_its_answer_begins(door, post):
-    """Its transport was full before the read's turn came, so that nothing was due of it then."""
+    """The transport filled up before this response was due, when no deadline applied to it."""
     reader = door.connect()
     reader.send(post() + get())
     reader.channel.pauseProducing()
@@ -241,7 +234,7 @@ def test_a_reader_that_takes_nothing_is_let_go_before_its_answer_begins(door, po
     door.turn()
     assert upstream.paused
     for _ in range(100):
-        reader.channel.turn()  # whatever the reason: it does not renew what is due
+        reader.channel.turn()  # must not extend the deadline
         door.wait(1)
     assert reader.transport.aborted
     reader.channel.connectionLost()
@@ -249,7 +242,6 @@ def test_a_reader_that_takes_nothing_is_let_go_before_its_answer_begins(door, po
 
 
 def test_a_long_answer_that_flows_is_not_ended(door, ask):
-    """There is no deadline for an answer as a whole."""
     reader, upstream = ask()
     upstream.says(HEAD % 1_000_000 + b"a")
     for _ in range(20):
@@ -260,7 +252,7 @@ def test_a_long_answer_that_flows_is_not_ended(door, ask):
 
 
 def test_an_upstream_that_stops_within_a_body(door, ask):
-    """The reader's connection ends so that nobody takes it for the whole."""
+    """The abort keeps the client from treating the partial body as complete."""
     reader, upstream = ask()
     upstream.says(CHUNKED + b"3\r\nabc\r\n")
     door.wait(61)
@@ -272,7 +264,6 @@ def test_an_upstream_that_stops_within_a_body(door, ask):
 
 @pytest.mark.parametrize("answer", [CHUNKED + b"3\r\nabc\r\n", HEAD % 9 + b"abc"])
 def test_an_upstream_that_dies_within_a_body(door, ask, answer):
-    """No clean end, and nothing after it."""
     reader, upstream = ask()
     reader.send(get(b"/api/b"))
     upstream.says(answer)
@@ -286,7 +277,6 @@ def test_an_upstream_that_dies_within_a_body(door, ask, answer):
 
 @pytest.mark.parametrize("step", ["connecting", "asked", "answering"])
 def test_a_reader_that_goes_has_its_read_ended(door, step):
-    """The upstream need not work for nobody."""
     reader = door.connect()
     reader.send(get())
     if step != "connecting":
@@ -303,7 +293,7 @@ def test_a_reader_that_goes_has_its_read_ended(door, step):
 
 
 def test_a_reader_that_sends_no_more_gets_what_comes_soon(door, ask):
-    """Half closed: it may be waiting, and most likely is gone."""
+    """A half-closed client may still be waiting, but has probably gone."""
     patient, upstream = ask()
     patient.channel.readConnectionLost()
     upstream.says(HEAD % 12 + b"abcd")
@@ -322,7 +312,7 @@ def test_a_reader_that_sends_no_more_gets_what_comes_soon(door, ask):
 
 
 def test_answers_keep_their_order(door, post):
-    """Pipelined: a read's answer waits for its turn, unread, and the next ones wait for it."""
+    """A proxied response stays unread until its turn, and later responses wait for it."""
     reader = door.connect()
     reader.send(post() + get(b"/api/1") + post() + get(b"/api/2") + post(b"/nowhere"))
     first, second = door.endpoint.succeed(), door.endpoint.succeed()
@@ -348,7 +338,7 @@ def test_answers_keep_their_order(door, post):
 
 
 def test_many_pipelined_reads_pause_the_connection(make_door):
-    """Too many unanswered requests: it is not read, until half are answered."""
+    """Reading resumes once half of the pending requests have a response."""
     door = make_door(pipeline_max=4)
     reader = door.connect()
     reader.send(b"".join(get(b"/api/%d" % n) for n in range(4)))
@@ -363,7 +353,6 @@ def test_many_pipelined_reads_pause_the_connection(make_door):
 
 
 def test_pipelined_reads_of_one_packet_do_not_take_all_places(make_door):
-    """One connection has at most as many under way as it may have requests unanswered."""
     door = make_door(pipeline_max=2)
     reader = door.connect()
     reader.send(get() * 500)
@@ -372,14 +361,12 @@ def test_pipelined_reads_of_one_packet_do_not_take_all_places(make_door):
 
 
 def test_a_small_answer_is_one_write(door, ask):
-    """Head and body go out together."""
     reader, upstream = ask()
     upstream.says(HEAD % 2 + b"ok")
     assert reader.transport.writes == 1
 
 
 def test_too_many_reads(door):
-    """Beyond the bound readers hear so at once; a place that is free again is used."""
     readers = [door.connect() for _ in range(5)]
     for reader in readers:
         reader.send(get())
@@ -404,7 +391,6 @@ def test_too_many_reads(door):
     ],
 )
 def test_a_loop(door, through, status):
-    """A read that was here before is not asked again."""
     reader = door.connect()
     reader.send(get(b"/api/a", b"Crowd-Through: " + through))
     if status is None:
@@ -425,7 +411,7 @@ def test_a_loop(door, through, status):
     ],
 )
 def test_an_upstream_without_an_answer(door, says, status, name):
-    """Each way has its type, and tells nothing of addresses."""
+    """The response reveals no upstream address."""
     reader = door.connect()
     reader.send(get())
     if says is None:
@@ -446,7 +432,6 @@ def test_an_upstream_without_an_answer(door, says, status, name):
 
 
 def test_an_upstream_that_is_too_slow(door, ask):
-    """504 after the route's timeout."""
     reader, upstream = ask()
     door.wait(61)
     assert reader.statuses == [504]
@@ -455,7 +440,6 @@ def test_an_upstream_that_is_too_slow(door, ask):
 
 
 def test_head_of_a_problem(door):
-    """No body, and the connection goes on."""
     reader = door.connect()
     reader.send(get(method=b"HEAD"))
     door.endpoint.fail()
@@ -464,7 +448,7 @@ def test_head_of_a_problem(door):
 
 
 def test_options_that_may_go_no_further_are_answered_here(door, ask):
-    """RFC 9110, 7.6.2: with as many hops left as are between the reader and whom it asks."""
+    """RFC 9110, 7.6.2."""
     reader = door.connect()
     reader.send(get(b"/api/a", b"Max-Forwards: 0", method=b"OPTIONS"))
     answer = reader.answers[0]
@@ -478,7 +462,7 @@ def test_options_that_may_go_no_further_are_answered_here(door, ask):
 
 
 def test_the_hops_of_one_request_are_not_those_of_the_next(door, ask):
-    """A connection's requests with the same fields share them."""
+    """Requests with identical headers on one connection share the parsed headers."""
     reader, upstream = ask(b"/api/a", b"Max-Forwards: 2", method=b"OPTIONS")
     for _ in range(2):
         upstream.says(HEAD % 0)
@@ -488,14 +472,13 @@ def test_the_hops_of_one_request_are_not_those_of_the_next(door, ask):
 
 
 def test_a_fragment_is_passed_on(door):
-    """The upstream may read it as its own clients expect."""
+    """Its interpretation is left to the upstream."""
     reader = door.connect()
     reader.send(get(b"/api/a#b"))
     assert door.endpoint.succeed().written.startswith(b"GET /api/a#b HTTP/1.1\r\n")
 
 
 def test_a_read_with_a_body(door):
-    """It is read whole, within its bound, and sent with its length."""
     reader = door.connect()
     reader.send(get(b"/api/a", b"Transfer-Encoding: chunked") + b"3\r\nabc\r\n0\r\n\r\n")
     upstream = door.endpoint.succeed()
@@ -511,7 +494,6 @@ def test_a_read_with_a_body(door):
 
 
 def test_draining_ends_the_connection_after_the_answer(door, ask):
-    """A stopping node finishes what it began."""
     reader, upstream = ask()
     upstream.says(HEAD % 6 + b"abc")
     door.producers.drain()
@@ -522,7 +504,6 @@ def test_draining_ends_the_connection_after_the_answer(door, ask):
 
 
 def test_another_configuration_lets_idle_upstreams_go(door, ask):
-    """Reads under way go on; the next ones go elsewhere."""
     reader, upstream = ask()
     upstream.says(HEAD % 6 + b"abc")
     door.upstreams.keep([])
@@ -533,7 +514,7 @@ def test_another_configuration_lets_idle_upstreams_go(door, ask):
 
 
 def test_behind_a_trusted_proxy_the_reader_is_whom_it_names(make_door):
-    """The list's last element is the reader, as it is the producer for a consumer."""
+    """As for a delivery, the last element of the list is the client."""
     door = make_door(proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"))
     reader = door.connect()
     reader.send(get(b"/api/a", b"X-Forwarded-For: 203.0.113.9, 198.51.100.7"))
@@ -542,7 +523,7 @@ def test_behind_a_trusted_proxy_the_reader_is_whom_it_names(make_door):
 
 
 def test_an_upstream_with_a_login(tmp_path):
-    """It sees crowd's credentials and not the reader's; nothing is asked while they cannot be read."""
+    """No request is sent while the secret is unreadable."""
     secret = tmp_path / "token"
     known = (("upstream_auth.bearer", f'"file:{secret}"'),)
     route = RouteDefinition("/a", (), "proxy", "http://upstream.test", options=known)
@@ -561,7 +542,7 @@ def test_an_upstream_with_a_login(tmp_path):
 
 @pytest.mark.parametrize("scheme", [b"NTLM", b"negotiate"])
 def test_a_login_of_a_connection_is_for_one_reader(door, ask, scheme):
-    """NTLM takes two requests on one connection, and whoever reads there next would be that user."""
+    """NTLM authenticates the connection, so its next user would inherit the identity."""
     refused = b"HTTP/1.1 401 No\r\nWWW-Authenticate: %b x\r\nContent-Length: 0\r\n\r\n" % scheme
     first, upstream = ask(b"/api/a", b"Authorization: %b one" % scheme)
     upstream.says(refused)
@@ -576,7 +557,7 @@ def test_a_login_of_a_connection_is_for_one_reader(door, ask, scheme):
 
 
 def test_other_logins_share_connections(door, ask):
-    """Basic and Bearer are each request's own."""
+    """Basic and Bearer authenticate each request separately."""
     _, upstream = ask(b"/api/a", b"Authorization: Basic TlRMTQ==")
     upstream.says(HEAD % 0)
     door.connect().send(get(b"/api/b"))

@@ -1,4 +1,4 @@
-"""Doors under crowd's channel: what a producer hears, and what is stored."""
+"""Route admission through the real channel: the producer's response and the stored message."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_strangers_get_401_and_the_connection_stays(keyed, post):
 
 
 def test_a_connection_is_asked_for_its_key_each_time(keyed, post):
-    """What is remembered of a connection is of the very fields that it showed."""
+    """A cached verdict applies only to the same credential headers."""
     producer = keyed.connect()
 
     def name(*fields):
@@ -102,7 +102,7 @@ def test_a_key_that_a_reload_took_is_asked_for_anew(make_door, post):
 
 
 def test_a_key_may_stand_where_idempotency_keys_do(make_door, post):
-    """Odd, but nobody's key is another's because of it."""
+    """The header cache treats this header specially, which must not bypass authentication."""
     policy = msgspec.structs.replace(KEYS, key_from=("header:idempotency-key",))
     door = make_door(policies=[policy])
     producer = door.connect()
@@ -113,7 +113,6 @@ def test_a_key_may_stand_where_idempotency_keys_do(make_door, post):
 
 
 def test_a_strangers_large_body_is_not_read(keyed, post):
-    """It is refused at its head: nothing of a MiB is held for who may not post."""
     producer = keyed.connect()
     producer.send(post(b"/leads", b"x" * 500_000)[:1000])
     assert producer.statuses == [401]
@@ -153,7 +152,6 @@ def test_a_door_is_its_routes_alone(keyed, post):
 
 
 def test_a_door_for_all_below_is_the_tops_too(make_door, post):
-    """No spelling of a path leads around a door."""
     below = make_door(policies=[msgspec.structs.replace(KEYS, path="/any/<path:rest>")])
     producer = below.connect()
     for path in (b"/any/", b"/any", b"/any/x", b"//any/x", b"/%61ny/x", b"/any/../any/x"):
@@ -163,7 +161,7 @@ def test_a_door_for_all_below_is_the_tops_too(make_door, post):
     assert set(producer.statuses) <= {400, 401, 404}
 
 
-# --- Browsers ---------------------------------------------------------------------------------
+# --- CORS ---------------------------------------------------------------------------------------
 
 SHOP = b"https://shop.example"
 PAGES = CorsPolicy((SHOP.decode(),), ("Content-Type",), ("Crowd-Message-Id",), False, 600)
@@ -215,7 +213,6 @@ def test_other_questions(paged, target, headers, status):
 
 
 def test_a_route_of_all_below_does_not_answer_for_another(make_door):
-    """Leave for pages at one route is none at the route that would take the request."""
     below = make_door(
         policies=[Policy("/any/<path:rest>", ("POST",), cors=PAGES)],
         routes=[("/any/own", ("POST",)), ("/any/<path:rest>", ("POST",))],
@@ -228,7 +225,7 @@ def test_a_route_of_all_below_does_not_answer_for_another(make_door):
 
 
 def test_answers_and_errors_can_be_read_by_the_page(paged, post):
-    """Those of the handler, of the router, and of what reads requests."""
+    """Covers responses from the handler, the router and the request parser."""
     paged.message_log.routes["/leads"] = 1
     producer = paged.connect()
     producer.send(post(b"/leads", b"x", ORIGIN, SHOWN))
@@ -260,7 +257,7 @@ def test_a_refusal_in_a_head_is_shown_for_no_earlier_request(paged, post):
 
 
 def test_a_foreign_page_is_refused_even_where_the_browser_did_not_ask(make_door, post):
-    """A form or a beacon is sent without leave: its message counts, whoever reads the answer."""
+    """Forms and beacons need no preflight, and take effect even if the response is unreadable."""
     pages = make_door(policies=[PAGED])
     producer = pages.connect()
     producer.send(post(b"/leads", b"a=b", b"Origin: http://other", b"Content-Type: text/plain"))
@@ -282,7 +279,7 @@ def test_without_a_policy_browsers_hear_nothing(door, post):
     assert ALLOWED not in accepted.fields
 
 
-# --- What may be posted -------------------------------------------------------------------------
+# --- Content validation -------------------------------------------------------------------------
 
 CONTENT = ContentPolicy(
     types=("application/json",), json=True, depth=64, unique=True, schema=None, schema_text=None,
@@ -337,7 +334,7 @@ def test_a_routes_own_bound_of_bodies_is_kept_before_they_are_read(checked, post
     assert checked.message_log.offered == []
 
 
-# --- How often, and from where --------------------------------------------------------------------
+# --- Rate limits and client addresses -----------------------------------------------------------
 
 
 def test_who_posts_too_often_hears_when_it_may_again(make_door, post):

@@ -1,4 +1,4 @@
-"""From a request to a handler, and what becomes of one that fails."""
+"""Routing of requests to handlers, and handling of handler failures."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_handlers_answer_now_or_later(app, handle):
 
 
 def test_a_handlers_failure_is_a_500_and_a_log_line(app, handle, logged):
-    """The producer learns nothing of the inside; the operator learns everything."""
+    """The details go to the log and never to the producer."""
 
     @app.route("/raise")
     def page(request):
@@ -101,7 +101,7 @@ def test_a_handlers_failure_is_a_500_and_a_log_line(app, handle, logged):
 
 
 def test_matches_are_kept_within_a_bound(app):
-    """Paths are the producers' to choose."""
+    """Producers control the paths, so the cache needs a limit."""
 
     @app.route("/<path:rest>")
     def page(request, rest):
@@ -119,7 +119,7 @@ def test_matches_are_kept_within_a_bound(app):
 
 
 def test_a_node_with_names_answers_to_no_other(app):
-    """421, whatever the path; ports, letters' case and a last dot say nothing."""
+    """The port, case and a trailing dot are ignored."""
     router = Router(app, [b"a.test", b"[::1]"])
     app.route("/page")(lambda request: _say(request, "here"))
     for host, status in (

@@ -1,4 +1,4 @@
-"""Producers that wait for what the consumer says, and the pages that say what became of a message."""
+"""Waiting for the consumer's response, and the message status API."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ MADE = Ending(
 
 @pytest.fixture
 def waiting(make_door):
-    """A door on whose one route producers may wait for 30 seconds."""
+    """Return a server whose ``/leads`` route allows waits of up to 30 seconds."""
     return make_door(policies=[Policy("/leads", wait_s=30.0)])
 
 
 def accepted(door, post, *headers, target=b"/leads"):
-    """Return a producer whose message was just accepted."""
+    """Post a message, accept it and return its producer."""
     producer = door.connect()
     producer.send(post(target, b"x" * 100, *headers))
     door.message_log.answer_all()
@@ -86,7 +86,7 @@ def test_a_dead_letters_answer_is_passed_back_as_it_is(waiting, post):
 
 @pytest.mark.parametrize("status", [204, 304])
 def test_an_answer_that_has_no_content_says_no_length(waiting, post, status):
-    """RFC 9110, 8.6 and 15.4.5: none is allowed with a 204, and 0 would be untrue of a 304."""
+    """RFC 9110, 8.6 and 15.4.5: a 204 must not have one, and 0 would be wrong for a 304."""
     producer = accepted(waiting, post, b"Prefer: wait=10")
     waiting.waits.asked[0][3].callback(Ending("delivered", status, ((b"ETag", b'"a"'),), b""))
     (answer,) = producer.answers
@@ -96,7 +96,7 @@ def test_an_answer_that_has_no_content_says_no_length(waiting, post, status):
 
 
 def test_an_answer_that_resets_has_no_content(waiting, post):
-    """RFC 9110, 15.3.6, whatever the consumer sends."""
+    """RFC 9110, 15.3.6: this holds regardless of what the consumer sends."""
     producer = accepted(waiting, post, b"Prefer: wait=10")
     waiting.waits.asked[0][3].callback(Ending("delivered", 205, (), b"made"))
     (answer,) = producer.answers
@@ -113,7 +113,7 @@ def test_an_answer_that_resets_has_no_content(waiting, post):
     ],
 )
 def test_otherwise_the_usual_answer_with_the_place_to_ask(waiting, post, ending, state):
-    """Time is over, nobody can tell, or the answer is none that is passed back."""
+    """The wait timed out, the result is unknown, or the response cannot be returned."""
     producer = accepted(waiting, post, b"Prefer: wait=10", b"Accept-Encoding: gzip")
     waiting.waits.asked[0][3].callback(ending)
     (answer,) = producer.answers
@@ -159,7 +159,7 @@ CONDITIONS = (b'If-Match: "v1"', b"if-none-match: *", b"If-Unmodified-Since: the
 
 @pytest.mark.parametrize("condition", CONDITIONS)
 def test_a_conditional_write_waits_without_asking(door, post, condition):
-    """Whether it was done, only the consumer says; the condition reaches it."""
+    """Only the consumer can evaluate the condition, so the header is forwarded to it."""
     producer = accepted(door, post, condition)
     assert producer.answers == []
     ((_, _, within_s, ended),) = door.waits.asked
@@ -198,7 +198,6 @@ def test_a_conditional_write_for_nobody(door, post):
 
 
 def test_how_long_a_conditional_write_waits(waiting, post):
-    """As long as the route lets anybody wait, or as its producer prefers."""
     accepted(waiting, post, CONDITIONS[0])
     accepted(waiting, post, CONDITIONS[0], b"Prefer: wait=3")
     assert [within_s for _, _, within_s, _ in waiting.waits.asked] == [30, 3]
@@ -206,7 +205,7 @@ def test_how_long_a_conditional_write_waits(waiting, post):
 
 
 def test_a_part_of_a_second_counts_as_a_whole_one(make_door, post):
-    """It is no wait of 0 s, which nobody would have noticed."""
+    """Rounding down to 0 s would silently disable waiting."""
     door = make_door(policies=[Policy("/leads", wait_s=0.5)])
     producer = accepted(door, post, b"Prefer: wait=10")
     ((_, _, within_s, ended),) = door.waits.asked
@@ -267,7 +266,7 @@ def test_a_producer_that_went_away_before_does_not_even_begin(waiting, post):
 
 
 def test_a_producer_that_sends_no_more_waits_a_moment_longer(waiting, post):
-    """Who closes, and who only sends no more, look alike. The one is gone; the other hears where to ask."""
+    """A close and a half-close look alike; a half-closed producer still gets the status URL."""
     producer = accepted(waiting, post, b"Prefer: wait=10")
     producer.channel.readConnectionLost()
     waiting.clock.advance(GONE_S - 0.1)
@@ -317,12 +316,12 @@ def test_the_door_speaks_to_browsers_and_the_consumer_does_not(make_door, post):
     assert answer.fields[b"x-a"] == b"b"
 
 
-# --- The upstream's own answer -----------------------------------------------------------------------
+# --- Routes that return the upstream's response -------------------------------------------------
 
 
 @pytest.fixture
 def fronted(make_door):
-    """A door whose one route answers as what is behind it."""
+    """Return a server whose ``/leads`` route returns the upstream's response."""
     return make_door(policies=[Policy("/leads", wait_s=10.0, answer="upstream")])
 
 
@@ -346,7 +345,7 @@ def test_a_producer_that_asks_for_nothing_gets_the_upstreams_answer(fronted, pos
 
 @pytest.mark.parametrize("ending", [None, Ending("delivered")])
 def test_crowds_answer_in_its_place_names_no_other_page(fronted, post, ending):
-    """A client may take any `Location` for that of what it made."""
+    """A client could mistake `Location` for the URL of the resource it created."""
     producer = accepted(fronted, post)
     fronted.waits.asked[0][3].callback(ending)
     (answer,) = producer.answers
@@ -390,7 +389,7 @@ def test_whose_answer_is_the_upstreams_is_not_told_who_that_is(fronted):
     assert "consumers" not in json.loads(read(fronted, 3).answers[0].body)
 
 
-# --- What became of a message ---------------------------------------------------------------------
+# --- Message status -----------------------------------------------------------------------------
 
 
 def test_an_open_route_tells_whoever_knows_the_id_the_state_alone(door):
@@ -427,7 +426,7 @@ def test_a_certificate_is_asked_for_too(make_door):
 
 @pytest.mark.parametrize("position", [0, 10, 2**64 - 1])
 def test_ids_of_no_message(door, position):
-    """One that no cache keeps: this node may know the message in a moment."""
+    """This node may learn of the message shortly."""
     asked = read(door, position)
     assert kind(asked) == (404, "unknown-message")
     assert (b"Cache-Control", b"no-store") in asked.answers[0].headers
@@ -485,7 +484,6 @@ def test_browsers_may_ask_from_pages_that_may_post(make_door):
     ],
 )
 def test_no_route_takes_what_is_crowds_own(make_door, post, target, status):
-    """Not even the one that takes everything."""
     door = make_door(routes=[("/<path:rest>", ("POST",))])
     door.message_log.routes["/<path:rest>"] = 1
     producer = door.connect()

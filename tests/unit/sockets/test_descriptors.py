@@ -1,4 +1,4 @@
-"""The last file descriptors are for files and peers."""
+"""File descriptor reserve for files and peer connections."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A name server that is silent keeps nobody else waiting."""
+"""DNS lookups: an unresponsive name server does not block other work."""
 
 from __future__ import annotations
 

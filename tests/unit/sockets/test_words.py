@@ -1,4 +1,4 @@
-"""What an operator reads of a connection that failed."""
+"""Operator-facing error text for failed connections."""
 
 from __future__ import annotations
 

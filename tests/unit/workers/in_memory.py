@@ -1,4 +1,4 @@
-"""A node with workers whose processes are in memory."""
+"""Test harness: a node whose worker processes are simulated in memory."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def configuration(workers=2, path="/leads"):
 
 
 class Process:
-    """A worker's process in memory. It ends when its station does, or when it is killed."""
+    """In-memory worker process; it exits when its worker service stops or it is killed."""
 
     def __init__(self, node, worker, number, ended):
         self.node, self.number, self.ended = node, number, ended
@@ -47,13 +47,13 @@ class Process:
     def end(self, how):
         if not self.over:
             self.over = True
-            self.theirs.gone = True  # whatever is left of the station hears no more
+            self.theirs.gone = True  # deliver nothing more to the exited worker
             self.ours.abortConnection()
             self.node.clock.callLater(0, self.ended, how)
 
 
 class Node:
-    """A crew, the engine that it serves, and the workers' processes so far."""
+    """A worker supervisor, a fake engine and every worker process spawned so far."""
 
     def __init__(self, workers=2, given=None):
         self.clock, self.proposer, self.port = Clock(), Proposer(), Port()

@@ -1,5 +1,5 @@
 # ruff: noqa: N802 - Twisted's names
-"""A pair of sockets in memory, and what else a worker and its engine's process meet."""
+"""In-memory socket pair and other fakes for testing workers and the engine process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FULL_BYTES = 65_536
 
 
 class End:
-    """One end. Bytes arrive in a later turn of the clock, while the other end reads."""
+    """One end of the pair; writes arrive on a later clock tick, if the other end is reading."""
 
     def __init__(self, clock):
         self.clock, self.other = clock, None
@@ -87,7 +87,7 @@ def join(clock, one, other):
 
 
 class Port:
-    """Where producers come, in memory; in a worker and in the engine's process."""
+    """In-memory listening port for producers, used by workers and the engine process."""
 
     def __init__(self):
         self.factory, self.open, self.reads = None, True, True
@@ -107,14 +107,14 @@ class Port:
         return succeed(None)
 
     def connect(self):
-        """Return a producer that connects, as long as anyone listens."""
+        """Connect a producer to the open port; return None if the factory refuses it."""
         assert self.open
         channel = self.factory.buildProtocol(None)
         return None if channel is None else Producer(channel)
 
 
 class Proposer:
-    """Takes messages as `crowd.raft.proposer.Proposer`: `offers` are (route, stored, waiter, keys)."""
+    """Fake `crowd.raft.proposer.Proposer`; `offers` holds (route, stored, waiter, keys)."""
 
     def __init__(self):
         self.offers, self.waited_s, self.refusal, self.position = [], [], None, 0
@@ -140,7 +140,7 @@ class Proposer:
 
 
 class Waits:
-    """Who waits for consumers: `asked` are (position, consumer, seconds, Deferred)."""
+    """Fake response waits; `asked` holds (position, consumer, seconds, Deferred)."""
 
     def __init__(self):
         self.asked, self.left = [], []

@@ -1,4 +1,4 @@
-"""A node with workers, whose processes are in memory: from a producer's request to its answer."""
+"""Worker supervisor with in-memory processes: requests, restarts, metrics and shutdown."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def node():
 
 
 def test_a_request_to_a_worker_is_answered_when_the_engine_has_it(node):
-    """I1: and not before."""
+    """I1: no response precedes acceptance."""
     producers = [node.post(0), node.post(1), node.post(0)]
     assert [producer.statuses for producer in producers] == [[], [], []]
     assert len(node.proposer.offers) == 3
@@ -133,7 +133,7 @@ def test_without_any_worker_a_node_is_not_ready(node):
 
 
 def test_a_worker_that_knows_no_route_yet_takes_nothing(node):
-    """The log of a new cluster has them a moment later."""
+    """A new cluster's log gets its routes shortly after startup."""
     whole = node.state
     node.crew._state = lambda own: msgspec.structs.replace(whole(own), routes=())
     node.pass_s(1)
@@ -144,7 +144,7 @@ def test_a_worker_that_knows_no_route_yet_takes_nothing(node):
 
 
 def test_one_that_says_nothing_is_killed(node):
-    """Its producers wait for nothing, and it holds them."""
+    """Otherwise its producers would wait indefinitely."""
     stuck = node.processes[1]
     stuck.station._counting.stop()
     node.pass_s(SILENT_TICKS_MAX - 1)
@@ -224,7 +224,7 @@ def test_stopping_answers_what_is_under_way_and_then_ends_the_workers(node):
 
 
 def test_a_request_on_a_kept_connection_is_answered_while_the_node_drains(node):
-    """As without workers: whoever posts on is told to go, and loses nothing."""
+    """As without workers, the request succeeds and its response has Connection: close."""
     kept = node.post(0)
     node.proposer.accept_all()
     settle(node.clock)
@@ -250,9 +250,9 @@ def test_a_worker_that_does_not_end_is_killed(node):
 
 
 def test_when_the_engine_is_gone_workers_tell_their_producers_and_end(node):
-    """The message may be stored: nobody knows, and so it is said."""
+    """The message may have been stored."""
     process = node.processes[0]
-    process.ended = lambda how: None  # there is no crew any more
+    process.ended = lambda how: None  # the supervisor is gone too
     waiting = node.post(0)
     process.ours.abortConnection()
     settle(node.clock)
@@ -275,7 +275,7 @@ def test_a_worker_that_is_told_to_by_a_signal_drains_and_is_replaced(node):
     assert node.crew.parts() == [("workers", True, "2 of 2")]
 
 
-# --- What a worker's door does as that of a node without workers ------------------------------------
+# --- Features that must behave the same with and without workers --------------------------------
 
 MORE = """
 [node]
@@ -307,7 +307,7 @@ def guarded():
 
 
 def ask(node, line, *headers, body=b"", place=0):
-    """Send a request to a worker; return its producer."""
+    """Send a request to a worker and return its producer."""
     producer = node.processes[place].port.connect()
     lines = [
         line + b" HTTP/1.1",
@@ -362,7 +362,7 @@ def test_who_may_post_is_asked_at_each_worker_s_door(guarded):
 
 
 def test_each_worker_counts_a_producer_s_rate_on_its_own(guarded):
-    """So a node lets pass up to `node.workers` times the rate, as docs/ says."""
+    """As documented, a node therefore admits up to `node.workers` times the rate."""
     for place in (0, 0, 1, 1):
         producer = ask(guarded, b"POST /keyed", KEY, body=b"x", place=place)
         accept(guarded)

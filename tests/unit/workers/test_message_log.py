@@ -1,4 +1,4 @@
-"""What becomes of a worker's messages on their way to the engine's process."""
+"""A worker's proposal client: batching, flow control and results from the engine process."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from tests.unit.workers.pair import pass_s
 
 
 class Link:
-    """Notes what is offered."""
+    """Fake IPC link that records the frames written to it."""
 
     def __init__(self):
         self.offers, self.writable = [], True
@@ -158,7 +158,7 @@ def test_while_the_engine_does_not_read_messages_gather(worker):
 
 
 def test_messages_of_one_offer_came_close_to_each_other(worker):
-    """They share the oldest one's deadline, so that none is given up much too early."""
+    """They share the oldest message's deadline, so none may time out much too early."""
     worker.link.writable = False
     for _ in range(5):
         worker.post()
@@ -181,13 +181,13 @@ def test_what_was_not_offered_in_time_is_not_stored(worker):
 
 
 def test_what_was_offered_and_not_answered_is_unknown_a_moment_later(worker):
-    """The engine's own answer, which knows more, is to come first."""
+    """The grace period lets the engine's more precise reply arrive first."""
     heard = worker.post()
     pass_s(worker.clock, 5.0 + GRACE_S - 0.1)
     assert heard == []
     pass_s(worker.clock, 0.2)
     assert isinstance(heard[0], OutcomeUnknownError)
-    worker.answer(worker.link.offers[0], 1)  # late: nobody waits any more
+    worker.answer(worker.link.offers[0], 1)  # a late reply is ignored
     assert len(heard) == 1
     assert not worker.message_log.waiting
 
@@ -218,7 +218,7 @@ def test_what_the_engine_refuses_is_refused_without_asking(worker):
 
 
 def test_i2_a_key_is_asked_for_though_the_engine_refuses(worker):
-    """What came under it before may be stored. Without a key, or while the node stops, nobody is asked."""
+    """Its key may already be stored. Unkeyed messages, and all during a drain, fail locally."""
     full = refusal_of(BacklogFullError("full", retry_after_s=10))
     keys = keyed(0, b"k" * 32, 2)
     worker.tell(refusals=((2, full),))
@@ -233,7 +233,7 @@ def test_i2_a_key_is_asked_for_though_the_engine_refuses(worker):
     worker.message_log.together(Together(1, 2, 4, 2, ((0, 2, 4),)))
     assert (heard[0], heard[2]) == ([Replayed(3)], [Grouped(4, 2, ((0, 2, 4),))])
     assert isinstance(heard[1][0], BacklogFullError)
-    assert worker.message_log.refused_count == 2  # whom the engine refuses, it counts itself
+    assert worker.message_log.refused_count == 2  # the engine counts its own rejections
     worker.tell(refusal=refusal_of(DrainingError("stops")))
     assert isinstance(worker.post(digests=b"j" * 32)[0], DrainingError)
     assert isinstance(worker.post_group(b"c", b"d", keys=keys)[0], DrainingError)

@@ -1,5 +1,5 @@
 # ruff: noqa: N802 - Twisted's names
-"""Accepting from a socket that others accept from, too."""
+"""Accepting connections from a listening socket that is shared between workers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from crowd.workers.port import ACCEPTS_MAX, REST_S, SharedEndpoint
 
 
 class Accepted:
-    """A connection."""
+    """Fake accepted socket."""
 
     family = 2
 
@@ -31,7 +31,7 @@ class Accepted:
 
 
 class Listening:
-    """A listening socket with connections, or errors, queued."""
+    """Fake listening socket with a queue of connections or errors."""
 
     def __init__(self):
         self.queue, self.closed = [], False
@@ -52,7 +52,7 @@ class Listening:
 
 
 class Reactor(Clock):
-    """Knows who is read."""
+    """Fake reactor that tracks its readers and adopted connections."""
 
     def __init__(self):
         super().__init__()
@@ -105,7 +105,7 @@ def test_a_connection_that_is_gone_already_is_nothing(stage, fails):
 
 @pytest.mark.parametrize("reason", [errno.EMFILE, errno.ENFILE, errno.ENOMEM])
 def test_without_descriptors_it_rests_a_moment(stage, reason):
-    """The socket stays readable: without a rest the reactor would do nothing else."""
+    """The socket stays readable, so without the pause the reactor would spin."""
     reactor, listening, port = stage
     listening.queue = [OSError(reason, "none left"), Accepted()]
     port.doRead()
@@ -128,7 +128,7 @@ def test_closing_it_closes_this_process_s_own(stage):
 
 
 def test_a_port_that_is_paused_takes_nobody_even_after_a_rest(stage):
-    """A worker that is full leaves who connects to the others."""
+    """A full worker leaves new connections to the other workers."""
     reactor, listening, port = stage
     listening.queue = [OSError(errno.EMFILE, "none left")]
     port.doRead()
@@ -140,6 +140,6 @@ def test_a_port_that_is_paused_takes_nobody_even_after_a_rest(stage):
 
 
 def test_a_port_that_stops_leaves_the_queue_of_the_others_as_it_is(stage):
-    """The system's queue is the socket's, which all workers have."""
+    """The kernel's accept queue belongs to the socket, which all workers share."""
     _, _, port = stage
     narrow(port)

@@ -1,4 +1,4 @@
-"""What a worker's process writes, and how it ended, as the node says it."""
+"""Relaying of a worker process's log output and exit status to the node's log."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from crowd.workers.process import LINE_BYTES_MAX, WorkerProcess
 
 
 def said(*pieces):
-    """Return what the node logs when worker 3 writes so: levels and words."""
+    """Return the (level, message) pairs logged when worker 3 writes `pieces` to stderr."""
     process = WorkerProcess(3, lambda how: None)
     with capturedLogs() as events:
         for piece in pieces:

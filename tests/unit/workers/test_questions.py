@@ -1,4 +1,4 @@
-"""What a worker asks of the engine's process besides taking messages."""
+"""A worker's queries to the engine process: message status and response waits."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_each_question_hears_its_own_answer(questions):
 
 @pytest.mark.parametrize("position", [0, 2**63, 2**64 - 1])
 def test_what_no_message_is_at_is_unknown_without_a_question(questions, position):
-    """Producers may ask for any id: the engine's process would refuse the frame, and end the link."""
+    """Producers can request any ID, and the engine would close the link on such a frame."""
     assert heard(questions.find(position)) == [Absence.UNKNOWN]
     assert questions._link.asked == []
 

@@ -1,4 +1,4 @@
-"""The frames between a worker and its engine's process: a value, or the one error."""
+"""Worker IPC frames: decoding returns a value or raises `MalformedFrameError`."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def test_the_largest_message_fits_into_a_frame():
 
 
 def test_every_error_of_a_proposal_passes():
-    """A class that is new must get its number, or its producers hear that nobody knows."""
+    """A new error class needs a number, or producers would get an unknown outcome for it."""
     known = {
         each
         for each in vars(errors).values()
@@ -199,7 +199,7 @@ def test_a_configuration_arrives_whole():
 
 
 def test_i7_a_configuration_that_no_frame_holds_is_refused():
-    """It would be the worker's end, again and again."""
+    """Otherwise the worker would crash on every restart."""
     files = dict.fromkeys(("a", "b"), bytes(FRAME_BYTES_MAX // 2))
     with pytest.raises(ConfigurationError, match=r"node\.workers: found \d+ bytes"):
         configure(single_node("http://h"), 2, b"node", files)

@@ -1,4 +1,4 @@
-"""What the engine's process makes of a worker's offers."""
+"""The engine process's handle for one worker: forwarded messages, queries and replies."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.unit.workers.pair import FULL_BYTES, Proposer, Waits, join, settle
 
 
 class Other:
-    """The worker's end: notes what it hears, and says what it is told to."""
+    """The worker's end of the link; records the frames that it receives."""
 
     def __init__(self):
         self.heard, self.lost = [], None
@@ -75,7 +75,7 @@ def stage():
 
 
 def test_an_offer_is_handed_on_as_it_came(stage):
-    """Stored bytes are not looked into: these are no messages at all."""
+    """The stored bytes are not decoded; these are not even valid messages."""
     stage.say(OfferMessages(1, 250_000, (3, 4), (b"\xff", b"")))
     assert [offer[:2] for offer in stage.proposer.offers] == [(3, b"\xff"), (4, b"")]
     assert stage.proposer.waited_s == [0.25, 0.25]
@@ -117,7 +117,7 @@ def test_answers_of_one_turn_are_one_write(stage):
 
 
 def test_a_worker_that_is_gone_hears_no_more_and_its_messages_go_on(stage):
-    """They may be stored; their producers are gone with it."""
+    """They may be stored, although their producers' connections died with the worker."""
     stage.say(OfferMessages(1, 0, (1,), (b"x",)))
     stage.link.close("crash")
     settle(stage.clock)
@@ -194,7 +194,7 @@ def test_of_a_worker_that_is_gone_only_what_counts_remains():
     }
 
 
-# --- Keys, groups and questions ---------------------------------------------------------------------
+# --- Keys, groups and queries -------------------------------------------------------------------
 
 
 def test_groups_and_keys_are_handed_on_as_they_came(stage):
@@ -225,7 +225,7 @@ def test_what_became_of_keys_and_groups_is_told_each_on_its_own(stage):
 
 
 def test_a_group_that_no_entry_holds_ends_the_link(stage):
-    """The proposer takes it for granted that there is none."""
+    """The proposer assumes that every group fits in one entry."""
     stage.say(OfferMessages(1, 0, (1,), (b"x" * 600_000,) * 2, (2,)))
     assert stage.proposer.offers == []
     assert stage.worker.link is None
@@ -261,7 +261,7 @@ def test_a_wait_that_ends_behind_its_worker_is_nothing(stage):
 
 
 def test_waits_of_producers_that_are_gone_give_their_places_back(stage):
-    """They said so through their worker, or went with it."""
+    """A wait is abandoned by a Leave frame or by the loss of its worker."""
     stage.say(
         AwaitConsumer(7, 5, 2, 1500), AwaitConsumer(8, 6, 3, 1500), AwaitConsumer(9, 7, 3, 1500)
     )

@@ -1,4 +1,4 @@
-"""TLS with producers, in one process: whose certificate a handler sees, and slow handshakes."""
+"""TLS on the producer port: certificate loading, client certificates and stalled handshakes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def now() -> datetime:
 
 
 class Seen:
-    """A router that answers with who the producer proved to be."""
+    """Fake router that records each request's scheme and client certificate names."""
 
     at_head = shown = streams_body = None
 
@@ -48,7 +48,6 @@ class Seen:
 
 
 def test_every_problem_of_the_files_is_told(tmp_path):
-    """One line each, as for the configuration itself."""
     authority = Authority(tmp_path, "ours")
     certificate, key = authority.issue("door")
     other, _ = authority.issue("other")
@@ -75,7 +74,7 @@ def test_every_problem_of_the_files_is_told(tmp_path):
     ],
 )
 def test_a_key_that_no_handshake_takes_is_a_problem(tmp_path, made, words):
-    """At the start and again: what is in use stays, and nothing is raised."""
+    """A failed reload keeps the current certificate and does not raise."""
     authority = Authority(tmp_path, "ours")
     certificate, key = authority.issue("door")
     good = [Path(file).read_bytes() for file in (certificate, key)]
@@ -107,7 +106,7 @@ def test_a_certificate_that_does_not_hold_yet_is_not_taken_for_one_that_does(tmp
 
 
 def test_a_certificate_with_names_that_cannot_be_read_has_its_common_name(tmp_path):
-    """Such as an X.400 address, which nobody can compare."""
+    """An X.400 address is one such name."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "shop-7")])
     x400 = x509.UnrecognizedExtension(x509.SubjectAlternativeName.oid, bytes.fromhex("3002a300"))
@@ -126,7 +125,6 @@ def test_a_certificate_with_names_that_cannot_be_read_has_its_common_name(tmp_pa
 
 
 def test_a_connection_that_the_node_takes_no_more_is_closed(tmp_path):
-    """Whatever stands around TLS hears that there is no protocol, as the port itself does."""
     files = ProducerPortTLS(*Authority(tmp_path, "ours").issue("door"), None, "require")
 
     class Full(Factory):
@@ -138,7 +136,7 @@ def test_a_connection_that_the_node_takes_no_more_is_closed(tmp_path):
 
 class TestHandshakes(TestCase):
     def _directory(self) -> Path:
-        """Return a directory that is removed after the test; trial's own would be left behind."""
+        """Return a directory that is removed after the test, unlike trial's own."""
         directory = TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         return Path(directory.name)
@@ -156,7 +154,7 @@ class TestHandshakes(TestCase):
         return seen, port.getHost().port
 
     def test_who_a_producer_is(self):
-        """Its common name and alternative names reach the handler; without one there is none."""
+        """The handler sees the certificate's common and alternative names, or None without one."""
         directory = self._directory()
         ours, clients = Authority(directory, "ours"), Authority(directory, "clients")
         shop = clients.issue("shop-7", "shop-7.test", "192.0.2.7", "spiffe://a.test/shop")
@@ -183,13 +181,13 @@ class TestHandshakes(TestCase):
                 "dns:shop-7.test", "ip:192.0.2.7", "uri:spiffe://a.test/shop", "cn:shop-7",
             )  # fmt: skip
             assert nobody is None
-            with self.assertRaises(Exception):  # noqa: B017, PT027 - Python's words vary
+            with self.assertRaises(Exception):  # noqa: B017, PT027 - the error type varies
                 await threads.deferToThread(post, port, ours.issue("stranger"))
 
         return defer.ensureDeferred(run())
 
     def test_a_handshake_that_does_not_come_ends(self):
-        """Its deadline is a head's, far below that of an idle connection."""
+        """The request head deadline applies, not the much longer idle timeout."""
         import socket
 
         ours = Authority(self._directory(), "ours")

@@ -1,4 +1,4 @@
-"""The pure parts: fields, targets, budget, problems, metrics."""
+"""Pure parts of the HTTP server: headers, targets, memory budget, problem types and metrics."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ KEYED = st.tuples(HEADERS, st.tuples(st.just(b"Idempotency-Key"), VALUES), HEADE
 
 
 def said(fields):
-    """Return all that fields say."""
+    """Return all public attributes of the parsed headers, and their packed form."""
     return {
         name: getattr(fields, name) for name in fields.__struct_fields__ if name[:1] not in "_f"
     } | {"flaw": fields.flaw, "packed": fields.packed(fields.kept)}
@@ -76,7 +76,6 @@ def said(fields):
 
 @given(KEYED | HEADERS, st.data())
 def test_the_next_request_says_what_it_says_alone(before, data):
-    """Whatever came before it on its connection, and however like it that was."""
     headers = data.draw(HEADERS | st.just(before))
     if headers is before and before:
         place = data.draw(st.integers(0, len(before) - 1))
@@ -85,7 +84,7 @@ def test_the_next_request_says_what_it_says_alone(before, data):
     last = sort_fields(before)
     last.packed(last.kept)
     assert said(sort_next(last, before, headers)) == said(sort_fields(headers))
-    assert said(last) == said(sort_fields(before))  # a request before it may have it still
+    assert said(last) == said(sort_fields(before))  # earlier requests may share it
 
 
 @given(st.lists(st.tuples(st.just(b"X-A"), VALUES), min_size=1, max_size=3), VALUES)
@@ -115,7 +114,7 @@ def test_what_travels_on_is_packed_once():
 
 @given(KEYED, st.lists(st.tuples(VALUES, st.integers(-1, 9), st.booleans()), max_size=5))
 def test_what_travels_on_is_packed_as_if_it_were_packed_anew(headers, nexts):
-    """Of the requests of one connection that has a key, with whatever a door or a wait changes."""
+    """Covers keyed requests on one connection, with headers changed by admission or a wait."""
     fields = sort_fields(headers)
     for value, without, waits in nexts:
         if fields.key_place >= 0:
@@ -137,7 +136,7 @@ def test_any_name_has_a_kind(name):
     assert kind_of(name) is kind_of(name.lower())
 
 
-TOKEN = b"!#$%&'*+-.^_`|~"  # what a field's name may have beside letters and digits
+TOKEN = b"!#$%&'*+-.^_`|~"  # non-alphanumeric header name characters
 
 
 @given(
@@ -147,9 +146,9 @@ TOKEN = b"!#$%&'*+-.^_`|~"  # what a field's name may have beside letters and di
     st.sampled_from(TOKEN),
 )  # fmt: skip
 def test_crowds_own_names_are_dropped_in_every_spelling(name, capitals, dash):
-    """No producer can say which message this is: whatever case, and whatever stands for a dash.
+    """A producer must not spoof delivery metadata through case or a substitute for the dash.
 
-    CGI and WSGI make one variable of Crowd-Position and Crowd_Position.
+    CGI and WSGI map Crowd-Position and Crowd_Position to the same variable.
     """
     spelt = bytes(
         letter - 32 if capital and 97 <= letter <= 122 else letter
@@ -161,7 +160,6 @@ def test_crowds_own_names_are_dropped_in_every_spelling(name, capitals, dash):
 
 @pytest.mark.parametrize("name", [b"Crowd", b"Crowded-House", b"Crowd2", b"X-Crowd-Id", b"crow-d"])
 def test_names_that_only_look_like_crowds(name):
-    """They are the producer's and pass."""
     assert kind_of(name) is FieldKind.PLAIN
 
 
@@ -186,7 +184,7 @@ def test_absolute_targets(target, path, host):
 
 
 def test_an_absolute_target_mends_no_host():
-    """One that servers read in two ways is left to be refused; one that is missing is added."""
+    """An ambiguous Host is left for validation to reject; a missing Host is added."""
     for value in (b"a b", b"u@h"):
         assert from_absolute(b"http://x/", [(b"host", value)]) == (b"/", [(b"host", value)])
     added = [(b"Host", b"x"), (b"A", b"b")]
@@ -216,7 +214,7 @@ class _Waiter:
     )
 )
 def test_the_budget_admits_in_order_and_within_its_bound(steps):
-    """I7: never more than the bound and one request; nobody starves."""
+    """I7: usage exceeds the limit by at most one request, and no waiter starves."""
     budget = Budget(100)
     held: list[tuple[_Waiter, int]] = []
     waiting: list[tuple[_Waiter, int]] = []
@@ -268,7 +266,7 @@ def test_a_status_without_a_name_has_an_empty_phrase():
 
 
 def test_every_problem_has_its_entry():
-    """And no other one: each row has types, and the status of all of them."""
+    """Each table row lists problem types and their common status."""
     texts = [(DOCS / page).read_text(encoding="utf-8") for page in PAGES_OF_PROBLEMS]
     errors = "".join(text.split("\n## Errors\n")[1].split("\n## ")[0] for text in texts)
     rows = re.findall(r"^\| (`[a-z`, -]+`) \| ([0-9]{3}) \| ", errors, re.MULTILINE)

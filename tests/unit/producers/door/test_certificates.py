@@ -1,4 +1,4 @@
-"""Certificates at the door: whose they are."""
+"""Authentication of producers by client certificate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What may be posted: types, JSON, schemas, sizes, and compressed bodies."""
+"""Content validation: media types, JSON, schemas, size limits and compressed bodies."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ MOST = 2**1024 - 2**971  # the largest double
     ],
 )  # fmt: skip
 def test_a_number_beyond_a_double_is_not_taken(unique, number, taken):
-    """One reader has infinity for it, and another none of it or all."""
+    """JSON parsers disagree on such numbers: infinity, an error or the exact value."""
     for body in (number, b'{"a": [%b, 1]}' % number):
         found = verdict(body, json=True, unique=unique, body_bytes_max=10_000)
         assert isinstance(found, Admitted) is taken
@@ -183,7 +183,6 @@ def test_names_need_not_be_looked_at():
 
 @given(st.binary(max_size=60) | st.text('{}[]":,\\u0123 \ttrue', max_size=40).map(str.encode))
 def test_any_body_is_json_or_not(body):
-    """What is taken, the standard library reads alike; nothing is raised but NotJsonError."""
     try:
         value = read_json(body, depth=8, unique=True)
     except NotJsonError as error:
@@ -232,7 +231,7 @@ def test_a_mismatch_repeats_no_whole_body():
 
 
 def test_a_pattern_takes_linear_time():
-    """With backtracking this one would take longer than anyone waits."""
+    """A backtracking engine would take exponential time on this input."""
     schema = compile_schema('{"pattern": "^(a+)+$"}')
     assert schema.mismatch("a" * 50_000 + "!") is not None
 
@@ -242,7 +241,7 @@ UNIQUE = compile_schema('{"uniqueItems": true}')
 
 @pytest.mark.parametrize("first", [2**60, 2**63, -(2**70), 10**300])
 def test_items_are_told_apart_in_linear_time(first):
-    """Whole numbers beyond a double's precision, which compared in pairs would take minutes."""
+    """Comparing these integers beyond double precision pairwise would take minutes."""
     many = [first + n for n in range(20_000)]
     assert UNIQUE.mismatch(many) is None
     assert UNIQUE.mismatch([{"a": n} for n in many]) is None
@@ -250,7 +249,7 @@ def test_items_are_told_apart_in_linear_time(first):
 
 
 def test_items_of_one_shape_or_another_are_told_apart_in_linear_time():
-    """A hash that hears of values alone, and not of brackets, has one for all of these."""
+    """A hash over values alone, ignoring nesting, would collide for all these items."""
     many = [[[] if digit == "0" else [[]] for digit in f"{n:016b}"] for n in range(20_000)]
     assert UNIQUE.mismatch(many) is None
 
@@ -296,7 +295,7 @@ DRAFTS = [
 @pytest.mark.parametrize("draft", DRAFTS)
 @pytest.mark.parametrize("either", ["anyOf", "oneOf"])
 def test_alternatives_are_told_in_linear_time(draft, either):
-    """Why each of them does not fit, in all that it leads to, would fill any memory."""
+    """Collecting the nested errors of every alternative would exhaust memory."""
     schema = compile_schema(EITHER % (draft, either))
     deep = {"op": "add"}
     assert schema.mismatch({"all": deep}) is None
@@ -328,7 +327,7 @@ def test_a_schema_that_refers_into_its_alternatives_tells_no_place():
 
 
 def test_i7_a_long_place_is_not_repeated():
-    """A name is the producer's to choose, and an answer has room for some that people choose."""
+    """The producer controls property names, so the response limits their length."""
     schema = '{"additionalProperties": {"type": "string"}}'
     refused = verdict(
         b'{"%s": 1}' % (b"x" * 1023), json=True, schema_text=schema, body_bytes_max=2000
@@ -363,7 +362,7 @@ def encoded(coding):
     [(b"gzip", gzip.compress), (b"X-GZip", gzip.compress), (b"deflate", zlib.compress)],
 )
 def test_a_compressed_body_is_looked_into(coding, encode):
-    """It is stored as it came; only what is inside is checked."""
+    """The body is stored as received; only the decoded content is checked."""
     assert isinstance(verdict(encode(b'{"a": 1}'), encoded(coding), json=True), Admitted)
     assert verdict(encode(b"{"), encoded(coding), json=True).reason is Reason.MALFORMED
     assert isinstance(verdict(b"{}", encoded(b"identity"), json=True), Admitted)

@@ -1,4 +1,4 @@
-"""Many messages in one body: each element is what it was, and a bad one has its place."""
+"""Splitting of bulk bodies: elements keep their bytes, and errors report their location."""
 
 from __future__ import annotations
 
@@ -79,7 +79,6 @@ def test_i9_an_arrays_elements_are_split_without_a_change(parts, around):
 
 @given(st.binary(max_size=40) | st.text('[]{},"\\ \n\r10eé', max_size=30).map(str.encode))
 def test_arbitrary_bytes_are_elements_or_their_errors(body):
-    """What is taken is JSON, in every line, and the standard library says so, too."""
     for split in (split_lines, split_array):
         try:
             values = exact(split(body))
@@ -169,7 +168,7 @@ def test_i7_a_bad_element_is_found_within_some_copies_of_the_body(element):
     assert peak_bytes < 32 << 20
 
 
-# --- At the door ----------------------------------------------------------------------------------
+# --- Admission ----------------------------------------------------------------------------------
 
 LINES = b"application/x-ndjson"
 CONTENT = ContentPolicy((), True, 8, True, None, None, 1 << 20, 1 << 20, 1 << 15, 128)

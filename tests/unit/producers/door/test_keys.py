@@ -1,4 +1,4 @@
-"""Keys at the door: whose they are, where they stand, and that they go no further."""
+"""API key authentication: identifying the producer, key locations and header removal."""
 
 from __future__ import annotations
 
@@ -79,14 +79,14 @@ def test_a_key_says_who_posts_and_goes_no_further(field, name):
     ],
 )
 def test_every_wrong_key_gets_the_same_answer(field):
-    """Whoever guesses learns nothing from how a guess is refused."""
+    """An attacker learns nothing from how a guess is rejected."""
     refused = known(field)
     assert refused.reason is Reason.UNKNOWN_CREDENTIAL
     assert refused == known((b"X-Api-Key", b"nothing like a key"))
 
 
 def test_no_key_is_nobodys():
-    """A file with the hash of nothing, which `crowd check` refuses, lets nobody in either."""
+    """This holds even if the hash of the empty key is configured, which `crowd check` rejects."""
     keys = ProducerKeys([KeyPolicy("shop", hashed(b""))], EVERYWHERE)
     for field in ((b"Authorization", b"Bearer "), (b"X-Api-Key", b""), basic(b"shop:")):
         assert keys.known(asked(field)).reason is Reason.UNKNOWN_CREDENTIAL
@@ -108,7 +108,7 @@ def test_who_shows_no_key_hears_what_is_expected():
 
 
 def test_two_keys_at_once_are_refused():
-    """Which of them would count is nothing that a producer should have to know."""
+    """A producer should not need to know which key takes precedence."""
     refused = known((b"Authorization", b"Bearer " + KEY), (b"X-Api-Key", KEY))
     assert (refused.reason, refused.detail) == (
         Reason.UNKNOWN_CREDENTIAL, "found more than one key; expected one",
@@ -116,7 +116,7 @@ def test_two_keys_at_once_are_refused():
 
 
 def test_what_is_meant_for_the_consumer_passes():
-    """I9: an Authorization of another scheme, or where no key is looked for, is the consumer's."""
+    """I9: an Authorization header that crowd does not use for keys belongs to the consumer."""
     digest = (b"Authorization", b"Digest username=x")
     found = known(digest, (b"X-Api-Key", KEY))
     assert found.headers == [(b"Host", b"h"), digest]
@@ -136,7 +136,7 @@ def test_a_door_without_a_policy_of_who_posts_knows_nobody():
 
 
 def test_a_large_body_is_refused_before_it_is_read():
-    """A stranger does not fill a node's memory; a small body is read, and the connection kept."""
+    """This protects memory. A small body is read so that the connection can stay open."""
     door = Door(Policy("/leads", keys=PRODUCERS, key_from=("bearer",)))
     stranger, producer = asked(), asked((b"Authorization", b"Bearer " + KEY))
     assert door.at_head(stranger, EARLY_BYTES, waits=False) is None
@@ -148,7 +148,7 @@ def test_a_large_body_is_refused_before_it_is_read():
 
 
 def test_what_keys_say_is_known_for_the_next_request_of_a_connection():
-    """Without asking again, where keys are all that a door looks at; in other fields it is not."""
+    """The cache applies only if keys are the sole check, and not across configurations."""
     door = Door(Policy("/leads", keys=PRODUCERS, key_from=("bearer",)))
     first = asked((b"Authorization", b"Bearer " + KEY), (b"Idempotency-Key", b"1"))
     assert door.admit_known(first.headers, first.found) is None, "nobody has looked yet"

@@ -1,4 +1,4 @@
-"""Pages at the door: which may post, and what a browser is told."""
+"""CORS: allowed origins, response headers and preflight requests."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_a_page_from_the_same_host_is_no_stranger():
     ("origin", "host", "over_tls", "may"),
     [
         (b"https://crowd.test", b"crowd.test:443", True, True),
-        (b"https://crowd.test", b"crowd.test", False, True),  # a proxy ended TLS
+        (b"https://crowd.test", b"crowd.test", False, True),  # a proxy terminated TLS
         (b"http://crowd.test", b"crowd.test:80", False, True),
         (b"http://crowd.test", b"crowd.test", True, False),
         (b"http://crowd.test", b"crowd.test:443", False, False),
@@ -113,7 +113,7 @@ def test_a_browser_that_asks_first_hears_what_the_page_may():
 
 
 def test_any_field_is_any_that_is_asked_for():
-    """A star does not cover Authorization, nor anything beside credentials."""
+    """A literal `*` does not cover Authorization, and is no wildcard with credentials."""
     wanted = b"authorization,x-other"
     answer = dict(asks((b"Access-Control-Request-Headers", wanted), headers=("*",)))
     assert answer[b"Access-Control-Allow-Headers"] == wanted

@@ -1,4 +1,4 @@
-"""How often each producer may post."""
+"""Per-producer rate limiting."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_slow_rate_says_how_long():
     st.lists(st.floats(0, 2, allow_nan=False), max_size=100),
 )
 def test_over_any_span_no_more_than_the_rate_and_a_burst(per_s, burst, gaps):
-    """And who keeps to the rate is never refused."""
+    """A producer that stays within the rate is never rejected."""
     rate, now_s, taken_s = ProducerRate(RatePolicy(per_s, burst, "address")), 0.0, []
     for gap_s in gaps:
         now_s += gap_s
@@ -65,7 +65,7 @@ def test_a_wait_is_long_enough():
 
 
 def test_producers_are_remembered_within_a_bound():
-    """I7: addresses are everybody's to choose; who posted last is the last to be forgotten."""
+    """I7: clients control their addresses, so the table needs a limit."""
     rate = ProducerRate(RatePolicy(0.001, 1, "address"))
     assert rate.take("first", 0.0) is None
     for number in range(rates.PRODUCERS_MAX - 1):
@@ -93,7 +93,7 @@ def test_a_network_of_ipv6_is_one_producer(client, same):
 
 
 def test_by_name_once_it_is_known_and_by_address_before():
-    """A guess counts against an address; a stranger does not use up a producer's rate."""
+    """Guesses count against the address and cannot use up an authenticated producer's rate."""
     keys = (KeyPolicy("shop", ("0" * 64,)),)
     for by, second in (("credential", Reason.NO_CREDENTIAL), ("address", Reason.RATE)):
         policy = Policy("/", keys=keys, key_from=("bearer",), rate=RatePolicy(1.0, 1, by))
@@ -107,7 +107,7 @@ def test_by_name_once_it_is_known_and_by_address_before():
 
 
 def test_a_guess_that_is_refused_at_its_head_counts_by_address_once():
-    """Whether its body is long, of no told length, or waits to be asked for."""
+    """Covers a long body, a body of unknown length and Expect: 100-continue."""
     keys = (KeyPolicy("shop", ("0" * 64,)),)
     policy = Policy("/", keys=keys, key_from=("bearer",), rate=RatePolicy(1.0, 2, "address"))
     asked = Asked(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0)

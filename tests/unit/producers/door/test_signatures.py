@@ -1,4 +1,4 @@
-"""Signatures as providers send them: their own documented examples first."""
+"""Webhook signature verification, starting with the providers' documented examples."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ STANDARD = (
     (b"webhook-timestamp", b"1614265330"),
     (b"webhook-signature", b"v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="),
 )
-# Stripe, Calendly and Shopify document how it is made and no example with its secret: these were made with
-# `printf %s TEXT | openssl dgst -sha256 -hmac SECRET`, which knows nothing of this code.
+# Stripe, Calendly and Shopify document the algorithm but no example with its secret. These values
+# were generated independently with `printf %s TEXT | openssl dgst -sha256 -hmac SECRET`.
 STRIPE_SECRET, STRIPE_TIME = b"whsec_test_secret", 1492774577
 STRIPE_SIGNED = b"10b0a2815816a45e6b874658b928cae03296be10637343405aaf1e8306ddffdc"
 CALENDLY_SIGNED = b"4d62a289c3df3a7e6f0aed50f35d7708568d66ef9fff1507af09806eada68e24"
@@ -76,7 +76,7 @@ PAIRS = {"stripe", "calendly"}
 
 
 class Secrets:
-    """Secrets that are there, or not."""
+    """Fake secret source that raises `trouble` if it is set."""
 
     def __init__(self, form, *texts):
         self.keys = [parser(form)(Secret(text)) for text in texts]
@@ -106,7 +106,7 @@ def refused(found, words):
 
 @pytest.mark.parametrize("form", GOOD)
 def test_a_providers_own_signature_passes_and_travels_on(form):
-    """I9: nothing of it is taken away, so that the consumer can verify it, too."""
+    """I9: the signature headers are kept so that the consumer can verify them too."""
     secret, body, wall_s, headers = GOOD[form]
     assert door(form, secret).admit(asked(body, headers, wall_s)) == Admitted("shop", [*headers])
 
@@ -141,7 +141,7 @@ def test_while_a_secret_is_changed_both_hold(form):
 
 @pytest.mark.parametrize("form", ["slack", "standard", "stripe", "calendly", "svix"])
 def test_an_old_request_is_not_taken_again(form):
-    """Within the tolerance it may be: whoever recorded one can repeat it that long."""
+    """Within the tolerance, a recorded request can be replayed."""
     secret, body, wall_s, headers = GOOD[form]
     for apart_s in (-300, 300):
         assert isinstance(
@@ -151,7 +151,7 @@ def test_an_old_request_is_not_taken_again(form):
         found = door(form, secret).admit(asked(body, headers, wall_s + apart_s))
         assert refused(found, "time is more than 300 s from")
         forged = door(form, secret).admit(asked(body + b" ", headers, wall_s + apart_s))
-        assert refused(forged, "is not that of this body")  # nothing is told of its time
+        assert refused(forged, "is not that of this body")  # reveals nothing about the timestamp
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ TIMED = {
 
 @pytest.mark.parametrize("form", TIMED)
 def test_a_signature_without_a_time_is_none(form):
-    """Whoever knows the secret signs an empty time, or a recorded request has its time in its body."""
+    """Otherwise an empty timestamp could be signed, or a recorded one moved into the body."""
     signed, fields = TIMED[form]
     custom = (
         SignatureScheme("X-Sign", "{timestamp}{body}", timestamp="X-Time")
@@ -213,7 +213,7 @@ def standard_signed(content):
     ],
 )  # fmt: skip
 def test_what_standard_webhooks_sign_is_read_in_one_way(ids, stamp, body):
-    """The bounds between id, time and body cannot be moved: the same bytes are no other request."""
+    """Shifting the boundaries between ID, timestamp and body must not yield a valid request."""
     signature = standard_signed(b"%s.%s.%s" % (b",".join(ids), stamp, body))
     headers = [*((b"Webhook-Id", each) for each in ids), (b"Webhook-Timestamp", stamp),
                (b"Webhook-Signature", signature)]  # fmt: skip
@@ -223,7 +223,7 @@ def test_what_standard_webhooks_sign_is_read_in_one_way(ids, stamp, body):
 
 
 def test_a_body_is_hashed_once_for_each_secret(monkeypatch):
-    """Not for each signature that a request brings: that is as many as a stranger likes."""
+    """Hashing once per signature would let an unauthenticated client control the cost."""
     hashed = []
     digest = hmac.digest
     monkeypatch.setattr(hmac, "digest", lambda *args: hashed.append(args) or digest(*args))
@@ -273,7 +273,7 @@ def test_what_the_reference_library_signs_passes():
 
 
 def test_what_crowd_signs_itself_passes():
-    """Also with the half of a key that may be known to everybody (v1a, ed25519)."""
+    """Verification uses the public key (v1a, Ed25519)."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
     from crowd.delivery.forms.signing import parse_key, signature_headers
@@ -306,7 +306,6 @@ def test_a_form_that_is_spelled_out(name, encoding):
 
 
 def test_a_prefix_is_what_the_file_says():
-    """Its case as it stands there with base64; hexadecimal has none, and nor has its prefix."""
     digest = hmac.digest(b"s", b"{}", "sha256")
     for encoding, text, others in (
         ("base64", base64.b64encode(digest), False), ("hex", digest.hex().encode(), True),
@@ -344,7 +343,7 @@ def test_a_secret_that_is_none_is_told_without_it(form, text):
 
 
 def test_nothing_passes_while_a_secret_cannot_be_read():
-    """Closed, and for a moment only: a provider sends it again."""
+    """Fails closed with a temporary error, so that the provider retries."""
     secret, body, wall_s, headers = GOOD["github"]
     secrets = Secrets("github", secret)
     policy = SignaturePolicy("shop", "github", ("env:A",), 300.0, None)
@@ -385,7 +384,7 @@ def test_all_proofs_are_asked_for_unless_any_will_do():
 
 
 def test_where_any_proof_will_do_what_was_shown_decides_what_is_told():
-    """And what cannot be checked now may be good: the provider is to come again."""
+    """A signature that cannot be checked now may be valid, so the provider is told to retry."""
     from tests.unit.producers.door.test_keys import KEY, PRODUCERS
 
     secret, body, wall_s, headers = GOOD["github"]
@@ -406,7 +405,7 @@ def test_where_any_proof_will_do_what_was_shown_decides_what_is_told():
 
 
 def test_a_key_does_not_travel_on_where_a_signature_let_it_pass():
-    """A field that a key was looked for in is crowd's own, be the key old, mistyped or one of two."""
+    """This holds even if the key is outdated, mistyped or one of two."""
     from tests.unit.producers.door.test_keys import KEY, PRODUCERS
 
     secret, body, wall_s, headers = GOOD["github"]
@@ -420,7 +419,7 @@ def test_a_key_does_not_travel_on_where_a_signature_let_it_pass():
     for shown in ([bearer, field], [(b"authorization", b"bearer old")], [(b"x-api-key", b"")]):
         found = some.admit(asked(body, [*shown, *headers], wall_s))
         assert found == Admitted("github", [*headers])
-    others = (b"Authorization", b"Digest a")  # nobody's key: it is for the consumer
+    others = (b"Authorization", b"Digest a")  # not a key scheme, so it is forwarded
     assert some.admit(asked(body, [others, *headers], wall_s)).headers == [others, *headers]
 
 
@@ -430,7 +429,6 @@ def test_a_key_does_not_travel_on_where_a_signature_let_it_pass():
     st.binary(max_size=20) | st.integers().map(lambda number: str(number).encode()),
 )
 def test_any_signature_passes_or_is_refused(form, value, stamp):
-    """Nobody guesses one, and nothing that is sent makes a fault here."""
     secret, body, wall_s, _ = GOOD[form]
     signer = FORMS[form]
     headers = [(signer.header.encode(), value), (signer.timestamp.encode(), stamp),
@@ -448,7 +446,7 @@ def test_forms_have_what_they_use():
 
 @pytest.mark.parametrize("require", ["all", "any"])
 def test_who_asks_what_became_of_a_message_signs_nothing(require):
-    """By signatures alone nobody is known who asks; beside a key, the key is enough."""
+    """If the route also has API keys, a key alone is sufficient."""
     policy = Policy("/x", require=require, signature=SignaturePolicy("g", "github", (), 1.0, None))
     keyed = msgspec.structs.replace(
         policy, keys=(KeyPolicy("shop", (sha256(b"crowd_one").hexdigest(),)),), key_from=("bearer",)
@@ -464,4 +462,4 @@ def test_who_asks_what_became_of_a_message_signs_nothing(require):
 
 
 class NoSecrets:
-    """Secrets that nobody may look at."""
+    """Secret source that must not be read."""

@@ -1,11 +1,11 @@
-"""A strict reader of Elasticsearch's bulk format, to check what is sent against."""
+"""Strict parser for Elasticsearch's bulk format, used to verify what crowd sends."""
 
 from __future__ import annotations
 
 import json
 
 ACTIONS = {"index": True, "create": True, "update": True, "delete": False}
-"""Each action, and whether a document's line follows it."""
+"""Maps each action to whether a document line follows it."""
 
 KNOWN = {"_index", "_id", "routing", "require_alias", "pipeline", "if_seq_no", "if_primary_term",
          "version", "version_type", "retry_on_conflict", "dynamic_templates"}  # fmt: skip
@@ -16,7 +16,7 @@ def no_constant(text):
 
 
 def read_object(line, *, each_key_once=False):
-    """Return the JSON object that a line is; ValueError if it is none."""
+    """Parse a line as a JSON object. Raise ValueError if it is not one."""
 
     def pairs(found):
         if each_key_once and len(dict(found)) != len(found):
@@ -30,11 +30,11 @@ def read_object(line, *, each_key_once=False):
 
 
 def read_bulk(body: bytes) -> list[tuple[str, dict, dict | None]]:
-    """Return each action with its metadata and its document; ValueError if the body breaks a rule.
+    """Return (action, metadata, document) for each action. Raise ValueError for an invalid body.
 
-    The rules: every line ends with a newline, the last one too; no line is blank, no carriage
-    return is in it; an action's line is an object with one known action; a document's line
-    follows where the action has one; nothing else.
+    Every line, including the last, must end with a newline, and none may be blank or contain a
+    carriage return. An action line is an object with exactly one known action, followed by a
+    document line if the action requires one. Nothing else is allowed.
     """
     if not body.endswith(b"\n"):
         raise ValueError("no newline at the end")

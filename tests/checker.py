@@ -1,13 +1,12 @@
-"""Holds a run's records against each other: what was acknowledged, what arrived, what is kept.
+"""Compare a run's acknowledged messages with the delivered ones and with the nodes' ledgers.
 
     python -m tests.checker --load LOAD.jsonl ... --sink SINK.jsonl [--directory DIR]
 
-`--load` are logs of ``crowd load``, `--sink` those of ``crowd sink``; with `--directory` the
-ledgers of the cluster there are compared too. Exit status 0 only if nothing is missing, no id
-stands for two messages, and the ledgers agree.
+`--load` takes logs of ``crowd load``, and `--sink` takes logs of ``crowd sink``. With
+`--directory`, the ledgers of that cluster are compared too. The exit status is 0 only if no message
+is missing, no id belongs to two messages, and the ledgers agree.
 
-A line of `--load` may also say what was posted, as ``sha256``: then that is what has to arrive
-under its id.
+If a line of a load log has a ``sha256``, the body delivered under its id must have that digest.
 """
 
 from __future__ import annotations
@@ -28,15 +27,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 CLOCKS_S = 0.1
-"""How far the times of two logs may be apart: they are of one clock, taken in two processes."""
+"""Tolerance between timestamps in two logs, which two processes read from the same clock."""
 
 
 @dataclass(frozen=True)
 class Outage:
-    """When a node could not answer, and which answers that excuses.
+    """A period in which a node was unavailable, so that failed requests are expected.
 
-    ``url`` is what the node's URLs begin with; every node is meant if it is empty. Times are
-    in seconds since 1970. Without ``statuses`` any failure is excused, otherwise those alone.
+    ``url`` is the prefix of the node's URLs; empty means all nodes. Times are Unix seconds.
+    ``statuses`` limits the expected failures to those statuses; None allows any.
     """
 
     url: str
@@ -45,7 +44,7 @@ class Outage:
     statuses: frozenset[int] | None = None
 
     def excuses(self, answer: dict[str, Any]) -> bool:
-        """Say whether a failed request met this outage between when it was due and its end."""
+        """Return whether a failed request overlapped this outage, counting from its due time."""
         return (
             answer["url"].startswith(self.url)
             and answer["time"] - answer["latency"] <= self.until + CLOCKS_S
@@ -64,13 +63,13 @@ def failures_on_the_living(load: Iterable[str], outages: Sequence[Outage]) -> li
 
 
 def longest_pause_s(load: Iterable[str]) -> float:
-    """Return the longest time between two acknowledgements that follow each other."""
+    """Return the longest gap between consecutive acknowledgements."""
     times = sorted(answer["time"] for answer in lines(load) if 200 <= answer["status"] < 300)
     return max((later - earlier for earlier, later in pairwise(times)), default=0.0)
 
 
 def lines(paths: Iterable[str]) -> Any:
-    """Yield each line's object; the last line of a killed process may be cut short."""
+    """Yield each line as parsed JSON, skipping a last line truncated by a killed process."""
     for path in paths:
         with Path(path).open("rb") as file:
             for line in file:
@@ -79,7 +78,7 @@ def lines(paths: Iterable[str]) -> Any:
 
 
 def check_deliveries(load: list[str], sink: list[str]) -> dict[str, int]:
-    """Compare acknowledged ids with those that the consumer answered 2xx."""
+    """Compare the acknowledged ids with the ids to which the consumer responded 2xx."""
     acknowledged: set[str] = set()
     bodies: dict[str, str] = {}
     doubled = unanswered = 0
@@ -128,7 +127,7 @@ def check_ledgers(directory: str) -> dict[str, Any]:
 
 
 def verdict(deliveries: dict[str, int], ledgers: dict[str, Any] | None) -> list[str]:
-    """Return what is wrong; nothing, if all is well."""
+    """Return a description of each problem, or an empty list."""
     wrong = [
         f"{deliveries[key]} {words}"
         for key, words in (
@@ -147,7 +146,7 @@ def verdict(deliveries: dict[str, int], ledgers: dict[str, Any] | None) -> list[
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Check and print; return the exit status."""
+    """Run the checks, print the results and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--load", nargs="+", required=True)
     parser.add_argument("--sink", nargs="+", required=True)

@@ -1,9 +1,10 @@
-"""Writes the keys into docs/reference/configuration.md, from the lines that read them.
+"""Generates the option reference in docs/reference/configuration.md from the option definitions.
 
     python -m tests.reference
 
-Under each heading `[table]` of that page come the table's keys. What stands before the first of them, and
-before the first heading, is written by hand and kept. `tests/unit/config/test_reference.py` compares.
+Each `[table]` heading on the page is followed by that table's keys. Text before the first heading,
+and before the first key of a table, is handwritten and preserved.
+`tests/unit/config/test_reference.py` checks that the page is current.
 """
 
 from __future__ import annotations
@@ -61,11 +62,11 @@ FILES = (
     url = "http://a"
     """,
 )
-"""Together they have each key, and each default where it depends on other keys."""
+"""Together these files cover every key, and every default that depends on other keys."""
 
 
 def read_keys():
-    """Return what the files' settings say of each key, the keys in the order of their tables."""
+    """Return the settings of each key across `FILES`, with the keys ordered by table."""
     keys = {}
     with TemporaryDirectory() as directory:
         (Path(directory) / "a.json").write_text("{}")
@@ -84,13 +85,13 @@ def read_keys():
 
 
 def tables_of(key):
-    """Return a key after the tables that it stands in."""
+    """Return the dotted names of a key's enclosing tables, followed by the key itself."""
     parts = key.split(".")
     return [".".join(parts[: count + 1]) for count in range(len(parts))]
 
 
 def expected_of(setting):
-    """Return in words what a key may be, but for what the page says of all, or the default shows."""
+    """Describe a key's valid values, omitting what the page's introduction or the default shows."""
     if setting.expected in {kind.expected for kind in (kinds.FLAG, kinds.NAME, kinds.TEXT)}:
         return ""
     if setting.default and setting.expected in {kinds.SIZE.expected, kinds.DELAY.expected}:
@@ -103,10 +104,10 @@ def expected_of(setting):
 
 
 def facts(settings):
-    """Return a key's default, and what it may be."""
+    """Describe a key's default and valid values."""
     expected = expected_of(settings[0])
     defaults = [setting.default for setting in settings]
-    if any(default != defaults[0] for default in defaults):  # its text says on what it depends
+    if any(default != defaults[0] for default in defaults):  # the key's text explains it
         default = ""
     elif defaults[0] is REQUIRED:
         default = "Required"
@@ -123,7 +124,7 @@ def facts(settings):
 
 
 def text_of(settings):
-    """Return what the page says of a key: its default behind the first paragraph, which says what it is for."""
+    """Return a key's documentation, with its default inserted after the first paragraph."""
     first, *rest = cleandoc(settings[0].about).split("\n\n")
     return "\n\n".join([f"{first}\n{facts(settings)}".strip(), *rest])
 
@@ -139,12 +140,12 @@ def link(key):
 
 
 def written(page):
-    """Return the page with the keys as they are now."""
+    """Return the page with its keys regenerated."""
     keys = {key: settings for key, settings in read_keys().items() if "." in key}
     parts = re.split(r"^(?=## )", page, flags=re.MULTILINE)
     parts = [re.split(r"^### ", part, maxsplit=1, flags=re.MULTILINE)[0] for part in parts]
     order = [match[1] if (match := re.match(r"## `\[+(\w+)", part)) else "" for part in parts]
-    told = {}  # what several keys say is said at the last of them
+    told = {}  # a description shared by several keys appears under the last one
     for key in sorted(keys, key=lambda key: order.index(key.split(".")[0])):
         told[keys[key][0].about] = key
     for number, table in enumerate(order):

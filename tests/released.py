@@ -1,4 +1,4 @@
-"""The version that is out, as a tree from git's history."""
+"""Source tree of the released version, extracted from git history."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _ROOT = Path(__file__).parents[1]
 
 
 def lack() -> str | None:
-    """Return why there is no such tree here, or None."""
+    """Return the reason why the released tree is unavailable, or None."""
     found = subprocess.run(
         ["git", "cat-file", "-e", f"{RELEASED}^{{commit}}"], cwd=_ROOT, capture_output=True, check=False
     )  # fmt: skip
@@ -22,7 +22,7 @@ def lack() -> str | None:
 
 
 def unpack(directory: Path) -> None:
-    """Put the tree into `directory`."""
+    """Extract the released tree into `directory`."""
     archive = subprocess.run(["git", "archive", RELEASED], cwd=_ROOT, capture_output=True, check=True)  # fmt: skip
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as packed:
         packed.extractall(directory, filter="data")

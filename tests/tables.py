@@ -1,10 +1,11 @@
-"""Writes the tables of commands and of metrics into docs/, from what the code says of them.
+"""Generates the tables of commands and metrics in docs/ from the code.
 
     python -m tests.tables
 
-A table's first row tells which it is. Each `## crowd COMMAND` of commands.md has one, with what `--help` says;
-options that many commands have stand once, before them. All else on the pages is written by hand and kept.
-`tests/unit/test_tables.py` compares.
+A table is identified by its header row. Each `## crowd COMMAND` section of commands.md has a table
+with the `--help` text; options shared by many commands appear once, before those sections. All
+other text is handwritten and preserved. `tests/unit/test_tables.py` checks that the pages are
+current.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ METRIC_HEAD = "| metric | what it is |\n|---|---|\n"
 ENGINE = re.compile(
     "crowd_(checkpoint|journal|letters_|log_|raft|released|replication|scrub|snapshot|worker_)"
 )
-"""What metrics of the log and the engine begin with: they have a page of their own."""
+"""Prefixes of the log and engine metrics, which have their own page."""
 
 
 def verbs_of(command):
-    """Return a command's own verbs, or the command, by what is typed for them."""
+    """Return a command's subcommand parsers by name, or the command itself under the name ""."""
     for action in command._actions:
         if isinstance(action, argparse._SubParsersAction):
             return action.choices
@@ -36,7 +37,7 @@ def verbs_of(command):
 
 
 def options_of(command):
-    """Return a command's options and arguments but for `--help`, each as it is typed, with its help."""
+    """Map the syntax of each option and argument, except `--help`, to its help text."""
     form = command._get_formatter()
     typed = {}
     for action in command._actions:
@@ -48,7 +49,7 @@ def options_of(command):
 
 
 def shared_options():
-    """Return the options that many commands have, as `options_of` does."""
+    """Return the options shared by many commands as (syntax, help) pairs."""
     shown, changing = argparse.ArgumentParser(), argparse.ArgumentParser()
     arguments.add_where(shown)
     arguments.add_shown(shown)
@@ -58,7 +59,7 @@ def shared_options():
 
 
 def command_rows(name):
-    """Return the rows of a command: each verb, and then the options that are not shared."""
+    """Return a command's table rows: its subcommands, then the options that are not shared."""
     verbs = verbs_of(verbs_of(parser(name))[name])
     options = {}
     for verb, command in verbs.items():
@@ -73,7 +74,7 @@ def command_rows(name):
 
 
 def usage_of(command):
-    """Return how a command is typed, without its options."""
+    """Return a command's usage line without its options."""
     form = command._get_formatter()
     given = [action for action in command._actions if not action.option_strings]
     words = [form._format_args(action, action.dest) for action in given]
@@ -81,7 +82,7 @@ def usage_of(command):
 
 
 def commands_written(page):
-    """Return commands.md with the commands as they are now."""
+    """Return commands.md with its tables regenerated."""
     for name in COMMANDS:
         section = re.compile(
             rf"(^## `crowd {name}\b(?:(?!^## ).*\n)*?{re.escape(COMMAND_HEAD)})(?:\|.*\n)*",
@@ -92,7 +93,7 @@ def commands_written(page):
 
 
 def metrics_written(page, *, of_engine):
-    """Return a page with its metrics as they are now."""
+    """Return a page with its metrics table regenerated."""
     before, rest = page.split(METRIC_HEAD)
     rows = "".join(
         f"| `{metric.name}{'{' * bool(metric.labels)}{', '.join(metric.labels)}{'}' * bool(metric.labels)}`"

@@ -1,4 +1,4 @@
-"""Web applications that are served for real, in a thread of the test, and what records how they are asked."""
+"""Helpers that serve a WSGI application in a thread and record the raw requests it receives."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from werkzeug.serving import make_server
 
 @contextmanager
 def serving(application, port=0):
-    """Serve a WSGI application on 127.0.0.1, on a free port if none is named; yields its address."""
+    """Serve a WSGI application on 127.0.0.1 and yield its URL. Port 0 selects a free port."""
     server = make_server("127.0.0.1", port, application, threaded=True)
     thread = threading.Thread(target=server.serve_forever, daemon=True)
     thread.start()
@@ -24,7 +24,7 @@ def serving(application, port=0):
 
 
 class Recorder:
-    """Stands before a server and keeps each connection's bytes as they came."""
+    """TCP relay in front of a server that records the bytes each client connection sends."""
 
     def __init__(self, port):
         self._behind = port
@@ -47,7 +47,7 @@ class Recorder:
         with connection, socket.create_connection(("127.0.0.1", self._behind)) as server:
 
             def forth():
-                with suppress(OSError):  # whoever has its answer closes as it likes
+                with suppress(OSError):  # the client may reset once it has its response
                     while data := connection.recv(65_536):
                         came.extend(data)
                         server.sendall(data)

@@ -1,4 +1,4 @@
-"""A real Chromium without a window, driven by its own driver (W3C WebDriver), as a person would use it."""
+"""Headless Chromium, controlled through chromedriver with the W3C WebDriver protocol."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.integration.pages import CHROMIUM, flags
 
 DRIVER = shutil.which("chromedriver")
 LACK = None if CHROMIUM and DRIVER else "needs chromium; on Debian: apt-get install chromium-driver"
-ELEMENT = "element-6066-11e4-a52e-4f735466cecf"  # the standard's name for a reference
+ELEMENT = "element-6066-11e4-a52e-4f735466cecf"  # WebDriver's key for an element reference
 ENTER, ESCAPE = "\ue007", "\ue00c"
 
 
 class Browser:
-    """One tab. `directory` is new and its own."""
+    """One browser tab. `directory` must be a new, unshared profile directory."""
 
     def __init__(self, directory):
         self._driver = subprocess.Popen(
@@ -56,7 +56,7 @@ class Browser:
         self._ask("POST", "/url", {"url": url})
 
     def run(self, script, *arguments):
-        """Have the page run the body of a function; return what it returns, awaited."""
+        """Run a JavaScript function body in the page and return its awaited result."""
         return self._ask("POST", "/execute/sync", {"script": script, "args": arguments})
 
     def command(self, name, **parameters):
@@ -64,7 +64,7 @@ class Browser:
         return self._ask("POST", "/goog/cdp/execute", {"cmd": name, "params": parameters})
 
     def _do(self, css, what, body=None):
-        """Do something to an element, as soon as it is there and can be seen."""
+        """Send a WebDriver command to an element, retrying until it exists and is visible."""
         deadline_s = time.monotonic() + WITHIN_S
         while True:
             try:
@@ -82,7 +82,7 @@ class Browser:
         self._do(css, "value", {"text": text})
 
     def press(self, keys):
-        """Press keys, one after the other, wherever the focus is."""
+        """Press the keys in sequence on the focused element."""
         actions = [{"type": kind, "value": key} for key in keys for kind in ("keyDown", "keyUp")]
         self._ask(
             "POST", "/actions", {"actions": [{"type": "key", "id": "keys", "actions": actions}]}
@@ -92,11 +92,11 @@ class Browser:
         return self.run("return document.querySelector(arguments[0])?.innerText ?? ''", css)
 
     def complaints(self):
-        """Return what the browser said of the page since this was asked last, its policy's refusals too."""
+        """Return the console messages since the last call, including CSP violations."""
         return [each["message"] for each in self._ask("POST", "/se/log", {"type": "browser"})]
 
     def look(self, *, width=1280, height=800, dark=False):
-        """Show the page on a screen of this size, in one of its two colours."""
+        """Emulate a screen of this size with the light or dark colour scheme."""
         self.command(
             "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1,
             mobile=width < 600,
@@ -108,7 +108,7 @@ class Browser:
         path.write_bytes(base64.b64decode(self._ask("GET", "/screenshot")))
 
     def close(self):
-        """End the browser, and then its driver."""
+        """Close the browser, then stop its driver."""
         try:
             if self._session:
                 self._ask("DELETE", "")

@@ -1,4 +1,4 @@
-"""Real nodes, a real consumer and a real load, for tests that end what they start."""
+"""Test harness that runs nodes, recording consumers and load generators as real processes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WITHIN_S = 60.0
 
 
 def eventually(what, condition, within_s=WITHIN_S):
-    """Wait for real processes to get somewhere; they report to nobody."""
+    """Poll `condition` and return its first true result. Fail after `within_s` seconds."""
     deadline_s = time.monotonic() + within_s
     while time.monotonic() < deadline_s:
         result = condition()
@@ -32,10 +32,10 @@ def eventually(what, condition, within_s=WITHIN_S):
 
 
 def free_ports(size):
-    """Return a port such that it and its neighbours, as a cluster needs them, are free.
+    """Return the base of a range of free ports for a cluster of `size` nodes.
 
-    Below 32768: from there on the kernel hands ports out to outgoing connections. Processes that
-    look at the same time, whose numbers are close together, begin far apart.
+    The range is below 32768, where the kernel's ephemeral ports begin. The search starts at an
+    offset derived from the PID, so concurrent test processes with similar PIDs start far apart.
     """
     for base in range(12_000 + os.getpid() * 37 % 300 * 60, 32_000, 60):
         try:
@@ -50,7 +50,7 @@ def free_ports(size):
 
 
 class Nodes:
-    """A local cluster, its consumer, and loads on it."""
+    """A local cluster with its recording consumers and load generators."""
 
     def __init__(self, directory, *, size=3, upstream=None, extra=None):
         self.directory = Path(directory)
@@ -62,7 +62,7 @@ class Nodes:
         try:
             self.up()
         except BaseException:
-            self.close()  # of some that started, when others did not
+            self.close()  # some nodes may have started before the failure
             raise
 
     def up(self):
@@ -70,11 +70,11 @@ class Nodes:
         return self
 
     def start(self):
-        """Start what does not run, without waiting."""
+        """Start the nodes that are not running, without waiting for readiness."""
         self.nodes = {node.name: node for node in start(self.directory / "nodes", self.plan)}
 
     def kill(self, *names):
-        """Kill -9."""
+        """Send SIGKILL to the named nodes and wait until they exit."""
         for name in names:
             os.kill(self.nodes[name].pid, signal.SIGKILL)
         for name in names:
@@ -91,7 +91,7 @@ class Nodes:
         return eventually("a leader", lambda: self.status()["leader"])
 
     def same_ledgers(self):
-        """Return the ledgers' common (index, digest) once all nodes have it."""
+        """Wait until all ledgers agree, and return their common (index, digest)."""
 
         def agreed():
             nodes = self.status()["nodes"]
@@ -121,7 +121,7 @@ class Nodes:
         return child
 
     def sink(self, port, *arguments):
-        """Start a consumer that records; return its process once it listens."""
+        """Start a recording consumer and return its process once it is listening."""
         log = self.directory / f"sink{len(self.sinks)}.jsonl"
         self.sinks.append(str(log))
         child = self.spawn("sink", "--port", str(port), "--log", str(log), *arguments)
@@ -134,7 +134,7 @@ class Nodes:
         return child
 
     def load(self, *arguments, names=None, path="/leads", rate=500, seconds=10):
-        """Start a load over these nodes; its JSON report is `finish`'s."""
+        """Start a load generator against the nodes. `finish` returns its JSON report."""
         log = self.directory / f"load{len(self.loads)}.jsonl"
         self.loads.append(str(log))
         urls = [self.nodes[name].http + path for name in names or self.nodes]
@@ -144,14 +144,14 @@ class Nodes:
         )  # fmt: skip
 
     def answered(self, count):
-        """Wait until the last load had so many answers."""
+        """Wait until the latest load generator has logged `count` responses."""
         log = Path(self.loads[-1])
         eventually(
             f"{count} answers", lambda: log.exists() and log.read_bytes().count(b"\n") >= count
         )
 
     def fill(self, body, count, *, connections=64):
-        """Post so many messages over all nodes as fast as they take them; return the report."""
+        """Post `count` messages across all nodes at full speed and return the load report."""
         child = self.spawn(
             "load", "--url", *(node.http + "/leads" for node in self.nodes.values()),
             "--rate", "0", "--seconds", "1500", "--requests", str(count), "--body", str(body),
@@ -170,9 +170,9 @@ class Nodes:
                 child.wait(60)
             if child.stdout:
                 child.stdout.close()
-        # How nodes and workers leave when they are asked is looked at in tests of its own.
+        # Graceful shutdown of nodes and workers has its own tests.
         for node in self.nodes.values():
             if is_running(node):
-                os.killpg(node.pid, signal.SIGKILL)  # `up` gives each node a group of its own
-        if configurations(self.directory / "nodes"):  # some that `up` began with, and failed
+                os.killpg(node.pid, signal.SIGKILL)  # `up` gives each node its own process group
+        if configurations(self.directory / "nodes"):  # nodes left behind by a failed `up`
             down(self.directory / "nodes")

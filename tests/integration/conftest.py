@@ -1,4 +1,4 @@
-"""Clusters of real processes, ended whatever a test does."""
+"""Fixture for a cluster of real processes that is stopped even if the test fails."""
 
 import pytest
 
@@ -13,7 +13,7 @@ def pytest_collection_modifyitems(items):
 
 @pytest.fixture
 def cluster(tmp_path):
-    """Three nodes in front of a consumer's address, where nobody listens yet."""
+    """Three nodes whose consumer is not listening yet."""
     consumer = free_ports(1) + 5
     nodes = Nodes(tmp_path, upstream=f"http://127.0.0.1:{consumer}")
     nodes.consumer_port = consumer

@@ -1,4 +1,4 @@
-"""One real node whose ports for producers are what a test says, and certificates for it."""
+"""A single real node with configurable producer ports, and a test certificate authority."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.integration.cluster import eventually, free_ports
 ROOT = str(Path(crowd.__file__).parents[1])
 
 POST = b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}"
-# What balancers say first: the PROXY protocol, version 1 and 2.
+# PROXY protocol headers, versions 1 and 2.
 LINE = b"PROXY TCP4 198.51.100.9 192.0.2.1 4711 2104\r\n"
 BINARY = (
     b"\r\n\r\n\x00\r\nQUIT\n\x21\x11\x00\x0c"
@@ -33,7 +33,7 @@ BINARY = (
 
 
 class Authority:
-    """Issues certificates. Files are in `directory`, called by their common names."""
+    """Test certificate authority. Writes files to `directory`, named after the common name."""
 
     def __init__(self, directory, name):
         self._directory = directory
@@ -43,7 +43,7 @@ class Authority:
         self.file = str(self._write(name, self._name, self._key, [], 365, is_authority=True)[0])
 
     def issue(self, name, *alternatives, days=30, since=-60, key=None):
-        """Return the files of a certificate, good from `since` to `days` from now, and of its key."""
+        """Return the paths of a new certificate and key, valid from `since` to `days` days from now."""
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         key = key or ec.generate_private_key(ec.SECP256R1())
         return tuple(map(str, self._write(name, subject, key, alternatives, days, since)))
@@ -88,7 +88,7 @@ def _general(text):
 
 
 def answer(connected, data):
-    """Send, and return what comes back until the other side ends; empty if it just ends."""
+    """Send `data` and return everything received until the peer closes, which may be nothing."""
     with connected:
         connected.settimeout(60)
         found = b""
@@ -102,7 +102,7 @@ def answer(connected, data):
 
 
 class Single:
-    """A node on its own, started from a file with these lines under ``[node]``."""
+    """A single-node cluster whose configuration has the lines `node` under ``[node]``."""
 
     def __init__(self, directory, node, tables=""):
         self.port = free_ports(1)
@@ -139,7 +139,7 @@ class Single:
         assert self.process.poll() is None, self.log()
 
     def page(self, path):
-        """Return status and text of an admin page; 0 while nobody answers."""
+        """Return the status and text of an admin page. The status is 0 if the request fails."""
         connection = HTTPConnection("127.0.0.1", self.port + 2, timeout=60)
         try:
             connection.request("GET", path)
@@ -151,7 +151,7 @@ class Single:
             connection.close()
 
     def reload(self):
-        """Have the node read its files again, and wait until it did."""
+        """Send SIGHUP and wait until the node has reloaded its configuration."""
         before = self.log().count("configuration read again")
         self.process.send_signal(signal.SIGHUP)
         eventually("SIGHUP", lambda: self.log().count("configuration read again") > before)

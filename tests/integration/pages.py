@@ -1,4 +1,4 @@
-"""A server of pages, and a real browser that opens them: what its scripts found comes back."""
+"""Runs JavaScript in a page served to a real browser and returns the result."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FOUND_WITHIN_S = 60.0
 
 
 def flags(directory):
-    """Return how Chromium is started: without a window, and asking nobody but the page's server."""
+    """Return the Chromium flags for a headless run without background network traffic."""
     asked = [
         "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-dev-shm-usage",
         "--disable-background-networking", "--disable-component-update", "--disable-sync",
@@ -40,7 +40,7 @@ class _Answers(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, *_):
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 class Pages:
@@ -55,7 +55,7 @@ class Pages:
         self._thread.start()
 
     def run(self, script, host="127.0.0.1"):
-        """Have the browser run a script's `found()` in a page; return what it returns."""
+        """Run the script's `found()` in a page and return its result."""
         self._server.page = f"""<!doctype html><title>a page</title><script>{script}
             found().catch(error => ({{error: String(error)}}))
                 .then(it => fetch("/", {{method: "POST", body: JSON.stringify(it)}}));

@@ -1,6 +1,6 @@
-"""The same requests, byte for byte, through crowd, nginx and HAProxy, each before an API of its own.
+"""Sends identical raw requests through crowd, nginx and HAProxy, each with its own upstream.
 
-`python -m tests.integration.proxies` writes the table in docs/internals/requests.md anew.
+`python -m tests.integration.proxies` regenerates the table in docs/internals/requests.md.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _LAST = re.compile(rb"(?:\A|\r\n)0+\r\n(?:.+\r\n)*\r\n\Z")
 
 
 def _whole(chunks):
-    """Return what is in a chunked body."""
+    """Decode a chunked body."""
     body = b""
     while chunks and (size := int(re.match(rb"[0-9A-Fa-f]+", chunks)[0], 16)):
         data = chunks.partition(b"\r\n")[2]
@@ -57,7 +57,7 @@ def _whole(chunks):
 
 
 class Api:
-    """Answers 200 to whatever comes, one request to a connection, and keeps it as it came."""
+    """Upstream that records one raw request per connection and always responds 200."""
 
     def __init__(self):
         self.seen = []
@@ -99,7 +99,7 @@ class Api:
 
 
 class Found(NamedTuple):
-    """What one proxy made of a request: its answer's status, and the first line and body that reached the API."""
+    """A proxy's result: the response status, and the request line and body seen upstream."""
 
     status: int
     line: bytes
@@ -114,7 +114,7 @@ class Found(NamedTuple):
 
 
 class Proxy:
-    """One of the three, before an API of its own."""
+    """crowd, nginx or HAProxy in front of its own upstream."""
 
     def __init__(self, name, directory):
         self.name, self.api = name, Api()
@@ -155,7 +155,7 @@ class Proxy:
         self.api.close()
 
     def ask(self, data):
-        """Send `data` on a connection of its own."""
+        """Send `data` on a new connection and return the result."""
         before = len(self.api.seen)
         with socket.create_connection(("127.0.0.1", self.port), 20) as client:
             client.settimeout(3)
@@ -170,7 +170,7 @@ class Proxy:
                 pass
         found = re.match(rb"(?:HTTP/1.1 100 [^\r]*\r\n\r\n)?HTTP/1\.. ([0-9]{3})", came)
         status = int(found[1]) if found else 0
-        if status == 200:  # crowd delivers what it accepted a moment later
+        if status == 200:  # crowd delivers shortly after it responds
             eventually("delivery", lambda: len(self.api.seen) > before, 20)
         else:
             time.sleep(0.05)
@@ -184,12 +184,12 @@ HEAD = "| what is sent | crowd | nginx | HAProxy | why crowd refuses it |\n|---|
 
 
 def installed():
-    """Return the names of those that can be asked."""
+    """Return the names of the installed proxies."""
     return [name for name in NAMES if name == "crowd" or shutil.which(name, path=PLACES)]
 
 
 def compare(directory):
-    """Return what each proxy made of each of `CASES`, by their names; a proxy that is not installed is left out."""
+    """Return the result of each of `CASES` for each installed proxy, by case and proxy name."""
     proxies = []
     try:
         for name in installed():
@@ -202,7 +202,7 @@ def compare(directory):
 
 
 def table(found):
-    """Return what `compare` found as a table in Markdown."""
+    """Format the results of `compare` as a Markdown table."""
     rows = [
         f"| {case.name} | {' | '.join(str(by.get(name, '')) for name in NAMES)} | {case.why} |\n"
         for case, by in found.items()

@@ -1,4 +1,4 @@
-"""Requests as programs send them, odd ones among them, and why crowd refuses those that it does."""
+"""Ordinary and malformed raw requests, with the reason for each one that crowd rejects."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Sent(NamedTuple):
-    """What is sent, in words and in bytes, and why crowd refuses it; empty where it does not."""
+    """A request's description and bytes. `why` is the reason for rejection, or empty."""
 
     name: str
     data: bytes

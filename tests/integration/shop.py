@@ -1,4 +1,4 @@
-"""A small shop as tutorials have it: pages with forms and a login, and a JSON API. It knows nothing of crowd."""
+"""A small Flask shop with forms, a login and a JSON API. It has no crowd-specific code."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PAGE = """<!doctype html><title>{title}</title>{words}
 
 
 def make_shop():
-    """Return the application. Whose `down` is true answers 503, as what stands before a dead one does."""
+    """Return the application. While `down` is true it responds 503, like a dead backend's proxy."""
     app = Flask("shop")
     app.secret_key = secrets.token_bytes(16)
     app.down = False
@@ -65,7 +65,7 @@ def make_shop():
 
     @app.post("/api/search")
     def search():
-        """Answer with much, and compressed if the client takes that."""
+        """Return a large response, compressed if the client accepts gzip."""
         found = (b'{"name": "%06d"}\n' % number for number in range(request.get_json()["count"]))
         body, headers = b"".join(found), {"Content-Type": "application/x-ndjson"}
         if "gzip" in request.accept_encodings:

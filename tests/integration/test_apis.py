@@ -1,4 +1,4 @@
-"""An API as people run it, behind an nginx that asks for a login, reached through a real node."""
+"""Typical APIs behind nginx with basic authentication, accessed through a real node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ http {{
 
 
 def make_app(got):
-    """Return an API that keeps what it is told, and takes Elasticsearch's bulk requests."""
+    """Return an API that records requests in `got` and accepts Elasticsearch bulk requests."""
     app = Flask("api")
 
     @app.post("/_bulk")
@@ -54,7 +54,7 @@ def make_app(got):
 
     @app.patch("/orders/<number>")
     def change(number):
-        """Take changes once `open` is among what it got; the first one of each order is slow."""
+        """Accept changes once `got` contains "open". The first change of each order is slow."""
         step = request.get_json()["step"]
         if "open" not in got:
             return "closed", 422
@@ -72,7 +72,7 @@ def make_app(got):
 
 @pytest.fixture
 def api(tmp_path):
-    """Return the address of an API behind nginx, and what it got."""
+    """Return the URL of an API behind nginx, and the list of what it received."""
     program = shutil.which("nginx", path="/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin")
     if program is None:
         pytest.skip("nginx is not installed")
@@ -102,7 +102,7 @@ def ask(node, method, path, body=None, host="crowd.example"):
 
 
 def test_a_search_engine_with_a_login(api, tmp_path):
-    """Its bulk endpoint gets the messages, and who reads through crowd needs no password."""
+    """The bulk endpoint receives the messages, and proxied reads need no password."""
     url, got = api
     secret = tmp_path / "password"
     secret.write_text("changeme\n")
@@ -134,7 +134,7 @@ def test_a_search_engine_with_a_login(api, tmp_path):
 
 
 def test_an_api_that_tells_its_tenants_by_host(api, tmp_path, monkeypatch):
-    """What is asked of a shop, written or read, is asked of that shop."""
+    """Both stored writes and proxied reads keep the client's Host header."""
     url, got = api
     monkeypatch.setenv("SHOPS", "Basic ZWxhc3RpYzpjaGFuZ2VtZQ==")
     node = Single(
@@ -163,7 +163,7 @@ def test_an_api_that_tells_its_tenants_by_host(api, tmp_path, monkeypatch):
 
 
 def test_an_api_that_has_it_already(api, tmp_path, monkeypatch):
-    """Its 409 is as good as a 201, and one order more does not wait for it."""
+    """A 409 counts as delivered and does not block the next order."""
     url, got = api
     monkeypatch.setenv("SHOPS", "Basic ZWxhc3RpYzpjaGFuZ2VtZQ==")
     node = Single(
@@ -198,7 +198,7 @@ def test_an_api_that_has_it_already(api, tmp_path, monkeypatch):
 
 
 def test_an_api_that_was_closed_gets_its_orders_changes_in_order(api, tmp_path, monkeypatch):
-    """Dead letters are replayed in order, each order's one at a time, also after one was tried in vain."""
+    """Letters of one key are replayed one at a time, even after an earlier replay failed."""
     url, got = api
     monkeypatch.setenv("SHOPS", "Basic ZWxhc3RpYzpjaGFuZ2VtZQ==")
     node = Single(

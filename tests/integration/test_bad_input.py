@@ -1,4 +1,4 @@
-"""Bad input to real nodes: each gets its clear error, and the others go on."""
+"""Real nodes report bad input with a clear error and keep serving."""
 
 import os
 import re
@@ -18,7 +18,7 @@ ROOT = str(Path(crowd.__file__).parents[1])
 
 
 def twistd(directory, text):
-    """Run a node with this configuration until it ends; return (status, output)."""
+    """Run a node with this configuration until it exits; return (status, output)."""
     file = directory / "node.toml"
     file.write_text(text)
     program = Path(sys.executable).with_name("twistd")
@@ -93,7 +93,7 @@ def test_a_directory_in_use_or_of_another_node_is_refused(tmp_path):
 
 
 def test_strangers_on_the_peer_port_change_nothing(cluster):
-    """Garbage, TLS without a certificate, and a frame that claims 4 GiB: refused, and logged."""
+    """Garbage, TLS without a certificate and a 4 GiB frame length are rejected and logged."""
     assert cluster.post("a")[0] == 200
     host, _, port = cluster.nodes["a"].peer.rpartition(":")
     with socket.create_connection((host, int(port)), 60) as stranger:
@@ -108,7 +108,7 @@ def test_strangers_on_the_peer_port_change_nothing(cluster):
                 stranger.sendall(b"\xff\xff\xff\xff" + b"x" * 1000)
                 assert stranger.recv(1000) == b""
         except (ssl.SSLError, ConnectionError):
-            pass  # refused in the handshake, or just after it
+            pass  # rejected during or just after the handshake
     eventually("two lines about it", lambda: cluster.log("a").count("no link with a stranger") >= 2)
     for name in cluster.nodes:
         assert cluster.post(name)[0] == 200

@@ -1,4 +1,4 @@
-"""A consumer that takes many messages in one request, before three real nodes whose leader dies."""
+"""Batch delivery from three real nodes while the leader is killed."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from tests.integration.cluster import Nodes, eventually, free_ports
 REQUESTS = 60
 ELEMENTS = 40
 REFUSED = 3
-"""Requests that the consumer answers with 503, each whole batch of them to come again."""
+"""Number of initial requests that get a 503, which causes the whole batch to be retried."""
 
 
 class Consumer(BaseHTTPRequestHandler):
-    """Keeps the lines of each batch that it takes."""
+    """Records the lines of each batch it accepts."""
 
     protocol_version = "HTTP/1.1"
 
@@ -38,12 +38,12 @@ class Consumer(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, format, *args):  # noqa: A002  http.server's name
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 @pytest.fixture
 def consumer():
-    """Return a consumer that listens; `batches` are those that it took."""
+    """Return a running consumer whose `batches` lists the accepted batches."""
     server = ThreadingHTTPServer(("127.0.0.1", free_ports(3) + 45), Consumer)
     server.lock, server.batches, server.refused = threading.Lock(), [], 0
     thread = threading.Thread(target=server.serve_forever)
@@ -56,7 +56,7 @@ def consumer():
 
 @pytest.mark.long
 def test_i4_batches_bring_everything_through_a_leaders_death(consumer, tmp_path):
-    """Each element arrives, most of them once, and most requests have many."""
+    """Every element arrives, most only once, and most requests carry many elements."""
     definition = {
         "name": "index", "url": f"http://127.0.0.1:{consumer.server_port}/bulk", "gzip": True,
         "batch": {"form": "ndjson", "count": 100, "linger": "50 ms"},

@@ -1,4 +1,4 @@
-"""nginx before a node and a Flask application behind it: the application sees its producer."""
+"""A Flask application behind nginx and a node sees the producer's address, host and scheme."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.integration.applications import serving
 from tests.integration.cluster import eventually, free_ports
 from tests.integration.door import Single
 
-# As docs/how-to/behind-a-balancer.md has it.
+# Matches docs/how-to/behind-a-balancer.md.
 NGINX = """
 daemon off; user root root; pid {0}/pid; error_log {0}/errors;
 events {{}}
@@ -43,7 +43,7 @@ FORGED = {
 
 @pytest.fixture
 def application():
-    """Return the address of an application that says where its links lead, and who asks."""
+    """Return the URL of an application that reports its external URL and the client address."""
     app = Flask("shop")
 
     @app.route("/links")
@@ -73,7 +73,7 @@ def listens(port):
 
 
 def test_what_a_trusted_nginx_says_and_nobody_else(tmp_path, application):
-    """By nginx links have the scheme that it ended; past it, that of the connection."""
+    """Links use the scheme that nginx reports, or the connection's scheme if nginx is bypassed."""
     program = shutil.which("nginx", path="/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin")
     if program is None:
         pytest.skip("nginx is not installed")

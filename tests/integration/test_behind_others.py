@@ -1,4 +1,4 @@
-"""Caddy and Traefik before a node, as docs/how-to/behind-a-balancer.md has them."""
+"""Caddy and Traefik in front of a node, configured as in docs/how-to/behind-a-balancer.md."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PAGE = (Path(__file__).parents[2] / "docs/how-to/behind-a-balancer.md").read_tex
 
 
 def example(name, node):
-    """Return the page's example for a balancer, with `node` in the place of the first one, and no other."""
+    """Return the page's example for a load balancer, with `node` as its only backend."""
     text = re.search(rf"^## {name}\n.*?```\w*\n(.*?)```", PAGE, re.MULTILINE | re.DOTALL)[1]
     text = re.sub(r',? ?(\{ url: "http://)?10\.0\.0\.1[23]:2104(" \})?', "", text)
     return text.replace("10.0.0.11:2104", f"127.0.0.1:{node.port}").replace(
@@ -52,7 +52,7 @@ def post(port, body):
 
 @pytest.mark.parametrize("arguments", [caddy, traefik])
 def test_a_node_behind_it(tmp_path, arguments):
-    """It finds the node by its probes, says who posts, and passes a request on once the node is back."""
+    """The balancer probes the node, forwards the client address and recovers after a restart."""
     program = shutil.which(arguments.__name__)
     if program is None:
         pytest.skip(f"{arguments.__name__} is not installed")
@@ -89,5 +89,5 @@ def test_a_node_behind_it(tmp_path, arguments):
 def _taken(port, body):
     try:
         return post(port, body) == 200
-    except OSError:  # it does not listen yet
+    except OSError:  # not listening yet
         return False

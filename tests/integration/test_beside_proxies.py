@@ -1,4 +1,4 @@
-"""What nginx or HAProxy pass on crowd passes on, too, or says why it does not."""
+"""crowd forwards every request that nginx or HAProxy forwards, or documents why it does not."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def found(tmp_path_factory):
 
 
 def test_what_either_passes_crowd_passes_as_it_came(found):
-    """Prints the table. A proxy that is not installed has an empty column."""
+    """Also prints the table. A proxy that is not installed has an empty column."""
     print(table(found))
     assert len(found) >= 60
     for case, by in found.items():
@@ -31,7 +31,7 @@ def test_what_either_passes_crowd_passes_as_it_came(found):
 
 
 def test_the_page_has_what_was_found(found):
-    """docs/internals/requests.md says of crowd what it does."""
+    """The crowd column in docs/internals/requests.md matches the observed behaviour."""
     text = PAGE.read_text(encoding="utf-8")
     documented = [line.split(" | ")[:2] for line in text[text.index(HEAD) :].splitlines()]
     assert documented == [line.split(" | ")[:2] for line in table(found).splitlines()]

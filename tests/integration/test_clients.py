@@ -1,4 +1,4 @@
-"""Programs in several languages use a shop behind a route that stores every write, as they would the shop itself."""
+"""HTTP clients in several languages use a shop unchanged through a route that stores all writes."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.integration.cluster import Nodes, eventually
 from tests.integration.shop import make_shop
 
 PROGRAMS = Path(__file__).parent / "clients"
-TIMES = 100_000  # a name so often is less than 1 MiB, the default of `limits.body`
+TIMES = 100_000  # keeps the repeated name below 1 MiB, the default of `limits.body`
 
 
 @pytest.fixture(scope="module")
 def port(tmp_path_factory):
-    """The port of a node that has the shop behind it."""
+    """The port of a node in front of the shop."""
     with serving(make_shop()) as address:
         content = storing_everything(address)
         nodes = Nodes(tmp_path_factory.mktemp("clients"), size=1, extra=content)
@@ -30,7 +30,7 @@ def port(tmp_path_factory):
         nodes.close()
 
 
-# What runs a program, and what succeeds where that can be done.
+# Per program: the command that runs it, and a probe that succeeds if the runtime is installed.
 RUNNERS = {
     "fetch.mjs": (["node"], ["node", "--eval", "new Headers().getSetCookie()"]),
     "curl.sh": (["sh"], ["curl", "--version"]),
@@ -42,7 +42,7 @@ RUNNERS = {
 
 
 def command_of(program, directory):
-    """Return what runs a program, or skip the test."""
+    """Return the command that runs a program, or skip the test if its runtime is missing."""
     file = str(PROGRAMS / program)
     if program.endswith(".py"):
         return [sys.executable, file]
@@ -67,17 +67,17 @@ def command_of(program, directory):
         ("with_requests.py", "requests", 1, False),
         ("with_httpx.py", "httpx", 1, False),
         ("with_aiohttp.py", "aiohttp", 1, True),
-        ("fetch.mjs", "fetch", 2, False),  # it asks again before the first is free
-        ("curl.sh", "curl", 5, True),  # one each time that it is started
+        ("fetch.mjs", "fetch", 2, False),  # sends before the first connection is free
+        ("curl.sh", "curl", 5, True),  # one connection per invocation
         ("Client.java", "java", 1, True),
         ("client.go", "go", 1, True),
         ("curl.php", "php", 1, True),
-        ("streams.php", "streams", 8, False),  # they keep none
+        ("streams.php", "streams", 8, False),  # no keep-alive
         ("net_http.rb", "ruby", 1, True),
     ],
 )
 def test_a_client_notices_nothing(tmp_path, port, program, name, connections, expects):
-    """It creates products, a large one too, and reads them back; a form has a cookie, and pages follow forms."""
+    """The client creates and reads products, one of them large, and uses cookies and redirects."""
     command = command_of(program, tmp_path)
     before = Recorder(port)
     try:

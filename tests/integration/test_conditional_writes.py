@@ -1,4 +1,4 @@
-"""Optimistic locking through a real node: a Flask application that keeps versions, as werkzeug reads them."""
+"""Optimistic locking with ETags through a real node, against a Flask application."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def put(port, path, condition):
 
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_lost_update_is_told(tmp_path, workers):
-    """The application's own 412 and 204; and no 200 while it is down."""
+    """The client gets the application's own 412 and 204, and never a 200 while it is down."""
     app, versions = Flask("shop"), ["v1"]
 
     @app.route("/items/1", methods=["PUT"])

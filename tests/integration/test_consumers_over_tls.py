@@ -1,4 +1,4 @@
-"""A real node, real name lookups and real TLS: who gets a message, and who is said not to."""
+"""Delivery from a real node with real DNS lookups and TLS, and the errors it reports."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.integration.cluster import Nodes, eventually
 
 
 class Server:
-    """A consumer with TLS that asks for a certificate, and keeps what it got and from whom."""
+    """TLS consumer that requires a client certificate and records each body with its sender."""
 
     def __init__(self, directory):
         authority = make_authority("inside")
@@ -65,7 +65,7 @@ def server(tmp_path):
 
 
 def test_who_gets_a_message_and_who_does_not(tmp_path, server):
-    """One consumer proves itself; another is out of reach, and the third has no file to rest on."""
+    """One consumer uses mutual TLS, one is blocked by the egress filter, one lacks its CA file."""
     url = f"https://localhost:{server.port}"
     ours = {"certificate": "client.pem", "private_key": "client.key"}
     tls = {key: str(server.paths[name]) for key, name in {"authority": "ca.pem", **ours}.items()}
@@ -82,7 +82,7 @@ def test_who_gets_a_message_and_who_does_not(tmp_path, server):
     (name,) = nodes.nodes
 
     def problem(number):
-        """Return what the node says of a consumer's last attempt that failed."""
+        """Return the node's description of a consumer's last failed attempt."""
         return nodes.status()["nodes"][0]["consumers"][number]["delivery"]["last_problem"]
 
     try:

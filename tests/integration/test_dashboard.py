@@ -1,6 +1,6 @@
-"""The dashboard in a real browser, before a real cluster that eight things befall, one after the other.
+"""The dashboard in a real browser, while a real cluster goes through eight situations in order.
 
-What it looked like is in build/dashboard: each situation light and dark, on a desk's screen and on a phone's.
+Screenshots of each situation go to build/dashboard: light and dark, at desktop and phone size.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ AXE = "4.14.1"
 FULL = 80
 LOAD_S = 300.0
 DISK_MIB = 768
-"""So much that it is neither full nor nearly: both are told."""
+"""Large enough to trigger neither the disk-full nor the disk-low alert."""
 
 pytestmark = pytest.mark.skipif(LACK is not None, reason=str(LACK))
 
 
 @cache
 def axe():
-    """Return the source of axe-core, which npm fetches once, or nothing. Nobody who installs crowd gets it."""
+    """Return the source of axe-core, fetched once with npm for tests only, or "" if unavailable."""
     archive = ROOT / "build" / f"axe-core-{AXE}.tgz"
     archive.parent.mkdir(exist_ok=True)
     if not archive.exists() and shutil.which("npm"):
@@ -48,7 +48,7 @@ def axe():
 
 
 class Stage:
-    """Three nodes, the third on a small disk, two consumers, a producer, and a browser at the first node."""
+    """Three nodes (c on a small disk), two consumers, a producer, and a browser on node a."""
 
     def __init__(self, directory):
         self.directory, self.over = directory, threading.Event()
@@ -97,18 +97,18 @@ class Stage:
     def _produce(self):
         deadline_s = time.monotonic() + LOAD_S
         while not self.over.wait(0.05) and time.monotonic() < deadline_s:
-            with suppress(OSError, HTTPException):  # its node ends before it does
+            with suppress(OSError, HTTPException):  # the node is killed before the producer stops
                 self.nodes.post("a", b'{"to": "somebody"}')
 
     def says(self, words):
-        """Wait until the page's first line has these words."""
+        """Wait until the page's headline contains `words`."""
         try:
             eventually(words, lambda: words in self.browser.text("h1"), within_s=30)
         except AssertionError:
             pytest.fail(f"the page says: {self.browser.text('#top')}\n{self.browser.complaints()}")
 
     def shoot(self, name):
-        """Keep how it looks, and have axe-core judge it in both shades."""
+        """Take screenshots, and run the axe-core accessibility check in both colour schemes."""
         SHOTS.mkdir(parents=True, exist_ok=True)
         for screen, width, height in (("phone", 390, 844), ("desk", 1280, 800)):
             for shade in ("dark", "light"):
@@ -120,7 +120,7 @@ class Stage:
             assert wide <= width, "nothing has to be moved sideways"
 
     def judge(self):
-        """Return what axe-core finds wrong, if it is there."""
+        """Return the violations that axe-core finds, or none if it is unavailable."""
         if not axe():
             return []
         if not self.browser.run("return 'axe' in window"):
@@ -162,7 +162,7 @@ def test_all_is_well(stage):
 
 
 def test_a_list_is_renewed_in_place_whatever_changes(stage):
-    """Two alerts may have one name: a node has two certificates."""
+    """Ids may repeat: a node has two certificates, so two alerts can share a name."""
     script = """return import("/page/dom.js").then(({el, show}) => {
         const place = document.body.appendChild(el("div"));
         const list = (ids) => show(place, [...ids].map((id) => el("button", {id: `test-${id}`}, id)));
@@ -227,7 +227,7 @@ def test_with_an_old_token_it_is_said_what_is_not_shown(stage):
 
 def test_dead_letters_are_shown_and_purged_without_another_token(stage):
     browser = stage.browser
-    for _ in range(203):  # more than are looked at for their reasons
+    for _ in range(203):  # more letters than are sampled for reasons
         stage.nodes.post("b", b'{"to": "nobody"}')
     stage.says("mails refused 203 messages for good")
     stage.shoot("2-dead-letters")
@@ -343,7 +343,7 @@ def test_a_node_that_answers_no_more(stage):
 
 
 def test_axe_core_judged_every_situation(stage):
-    """The tests before this one have it look at each, where it is to be had."""
+    """The preceding tests run axe-core on each situation, if it is available."""
     if not axe():
         pytest.skip("needs npm, and the network once, to fetch axe-core")
     assert stage.judged >= 2 * len(list(SHOTS.glob("?-*-phone-dark.png")))

@@ -1,4 +1,4 @@
-"""What a consumer refuses is kept by every node, whatever dies, and is delivered when asked for."""
+"""Dead letters are stored on every node, survive failures and are delivered on replay."""
 
 import json
 import shutil
@@ -13,7 +13,7 @@ from tests.integration.cluster import Nodes, eventually, free_ports
 
 
 class Shop:
-    """A consumer that takes no orders for shops it does not know, until it is repaired."""
+    """A consumer that rejects orders for unknown shops until `repaired` is set."""
 
     def __init__(self, port):
         self.repaired = False
@@ -48,13 +48,13 @@ class Shop:
         self._thread.join()
 
     def took(self):
-        """Return (id, replay) of each message that was taken."""
+        """Return (id, replay) of each accepted message."""
         return [(name, replay) for name, replay, _, status in self.got if status == 201]
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    """Three nodes whose consumer's 400 ends a message at once, as their file says."""
+    """Three nodes configured to dead-letter a message as soon as the consumer responds 400."""
     port = free_ports(1) + 5
     upstream = {
         "name": "upstream", "url": f"http://127.0.0.1:{port}", "answers": {"dead": ["400"]}
@@ -92,7 +92,7 @@ class Operator:
         return json.loads(out)["letters"]
 
     def show(self, name, number):
-        """Return a letter with its message; None if the node lacks that (yet)."""
+        """Return a letter with its message, or None if the node does not have it yet."""
         status, out = self.run(name, "show", str(number), "--json")
         return json.loads(out) if status == 0 else None
 
@@ -101,7 +101,7 @@ class Operator:
 def test_dead_letters_outlive_nodes_and_are_delivered_when_the_consumer_is_repaired(
     cluster, shop, capsys
 ):
-    """I3: with their bytes on every node, over the leader's death and a node that lost its disk."""
+    """I3: every node keeps the payloads, despite a killed leader and a wiped disk."""
     operator = Operator(cluster, capsys)
     names = list(cluster.nodes)
     bodies = {}
@@ -147,7 +147,7 @@ def test_dead_letters_outlive_nodes_and_are_delivered_when_the_consumer_is_repai
     cluster.up().same_ledgers()
     eventually(f"the letters on {wiped} again", lambda: whole(wiped))
 
-    # Replayed before the consumer is repaired, a letter is refused again, and is a new one.
+    # A letter replayed before the consumer is repaired is rejected again and gets a new number.
     first = operator.letters(wiped)[0]["number"]
     assert operator.run(wiped, "replay", str(first))[0] == 0
 

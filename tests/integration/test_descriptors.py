@@ -1,4 +1,4 @@
-"""Producers who connect and say nothing, and a node with few file descriptors."""
+"""Idle producer connections on a node with a low file descriptor limit."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def posted(connection, body):
 
 
 def test_the_soft_limit_is_raised(node):
-    """Most shells and systemd begin with 1,024, and allow many more."""
+    """Most shells and systemd set a soft limit of 1,024 and a much higher hard limit."""
     node.kill()
     node.start(before=SOFT)
     lines = Path(f"/proc/{node.process.pid}/limits").read_text().splitlines()
@@ -39,7 +39,7 @@ def test_the_soft_limit_is_raised(node):
 
 
 def test_idle_producers_do_not_end_the_node(node):
-    """Those there are served, operators too; files are opened; who comes next is, after a while."""
+    """Open connections and the admin port are served, files can be opened, new clients wait."""
     node.kill()
     node.start(before=HARD)
     first = HTTPConnection("127.0.0.1", node.port, timeout=60)
@@ -48,9 +48,9 @@ def test_idle_producers_do_not_end_the_node(node):
     try:
         while "crowd_http_accepting 1.0" in node.page("/metrics")[1]:
             assert len(idle) < 600
-            # The port's queue holds 50.
+            # The listen backlog holds 50 connections.
             idle += [socket.create_connection(("127.0.0.1", node.port), 60) for _ in range(20)]
-        for _ in range(70):  # a segment of the log, and the beginning of the next one
+        for _ in range(70):  # fills one log segment and starts the next
             assert posted(first, b"m" * 1_000_000) == 200
         assert node.page("/readyz")[0] == 200
         assert answer(socket.create_connection(("127.0.0.1", node.port), 60), POST).startswith(

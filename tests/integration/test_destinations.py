@@ -1,6 +1,6 @@
-"""What every destination has to pass: real nodes, a real server for each kind, and both of them failing.
+"""Conformance tests for every destination type, with failures of real nodes and real servers.
 
-A kind is one class in ``tests/integration/destinations``.
+Each type is one class in ``tests/integration/destinations``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ RATE, SECONDS = 150, 8
 
 @pytest.fixture(scope="module", params=SERVERS, ids=lambda kind: kind.name)
 def server(request, tmp_path_factory):
-    """One for all tests, each of which has a queue of its own: some take a minute to start."""
+    """A server shared by all tests, as some take a minute to start. Each test has its own queue."""
     if lack := request.param.lack():
         pytest.skip(lack)
     server = request.param(tmp_path_factory.mktemp(request.param.name))
@@ -34,7 +34,7 @@ def server(request, tmp_path_factory):
 
 
 def nodes_to(directory, server, *consumers, size=3):
-    """Start nodes in a directory whose consumers are queues of the server, by their names, or by name and further keys."""
+    """Start nodes that deliver to the server. Each consumer is a queue name or (name, options)."""
     tables = []
     for each in consumers:
         name, more = (each, {}) if isinstance(each, str) else each
@@ -45,12 +45,12 @@ def nodes_to(directory, server, *consumers, size=3):
 
 
 def acknowledged(nodes):
-    """Return the ids of all that got a 200 in the loads so far."""
+    """Return the ids of all messages acknowledged with 200 in the loads so far."""
     return {answer["id"] for answer in lines(nodes.loads) if answer["status"] == 200}
 
 
 def all_had(server, queue, ids):
-    """Return what a queue has once none of these ids is missing."""
+    """Wait until the queue contains all `ids`, and return its messages."""
 
     def there():
         had = server.had(queue)

@@ -1,4 +1,4 @@
-"""The front door of real nodes: keys from real clients, and pages in a real browser."""
+"""Admission checks on real nodes, exercised with real HTTP clients and a real browser."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def keys(**named):
 
 
 def sent(nodes):
-    """Return what the consumer of one node has got."""
+    """Return the requests that the consumer has received."""
     return [json.loads(line) for line in Path(nodes.sinks[0]).read_text("utf-8").splitlines()]
 
 
@@ -57,7 +57,7 @@ def pages(tmp_path):
 
 @pytest.fixture
 def open_node(tmp_path):
-    """Return what starts one node with these routes, and a consumer that records."""
+    """Return a function that starts one node with the given routes and a recording consumer."""
     opened = []
 
     def start(*routes):
@@ -99,7 +99,7 @@ async def with_aiohttp(url, headers):
 
 
 def test_keys_from_real_clients(open_node):
-    """Each client posts as it would anywhere, is refused with another key, and none is delivered."""
+    """Every client is accepted with a valid key and rejected otherwise. Keys are not forwarded."""
     nodes = open_node(
         route(key=keys(shop=KEY, other=OTHER), key_from=["bearer", "basic", "header:X-Api-Key"])
     )
@@ -136,7 +136,7 @@ def test_keys_from_real_clients(open_node):
 
 
 def test_a_key_that_is_taken_away_opens_nothing_a_signal_later(open_node):
-    """SIGHUP is enough; and `crowd check` says what a file asks for."""
+    """Also checks that `crowd check` prints the configured keys."""
     nodes = open_node(route(key=keys(shop=KEY, other=OTHER)))
     node = nodes.nodes["a"]
     url, file = node.http + "/leads", Path(node.config)
@@ -153,7 +153,7 @@ def test_a_key_that_is_taken_away_opens_nothing_a_signal_later(open_node):
 
 
 def test_requests_signed_by_a_provider(open_node, tmp_path):
-    """With a secret from a file, which is replaced while the node runs."""
+    """The secret comes from a file that is replaced while the node runs."""
     secret = tmp_path / "github"
     secret.write_text("It's a Secret to Everybody\n")
     nodes = open_node(route(signature={"form": "github", "secrets": [f"file:{secret}"]}))
@@ -178,7 +178,7 @@ def test_requests_signed_by_a_provider(open_node, tmp_path):
     secret.write_text("")
     os.kill(node.pid, signal.SIGHUP)
     eventually("it is told", lambda: "found no secret that can be used" in nodes.log("a"))
-    assert post(own).status_code == 403  # a reload that cannot be used changes nothing
+    assert post(own).status_code == 403  # a failed reload changes nothing
     log = nodes.log("a")
     assert "Everybody" not in log
     assert "another one" not in log
@@ -192,7 +192,7 @@ def test_requests_signed_by_a_provider(open_node, tmp_path):
 
 
 def test_what_is_no_lead_is_refused_before_it_is_stored(open_node, tmp_path):
-    """JSON with a schema, too large a body, too many of them: by real clients."""
+    """Covers the media type, JSON syntax, schema, body size and rate limit."""
     schema = tmp_path / "lead.json"
     schema.write_text('{"required": ["message"], "properties": {"message": {"type": "string"}}}')
     content = {"types": ["application/json"], "schema": str(schema), "body": "64 KiB"}
@@ -253,7 +253,7 @@ async function found() {
 
 @needs_browser
 def test_a_page_posts_from_a_browser(open_node, pages):
-    """A page with leave posts, and reads answers and errors; others do not."""
+    """A page on an allowed origin can post and read responses and errors; other origins cannot."""
     cors = {"origins": [f"http://127.0.0.1:{pages.port}"], "headers": ["*"]}
     nodes = open_node(
         route(cors=cors, key=keys(shop=KEY)), route("/open", cors=cors), route("/closed")
@@ -263,22 +263,22 @@ def test_a_page_posts_from_a_browser(open_node, pages):
     assert mine == {
         "json": [200, "OK", True],
         "stranger": [401, "/problems/no-credential", False],
-        "method": [0, "TypeError", False],  # the browser asks first, and hears that it may not
+        "method": [0, "TypeError", False],  # the preflight denies the method
         "open": [200, "OK", True],
         "alive": [200, "OK", True],
-        "closed": [0, "TypeError", False],  # it is accepted: such a post needs no leave
+        "closed": [0, "TypeError", False],  # stored anyway: simple requests have no preflight
         "beacon": True,
     }
     eventually("the beacon's is there", lambda: len(sent(nodes)) == 5)
     theirs = pages.run(SCRIPT % (url, KEY), host="localhost")
-    assert theirs.pop("beacon")  # sent, and refused
+    assert theirs.pop("beacon")  # sent, but rejected
     assert {status for status, _, _ in theirs.values()} == {0}
     eventually("only the route without leave took it", lambda: len(sent(nodes)) == 6)
 
 
 @pytest.mark.skipif(LACK is not None, reason=str(LACK))
 def test_a_form_without_a_script_leads_to_a_page_of_thanks(open_node, tmp_path):
-    """A real browser posts it from a page of another host, as it stands in docs/post.md."""
+    """A real browser submits the form in docs/post.md from another host."""
     form = re.search(
         r"^<form.*?</form>", (ROOT / "docs/post.md").read_text(), re.MULTILINE | re.DOTALL
     )[0]
@@ -305,7 +305,7 @@ def test_a_form_without_a_script_leads_to_a_page_of_thanks(open_node, tmp_path):
 
 
 def test_a_body_that_takes_long_to_check_is_its_producers_alone(open_node):
-    """The process that checks it stands still; others are answered, and it is when that goes on."""
+    """While the validation process is suspended, only the request with a large body waits."""
     nodes = open_node(route(content={"json": True}))
     node = nodes.nodes["a"]
     url = node.http + "/leads"
@@ -330,7 +330,7 @@ def test_a_body_that_takes_long_to_check_is_its_producers_alone(open_node):
 
 
 def test_webhooks_by_name_and_under_names_of_their_own(open_node, tmp_path):
-    """Signed by the library of Standard Webhooks, which providers use; Svix and others rename its fields."""
+    """Signs with the Standard Webhooks library. Svix and others only rename its headers."""
     text = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
     secret = tmp_path / "secret"
     secret.write_text(text)

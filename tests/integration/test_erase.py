@@ -1,4 +1,4 @@
-"""`crowd erase` on three real nodes: a lead is gone from every disk, whoever was away."""
+"""`crowd erase` on three real nodes removes a message from every disk, even if a node was down."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ JSON = {"Content-Type": "application/json"}
 
 
 def files_with(nodes, text):
-    """Return the nodes in whose directories a text stands in any file."""
+    """Return the names of the nodes that have `text` in any of their files."""
     return {
         path.relative_to(nodes.directory / "nodes").parts[0]
         for path in (nodes.directory / "nodes").rglob("*")
@@ -22,7 +22,7 @@ def files_with(nodes, text):
 
 
 def test_what_is_found_is_erased_everywhere_and_nobody_gets_it(tmp_path, capsys, monkeypatch):
-    """It was posted twice under one key, is dead with one consumer, and waits for another that is down."""
+    """The message is posted twice with one key, dead for one consumer and pending for another."""
     port = free_ports(3) + 35
     extra = {
         "consumer": [

@@ -1,4 +1,4 @@
-"""CloudEvents through a real node, to a Flask application that reads them with the CloudEvents package."""
+"""CloudEvents through a real node to a Flask application that uses the CloudEvents SDK."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FORMS = ("request", "cloudevents-binary", "cloudevents-structured")
 
 
 def test_an_event_arrives_as_itself_in_every_form(tmp_path):
-    """Both modes to a consumer of each form, and to one that takes batches."""
+    """Posts in binary and structured mode, to a consumer of each format and a batch consumer."""
     seen = set()
     app = Flask("events")
 

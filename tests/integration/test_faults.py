@@ -1,4 +1,4 @@
-"""What got a 200 arrives, whatever dies in between: three real nodes, kill -9 among them."""
+"""Every acknowledged message is delivered, on three real nodes under SIGKILL and other faults."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.integration.cluster import eventually
 
 
 def delivered(cluster, within_s=60):
-    """Wait until every acknowledged message has arrived; return the figures."""
+    """Wait until every acknowledged message has arrived; return the delivery counts."""
 
     def all_there():
         figures = check_deliveries(cluster.loads, cluster.sinks)
@@ -35,7 +35,7 @@ def test_every_node_accepts_and_the_consumer_gets_it_once(cluster):
 
 
 def test_i2_killing_the_leader_under_load_loses_nothing_and_fails_nobody_alive(cluster):
-    """I1, I2: acknowledged messages arrive; the other nodes' producers see a pause, no error."""
+    """I1, I2: acknowledged messages arrive; producers on other nodes see a pause but no error."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
     load = cluster.load(rate=300, seconds=6)
@@ -53,7 +53,7 @@ def test_i2_killing_the_leader_under_load_loses_nothing_and_fails_nobody_alive(c
 
 
 def test_i1_all_nodes_killed_at_once_keep_what_they_acknowledged(cluster):
-    """I1: kill -9 of all three under load; after their start everything acknowledged arrives."""
+    """I1: all three nodes get SIGKILL under load; every acknowledged message arrives afterwards."""
     load = cluster.load(rate=0, seconds=600)
     cluster.answered(100)
     cluster.kill(*cluster.nodes)
@@ -81,7 +81,7 @@ def test_a_follower_that_missed_ten_thousand_messages_catches_up(cluster):
 
 
 def test_sigterm_hands_over_and_fails_no_request(cluster):
-    """A rolling restart of the leader: what it took in is answered, and another one leads."""
+    """The stopping leader responds to the requests it accepted and transfers leadership."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
     living = [name for name in cluster.nodes if name != leader]
@@ -95,7 +95,7 @@ def test_sigterm_hands_over_and_fails_no_request(cluster):
 
 
 def test_a_wiped_node_comes_back_as_a_learner_and_votes_again_when_it_has_everything(cluster):
-    """D8: its directory is gone, so is its memory of votes; a committed entry readmits it."""
+    """D8: the node lost its term and vote with its directory; a committed entry readmits it."""
     import shutil
 
     for _ in range(20):

@@ -1,4 +1,4 @@
-"""What an operator hears while the nodes' files say different things."""
+"""Warnings that operators see while the nodes' configuration files differ."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from crowd.cli import main
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 LOOKS_EVERY_S = 1.0
-"""A node looks twice a second whether the log has its file, and forgets that it asked for that."""
+"""Twice a second a node checks whether the log has its configuration, then stops proposing it."""
 
 
 def ready(cluster, name, part):
-    """Return what a node's /readyz says of a part of it."""
+    """Return the text of one check in a node's /readyz."""
     with urlopen(f"{cluster.nodes[name].admin}/readyz", timeout=60) as answer:
         lines = answer.read().decode().splitlines()
     return next(line.partition(": ")[2] for line in lines if line[4:].startswith(f"{part}: "))
 
 
 def change(cluster, name, old, new):
-    """Write something else into a node's file, and have it read that."""
+    """Replace text in a node's configuration file and send SIGHUP."""
     file = Path(cluster.nodes[name].config)
     text = file.read_text("utf-8")
     assert old in text
@@ -56,7 +56,7 @@ def test_a_member_that_was_removed_and_added_again_is_compared_with_the_others(c
 
 @pytest.fixture
 def shop(tmp_path):
-    """Three nodes that take messages on /old for `crm`, which runs."""
+    """Three nodes that accept messages on /old for the running consumer `crm`."""
     port = free_ports(1) + 5
     crm = {"name": "crm", "url": f"http://127.0.0.1:{port}", "routes": ["/old"]}
     nodes = Nodes(tmp_path, extra={"route": [{"path": "/old"}], "consumer": [crm]})
@@ -66,7 +66,7 @@ def shop(tmp_path):
 
 
 def test_what_came_on_a_renamed_routes_older_path_is_told_of_and_can_be_had(shop, capsys):
-    """One node reads the new file, and the others go on with the older path for a while."""
+    """One node loads the new file while the others keep serving the old path for a while."""
     newer, *older = sorted(shop.nodes)
     where = ["--directory", str(shop.directory / "nodes")]
 
@@ -121,7 +121,7 @@ def test_a_consumer_of_a_route_that_no_file_has_any_more_is_taken_and_told_of(sh
 
 
 def test_a_changed_file_that_is_wrong_is_told_of_until_it_is_mended(shop, capsys):
-    """The node goes on, and would not start again."""
+    """The node keeps running, but would fail to restart."""
     leader = shop.leader()
     name = next(name for name in shop.nodes if name != leader)
     change(shop, name, 'path = "/old"', 'path = "old"')

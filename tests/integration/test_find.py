@@ -1,4 +1,4 @@
-"""`crowd find` on three real nodes: what was posted is found on any of them, with what became of it."""
+"""`crowd find` on three real nodes: every node finds each message and its delivery state."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ JSON = {"Content-Type": "application/json"}
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """Three nodes, a consumer that takes all but what is bad, and one that is down."""
+    """Three nodes and three consumers: one accepts, one is down, and one rejects /bad."""
     port = free_ports(3) + 35
     extra = {
         "consumer": [
@@ -44,7 +44,7 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def posted(cluster):
-    """Messages by what is special about them, with their ids."""
+    """Post the sample messages and return their ids by label."""
     form = {"Content-Type": "application/x-www-form-urlencoded"}
     told = {
         "json": cluster.post("a", json.dumps({"name": "Müller"}).encode(), "/leads/7?q=1", JSON),
@@ -66,7 +66,7 @@ def posted(cluster):
 
 
 def crowd(cluster, capsys, *arguments, node="a", status=0):
-    """Run a command on one node; return what it prints, and what it says beside that."""
+    """Run a command against one node; return its standard output and standard error."""
     capsys.readouterr()
     where = ("--admin", cluster.nodes[node].admin)
     token = cluster.directory / "nodes" / node / "token"

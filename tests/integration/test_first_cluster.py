@@ -1,4 +1,4 @@
-"""A first cluster without a consumer says so wherever people look, and loses them nothing."""
+"""A new cluster without a consumer warns about it everywhere and loses no messages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SENTENCE = "no consumer takes the messages of /<path:rest>, so nobody gets them"
 
 @pytest.fixture
 def node(tmp_path):
-    """One node as `crowd init` writes it without --upstream."""
+    """One node, configured as by `crowd init` without --upstream."""
     nodes = Nodes(tmp_path, size=1)
     yield nodes
     nodes.close()

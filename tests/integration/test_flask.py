@@ -1,4 +1,4 @@
-"""A Flask application, unchanged, as a consumer: it gets what it would have got directly."""
+"""An unmodified Flask consumer receives the same requests through crowd as it does directly."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ADDED = {
 
 
 def make_app(seen):
-    """Return an application as anyone would write it; `seen` gets what its views saw."""
+    """Return an ordinary application whose views record their requests in `seen`."""
     app = Flask("orders")
 
     @app.route("/hooks", methods=["POST"])
@@ -85,17 +85,17 @@ class Stage:
         self._server.server_close()
 
     def post(self, port, raw):
-        """Send bytes; return the status that came back."""
+        """Send raw bytes and return the response status."""
         with socket.create_connection(("127.0.0.1", port), 60) as producer:
             producer.sendall(raw)
             return int(producer.recv(65_536).split()[1])
 
     def both_ways(self, raw):
-        """Return what came on the wire, and what the application saw, directly and by crowd."""
+        """Return the raw request and the application's view of it, sent directly and via crowd."""
         found = []
         accepted = (
             201 if b"If-Match" in raw else 200
-        )  # its producer waits for the application's own
+        )  # a conditional request waits for the application's response
         for port, status in ((self.recorder.port, None), (self.crowd_port, accepted)):
             count, views = len(self.recorder.requests), len(self.seen)
             got = self.post(port, raw.replace(b"HOST", b"127.0.0.1:%d" % port))
@@ -115,7 +115,7 @@ def stage(tmp_path_factory):
 
 
 def without_what_is_added(raw, port):
-    """Return a request's bytes without Host, which is checked, and what crowd adds."""
+    """Check Host, then return the raw request without it and without the headers crowd adds."""
     head, _, body = raw.partition(b"\r\n\r\n")
     lines = head.split(b"\r\n")
     names = [line.partition(b":")[0].lower() for line in lines]
@@ -129,7 +129,7 @@ def without_what_is_added(raw, port):
 
 
 def raw(line, headers, body=b""):
-    """Return a request's bytes."""
+    """Build a raw request."""
     head = [line + b" HTTP/1.1", b"Host: HOST", *headers]
     if body:
         head.append(b"Content-Length: %d" % len(body))
@@ -171,7 +171,7 @@ FORM = (
     ids=lambda sent: sent.split(b"?")[0].split()[1].decode(),
 )  # fmt: skip
 def test_i9_flask_gets_what_it_would_have_got_directly(stage, sent):
-    """I9: on the wire the same bytes, apart from Host and what is added; in its views the same."""
+    """I9: the bytes are equal except for Host and added headers, and the views see the same."""
     (direct, saw_directly), (delivered, saw_delivered) = stage.both_ways(sent)
     assert without_what_is_added(delivered, stage.recorder.port) == without_what_is_added(
         direct, stage.recorder.port
@@ -180,7 +180,7 @@ def test_i9_flask_gets_what_it_would_have_got_directly(stage, sent):
 
 
 def test_i9_a_body_in_chunks_is_the_same_body(stage):
-    """Framing is between neighbours: it comes with its length, and the application sees no other."""
+    """Framing is hop-by-hop: the same body is delivered with a Content-Length."""
     chunked = b"5\r\nhello\r\n6\r\n world\r\n0\r\n\r\n"
     headers = (b"Content-Type: text/plain", b"Transfer-Encoding: chunked")
     (_, saw_directly), (delivered, saw_delivered) = stage.both_ways(
@@ -192,7 +192,7 @@ def test_i9_a_body_in_chunks_is_the_same_body(stage):
 
 
 def test_what_is_added(stage):
-    """Exactly what is documented, after the producer's own headers."""
+    """The added headers follow the producer's own."""
     _, (delivered, _) = stage.both_ways(raw(b"POST /x", (b"X-A: b", b"Content-Length: 0")))
     lines = delivered.partition(b"\r\n\r\n")[0].split(b"\r\n")
     assert lines[2:4] == [b"X-A: b", b"Content-Length: 0"]
@@ -200,7 +200,7 @@ def test_what_is_added(stage):
 
 
 def test_a_producers_own_signature_still_verifies(stage):
-    """Standard Webhooks: a signed request is the same request after crowd."""
+    """Uses a Standard Webhooks signature."""
     body = json.dumps({"type": "lead.created", "data": {"name": "José"}}).encode()
     now = datetime.now(UTC)
     signature = Webhook(SECRET).sign("msg_1", now, body.decode())
@@ -218,7 +218,7 @@ def test_a_producers_own_signature_still_verifies(stage):
 
 
 def test_a_stranger_does_not_choose_where_links_lead(stage):
-    """The API believes crowd, as it is told to: host, scheme, port, prefix and address are true."""
+    """The API trusts crowd, so host, scheme, port, prefix and address must be the real ones."""
     forged = (
         b"X-Forwarded-For: 9.9.9.9", b"X_Forwarded_For: 9.9.9.9", b"X-Forwarded-Proto: https",
         b"X-Forwarded-Host: other.example", b"X_Forwarded_Host: other.example",

@@ -1,4 +1,4 @@
-"""One key, two nodes, one message: three real nodes, and a leader that is killed meanwhile."""
+"""Idempotency keys on real nodes, including concurrent requests and a killed leader."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ RACES = 200
 
 @pytest.fixture(params=[0, 1])
 def small(request, tmp_path):
-    """Return a node that takes three messages, as its consumer is gone: without a worker, and with one."""
+    """Return a node with a backlog limit of 3 and its consumer down, with and without a worker."""
     nodes = Nodes(
         tmp_path,
         size=1,
@@ -30,21 +30,21 @@ def small(request, tmp_path):
 
 
 def race(cluster, pool, names, key):
-    """Post the same request under `key` on these nodes at once; return each one's answer or None."""
+    """Post one request with `key` to these nodes concurrently; return each response or None."""
     body = json.dumps({"key": key}).encode()
     headers = {"Content-Type": "application/json", "Idempotency-Key": f'"{key}"'}
 
     def post(name):
         try:
             return cluster.post(name, body, headers=headers)
-        except OSError:  # the node was killed; its producer would try again
+        except OSError:  # the node was killed; a producer would retry
             return None
 
     return list(pool.map(post, names))
 
 
 def deliveries(cluster):
-    """Return the ids that the consumer got each body under."""
+    """Return the ids under which each body was delivered, by body digest."""
     seen = {}
     for log in cluster.sinks:
         with Path(log).open(encoding="utf-8") as lines:
@@ -55,7 +55,7 @@ def deliveries(cluster):
 
 
 def test_a_key_raced_on_two_nodes_through_a_leaders_death_is_stored_once(cluster):
-    """Every race has one id, told to all who were answered; the consumer gets no other."""
+    """All responses for a key carry the same id, and the consumer receives no other id."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
     living = [name for name in cluster.nodes if name != leader]
@@ -67,14 +67,14 @@ def test_a_key_raced_on_two_nodes_through_a_leaders_death_is_stored_once(cluster
             key = f"race-{n}"
             names = [*living, leader] if n < RACES // 2 else living
             answers = race(cluster, pool, names, key)
-            answers += race(cluster, pool, living[:1], key)  # and once more, later
+            answers += race(cluster, pool, living[:1], key)  # one later retry
             heard = [answer for answer in answers if answer is not None]
             assert {status for status, _, _ in heard} == {200}
             (ids[key],) = {headers["Crowd-Message-Id"] for _, headers, _ in heard}
             replayed[sum(h.get("Idempotent-Replayed") == "true" for _, h, _ in heard)] += 1
             assert len(heard) == len(names) + 1
     assert len(set(ids.values())) == RACES
-    assert replayed == {3: RACES // 2, 2: RACES // 2}  # all but one, each time
+    assert replayed == {3: RACES // 2, 2: RACES // 2}  # all but one are replays
     seen = eventually(
         "all of them", lambda: len(deliveries(cluster)) >= RACES and deliveries(cluster)
     )
@@ -103,7 +103,7 @@ def test_a_key_of_another_request_is_refused_on_every_node(cluster):
 
 
 def test_a_node_without_room_answers_what_is_stored_already(small):
-    """And refuses only what is new to it."""
+    """Only new messages are rejected."""
     (name,) = small.nodes
 
     def post(key, body):
@@ -140,7 +140,7 @@ KEYS = [
 
 @pytest.mark.parametrize("remembered", [500_000, 0])
 def test_the_keys_of_existing_clients(tmp_path, remembered):
-    """Any text is one, and the same in quotes; where none are remembered nobody looks at them."""
+    """Any text is a valid key, quoted or not. With a limit of 0, keys are ignored."""
     extra = {"limits": {"idempotency_keys": remembered}}
     nodes = Nodes(tmp_path, size=1, upstream=f"http://127.0.0.1:{free_ports(1) + 5}", extra=extra)
     url = nodes.nodes["a"].http + "/orders"
@@ -159,7 +159,7 @@ def test_the_keys_of_existing_clients(tmp_path, remembered):
 
 
 def test_one_producers_many_keys_do_not_push_out_anothers(tmp_path):
-    """The other one's repeated order is stored once, on any node, though half the bound came many times meanwhile."""
+    """A retry on another node is deduplicated, although the other producer far exceeds its share."""
     nodes = Nodes(tmp_path, extra={"limits": {"idempotency_keys": 160}})
     try:
         few, many = (

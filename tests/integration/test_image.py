@@ -1,4 +1,4 @@
-"""The steps of the container image make a node that runs, in folders where no engine is needed."""
+"""Runs the Dockerfile's steps in local directories, without a container engine."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ STEPS = (ROOT / "cluster/containers/Dockerfile").read_text()
 
 
 def copied(into):
-    """Copy what the image is made of, and nothing else of this tree."""
+    """Copy only the files in the image's build context."""
     kept = (ROOT / "cluster/containers/Dockerfile.dockerignore").read_text()
     for name in re.findall(r"^!(\S+)", kept, re.MULTILINE):
         (into / name).parent.mkdir(parents=True, exist_ok=True)
@@ -28,7 +28,7 @@ def copied(into):
 
 
 def words_of(step):
-    """Return the words of each such step of the Dockerfile, which are written as JSON."""
+    """Return the JSON argument list of each Dockerfile instruction of type `step`."""
     return [json.loads(words) for words in re.findall(rf"^ *{step} (\[.*\])$", STEPS, re.MULTILINE)]
 
 

@@ -1,4 +1,4 @@
-"""A killed node starts again with the same command, whatever it left and whoever has its number."""
+"""A killed node restarts with the same command, despite stale files and a reused PID."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def node(tmp_path):
 
 
 def test_a_number_that_is_in_use_keeps_no_node_down(tmp_path, node):
-    """As in a container, where each process is number 1; this test's own stands for it."""
+    """In a container every run has PID 1. The test's own PID simulates that reuse."""
     node.kill()
     pid_file, lock = tmp_path / "twistd.pid", tmp_path / "crowd.sock.lock"
     pid_file.write_text(str(os.getpid()))
@@ -45,7 +45,7 @@ def test_a_number_that_is_in_use_keeps_no_node_down(tmp_path, node):
 
 
 def test_a_node_starts_where_nothing_can_be_written(node):
-    """In /proc no user can make a file."""
+    """No user can create a file in /proc."""
     node.kill()
     node.start(options=(), cwd="/proc")
     assert "/proc/twistd.pid is not written" in node.log()

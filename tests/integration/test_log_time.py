@@ -1,4 +1,4 @@
-"""A node that was switched off for days remembers new idempotency keys for their window."""
+"""After days of downtime, a node still keeps new idempotency keys for their full window."""
 
 from __future__ import annotations
 

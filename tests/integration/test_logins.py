@@ -1,4 +1,4 @@
-"""An application with NTLM, whose logins belong to connections, behind a real node; curl logs in."""
+"""NTLM, which authenticates connections, through a real node with curl as the client."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ import pytest
 
 from tests.integration.door import Single
 
-# MS-NLMP, 2.2.1.2: a challenge without a target, asking for Unicode and NTLM.
+# MS-NLMP 2.2.1.2: a challenge with no target name and the Unicode and NTLM flags.
 CHALLENGE = "TlRMTVNTUAACAAAAAAAAADAAAAABAggAASNFZ4mrze8AAAAAAAAAAAAAAAAwAAAA"
 
 
 class Intranet(BaseHTTPRequestHandler):
-    """Tells a reader who he is. There is one of these for each connection."""
+    """Responds with the authenticated user's name. There is one instance per connection."""
 
     protocol_version = "HTTP/1.1"
     user, is_asked = "nobody", False
@@ -26,7 +26,7 @@ class Intranet(BaseHTTPRequestHandler):
         scheme, _, token = self.headers.get("Authorization", "").partition(" ")
         if self.is_asked and token.startswith(
             "TlRMTVNTUAAD"
-        ):  # the third message, to this challenge
+        ):  # AUTHENTICATE message in reply to the challenge
             self.user = "ann"
         self.is_asked = scheme == "NTLM" and self.user == "nobody"
         self.send_response(401 if self.user == "nobody" else 200)
@@ -37,7 +37,7 @@ class Intranet(BaseHTTPRequestHandler):
         self.wfile.write(self.user.encode())
 
     def log_message(self, format, *args):  # noqa: A002  http.server's name
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def read(connection):
 
 
 def test_a_login_is_for_whoever_made_it(tmp_path, intranet):
-    """Curl gets in, as it would directly; nobody else reads in its name, before or after."""
+    """The login works as it would directly. Other clients stay anonymous before and after."""
     program = shutil.which("curl")
     if program is None or " NTLM" not in subprocess.check_output([program, "-V"], text=True):
         pytest.skip("no curl with NTLM is installed")

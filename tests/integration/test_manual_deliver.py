@@ -1,4 +1,4 @@
-"""docs/deliver.md: its examples run as they stand there, before one real node that takes its configurations."""
+"""Runs the examples and configurations in docs/deliver.md against one real node."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Order(models.Model):
 
 
 def examples(language):
-    """Return the page's blocks in one language, in their order."""
+    """Return the page's code blocks in one language, in order."""
     return re.findall(rf"^```{language}\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
 
 
@@ -75,7 +75,7 @@ FLASK, DJANGO_VIEW, VERIFICATION = examples("python")
 
 
 class Consumer(BaseHTTPRequestHandler):
-    """Keeps each request. With an application behind it, it hands them on, and loses its first answer."""
+    """Records requests. If `behind` is set, forwards them there and drops the first response."""
 
     protocol_version = "HTTP/1.1"
 
@@ -102,11 +102,11 @@ class Consumer(BaseHTTPRequestHandler):
         self.wfile.write(answer)
 
     def log_message(self, format, *args):  # noqa: A002  http.server's name
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 class PageNode(Single):
-    """A node with all of the page's configurations that need no other machine."""
+    """A node with every configuration on the page that needs no remote host."""
 
     def __init__(self, directory, consumers, tables):
         self.port = free_ports(1)
@@ -126,7 +126,7 @@ admin = "tcp:{self.port + 2}:interface=127.0.0.1"
 
 
 def serve(stack, behind=0):
-    """Start a consumer that ends with `stack`."""
+    """Start a consumer that stops when `stack` closes."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), Consumer)
     server.got, server.behind, server.done = [], behind, 0
     threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -136,7 +136,7 @@ def serve(stack, behind=0):
 
 
 def run(stack, directory, *command):
-    """Start an application that ends with `stack`."""
+    """Start an application that stops when `stack` closes."""
     environment = {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(directory)}
     with (directory / f"{command[0]}.log").open("wb") as log:
         process = subprocess.Popen(
@@ -159,7 +159,7 @@ def listens(port):
 
 @pytest.fixture(scope="module")
 def consumers(tmp_path_factory):
-    """Post the page's order to a node with the page's consumers; return these, once each has it."""
+    """Post the page's order and return the page's consumers once each has received it."""
     directory = tmp_path_factory.mktemp("deliver")
     (directory / "secret").write_text(SECRET)
     (directory / "password").write_text("open sesame")
@@ -197,7 +197,7 @@ def consumers(tmp_path_factory):
 
 
 def test_what_arrives_is_what_the_page_shows(consumers):
-    """Line by line, but for ports, curl's version and the message's id."""
+    """Compares line by line, ignoring ports, curl's version and the message id."""
     request = consumers.shop.got[0]
     lines = [request.line, *(f"{name}: {value}" for name, value in request.headers.items())]
     text = "\n".join([*lines, "", request.body.decode(), ""])
@@ -210,7 +210,7 @@ def test_what_arrives_is_what_the_page_shows(consumers):
 
 @pytest.mark.parametrize(("name", "table"), [("shop", "orders"), ("store", "store_order")])
 def test_what_comes_twice_is_done_once(consumers, name, table):
-    """The first answer of Flask's and of Django's application was lost."""
+    """The first responses of the Flask and Django applications were dropped."""
     first, second = (request.headers for request in getattr(consumers, name).got)
     assert first["Crowd-Message-Id"] == second["Crowd-Message-Id"]
     assert (first["Crowd-Attempt"], second["Crowd-Attempt"]) == ("1", "2")
@@ -242,12 +242,12 @@ def test_batches_and_logins_arrive_as_the_page_says(consumers):
 
 
 def test_all_configurations_are_good():
-    """Together, those with TLS among them."""
+    """Parses all of them together, including those with TLS."""
     assert len(from_text("\n".join(examples("toml")), "the page").consumers) >= 12
 
 
 def test_the_transaction_in_sql():
-    """The second attempt fails at its first statement, and changes nothing."""
+    """The second attempt fails at its first statement and changes nothing."""
     (transaction,) = examples("sql")
     begin, remember, work, commit = transaction.strip().splitlines()
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as db:

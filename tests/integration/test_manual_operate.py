@@ -1,4 +1,4 @@
-"""docs/operate.md: its commands run in their order, on three real nodes, and print what stands there."""
+"""Runs the commands in docs/operate.md in order on three real nodes and checks their output."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CHANGING = re.compile(
     r"\d{4}-\d\d-\d\d(T[\d:]+Z)?|\d+(?= (s|days)\b)|(?<=commit )\d+|(?<=applied )\d+|(?<=term )\d+"
     r"|(?<=127\.0\.0\.1:)\d+|\b[abc]\b|\bleader\b|\bfollower\b"
 )
-"""Times, places in the log, ports, and which node it is."""
+"""Output that varies between runs: times, log indexes, terms, ports, node names and roles."""
 
 ORDERS = (
     b'{"item": "pen", "pieces": 3}',
@@ -40,7 +40,7 @@ ORDERS = (
 
 
 def shop(environ, start_response):
-    """Take orders, but none for pencils."""
+    """Accept all orders except those for pencils."""
     body = environ["wsgi.input"].read(int(environ["CONTENT_LENGTH"]))
     answer = b'{"error": "there are no pencils"}' if b"pencil" in body else b""
     status = "422 Unprocessable Entity" if answer else "200 OK"
@@ -49,32 +49,32 @@ def shop(environ, start_response):
 
 
 class Operator:
-    """Somebody who follows the page, where a cluster's files are."""
+    """Follows the page in the directory that holds the cluster's files."""
 
     def __init__(self, nodes, shop_url, capsys):
         self.nodes = nodes
         self.capsys = capsys
         self.ports = {"8080": shop_url.rpartition(":")[2], "8081": shop_url.rpartition(":")[2]}
         self.ports |= {str(2106 + k): str(nodes.plan.port + 2 + k) for k in (0, 10, 20)}
-        self.tag = ""  # what ids begin with here
+        self.tag = ""  # this cluster's message id prefix
         self.environment = os.environ | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),
         }
 
     def have_orders(self):
-        """Post three orders, of which `shop` refuses one."""
+        """Post three orders, one of which `shop` rejects."""
         for order in ORDERS:
             found = eventually("it is accepted", lambda order=order: accepted(self.nodes, order))
         self.tag = found.partition("-")[0]
 
     def here(self, text):
-        """Return what the page says with the ports and ids that it has here."""
+        """Replace the page's ports and ids with those of this run."""
         text = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda found: self.ports[found[0]], text)
         return ID.sub(self.tag, text)
 
     def run(self, command):
-        """Return all that a command prints, in this process where it needs no shell."""
+        """Return a command's output. Runs it in this process unless it needs a shell."""
         if command.startswith("crowd ") and not set(command) & set("|>#\n"):
             self.capsys.readouterr()
             main(shlex.split(command)[1:])
@@ -85,13 +85,13 @@ class Operator:
         ).stdout  # fmt: skip
 
     def prints(self, command, expected):
-        """Tell whether a command prints this, where `...` is anything; and what it printed."""
+        """Return (match, output) for a command. `...` in `expected` matches any text."""
         found = self.run(self.here(command))
         parts = (re.escape(comparable(part)) for part in self.here(expected).split("..."))
         return re.fullmatch(" ?.*? ?".join(parts), comparable(found)), found
 
     def follow(self, text):
-        """Run the commands of one block. What only reads may have to wait until it is so."""
+        """Run and check one block of commands. Read-only commands are retried until they match."""
         _, *parts = COMMAND.split(text)
         for command, expected in zip(parts[::2], parts[1::2], strict=True):
             is_so, found = self.prints(command, expected)
@@ -101,7 +101,7 @@ class Operator:
             assert is_so, f"{command}\n{found}"
 
     def reload(self):
-        """Have all nodes read their files again, and wait until their logs say so."""
+        """Send SIGHUP to all nodes and wait until each logs the reload."""
 
         def times():
             return [self.nodes.log(name).count(READ_AGAIN) for name in self.nodes.nodes]
@@ -117,14 +117,14 @@ def comparable(text):
 
 
 def accepted(nodes, order):
-    """Post an order, as a producer does that may have to try again; return its id, or None."""
+    """Post an order with an idempotency key; return its id, or None if it is rejected."""
     headers = {"Content-Type": "application/json", "Idempotency-Key": str(ORDERS.index(order))}
     return nodes.post("a", order, "/orders", headers)[1].get("Crowd-Message-Id")
 
 
 @pytest.fixture
 def operator(tmp_path, monkeypatch, capsys):
-    """Three nodes that are to deliver orders: `shop` refuses one kind, and `mailer` is down."""
+    """Three nodes with two consumers: `shop` rejects one order, and `mailer` is down."""
     with serving(shop) as url:
         consumers = [
             {"name": "shop", "url": url, "answers": {"dead": ["422"]}},
@@ -154,6 +154,6 @@ def test_the_commands_do_what_the_page_says(operator):
         elif language == "sh" and "systemctl" not in text:
             operator.run(dedent(text))
             operator.reload()
-    operator.nodes.kill("c")  # whoever comes now knows the new authority alone
+    operator.nodes.kill("c")  # the restarted node trusts only the new CA
     operator.nodes.up()
     operator.nodes.same_ledgers()

@@ -1,4 +1,4 @@
-"""docs/post.md: its files make one node, its commands run in their order, and print what stands there."""
+"""Starts a node from the files in docs/post.md, runs the page's commands and checks the output."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def blocks(*languages):
 
 
 class Reader:
-    """Somebody who follows the page, in a directory and on ports of their own."""
+    """Follows the page in a private directory and on free ports."""
 
     def __init__(self, directory):
         self.directory = directory
         self.port = free_ports(2)
-        self.ids = {}  # those of the page, and what they are here
+        self.ids = {}  # maps the page's message ids to those of this run
         self.key = "crowd_of_this_test"
         self.environment = os.environ | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
@@ -44,7 +44,7 @@ class Reader:
         self.children = []
 
     def here(self, text):
-        """Return what the page says with the ports, places and ids that it has here."""
+        """Replace the page's ports, paths and ids with those of this run."""
         for theirs, ours in (("2104", self.port), ("8080", self.port + 10)):
             text = text.replace(f"127.0.0.1:{theirs}", f"127.0.0.1:{ours}")
             text = text.replace(f"--port {theirs}", f"--port {ours}")
@@ -52,7 +52,7 @@ class Reader:
         return ID.sub(lambda found: self.ids.get(found[0], found[0]), text)
 
     def save(self):
-        """Write the files that the page has."""
+        """Write the files shown on the page."""
         text = self.here("".join(blocks("toml")))
         http, admin = (f'"tcp:{port}:interface=127.0.0.1"' for port in (self.port, self.port + 2))
         text = text.replace("[node]\n", f"[node]\nhttp = [{http}]\nadmin = {admin}\n", 1)
@@ -64,7 +64,7 @@ class Reader:
             (self.directory / name).write_text("a secret")
 
     def start(self):
-        """Run what the page starts in terminals of their own; wait until the log has the page's routes."""
+        """Start the page's background processes and wait until its routes are committed."""
         with (self.directory / "log").open("ab") as log:
             places = {"cwd": self.directory, "env": self.environment, "stdout": log, "stderr": log}
             for line in self.here(blocks("sh")[0]).splitlines():
@@ -82,7 +82,7 @@ class Reader:
             return False
         finally:
             connection.close()
-        return status["ready"] and status["consumers"]  # routes come with them
+        return status["ready"] and status["consumers"]  # routes are committed with consumers
 
     def run(self, *command):
         return subprocess.run(
@@ -90,7 +90,7 @@ class Reader:
         ).stdout.decode()
 
     def prints(self, command, expected):
-        """Tell whether a command prints this, where `...` is anything and the page's ids are any."""
+        """Return (match, output) for a command. `...` matches any text, and ids match any id."""
         found = self.run("bash", "-c", self.here(command)).replace("\r", "").strip()
         for theirs, ours in zip(ID.findall(expected), ID.findall(found), strict=False):
             self.ids.setdefault(theirs, ours)
@@ -119,7 +119,7 @@ def test_the_examples_do_what_the_page_says(reader):
         elif language == "console":
             _, *parts = COMMAND.split(text)
             for command, expected in zip(parts[::2], parts[1::2], strict=True):
-                if "/.crowd/" in command:  # the log has it a moment after the producer
+                if "/.crowd/" in command:  # the log lags slightly behind the response
                     eventually(expected, lambda c=command, e=expected: reader.prints(c, e)[0])
                     continue
                 is_so, found = reader.prints(command, expected)

@@ -1,4 +1,4 @@
-"""Many messages in one request: three real nodes, a leader that dies, and a consumer that records."""
+"""Bulk requests on three real nodes, with a killed leader and a recording consumer."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LINES = "application/x-ndjson"
 
 @pytest.fixture
 def cluster(tmp_path):
-    """Return three nodes whose route takes many messages, and a consumer's free port."""
+    """Return three nodes with a bulk route and a free port for their consumer."""
     port = free_ports(3) + 35
     route = {"path": "/<path:rest>", "many": True, "idempotency": "event"}
     nodes = Nodes(tmp_path, upstream=f"http://127.0.0.1:{port}", extra={"route": [route]})
@@ -28,14 +28,14 @@ def cluster(tmp_path):
 
 
 def element(request, place):
-    """Return an element that says which it is, with bytes that a careless hand would change."""
+    """Return a unique JSON element whose bytes would change if it were parsed and re-encoded."""
     return b'{"n" : %d.%d, "n":1e999,\t"s":"\\u00e9 %s"}' % (
         request, place, "é".encode() * place,
     )  # fmt: skip
 
 
 def test_i9_each_element_arrives_once_as_it_was_through_a_leaders_death(cluster):
-    """Whatever was answered has its ids, one behind the other, and is delivered under them."""
+    """Each acknowledged request gets consecutive ids, and its elements are delivered under them."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
     living = [name for name in cluster.nodes if name != leader]
@@ -45,7 +45,7 @@ def test_i9_each_element_arrives_once_as_it_was_through_a_leaders_death(cluster)
             cluster.kill(leader)
         bodies = [element(number, place) for place in range(ELEMENTS)]
         headers = {"Content-Type": LINES, "Idempotency-Key": f"many-{number}"}
-        for _ in range(1 + number % 2):  # every second one comes again
+        for _ in range(1 + number % 2):  # send every second request twice
             status, answered, body = cluster.post(
                 living[number % 2], b"\n".join(bodies), "/leads?x=1", headers
             )
@@ -66,7 +66,7 @@ def test_i9_each_element_arrives_once_as_it_was_through_a_leaders_death(cluster)
     seen = eventually("all of them", arrived)
     assert {one["id"]: one["sha256"] for one in seen} == expected
     times = Counter(one["id"] for one in seen)
-    # I4: attempts whose outcome died with the leader are repeated, and what came later is not.
+    # I4: attempts whose results were lost with the leader are repeated; later messages are not.
     assert max(times.values()) <= 2
     assert all(times[one] == 1 for one in after)
     for one in seen:
@@ -83,7 +83,8 @@ def test_all_or_nothing_and_events_are_known_by_their_names(cluster):
 
     def refused():
         status, _, body = cluster.post(first, bad, headers={"Content-Type": LINES})
-        return None if status == 503 else (status, json.loads(body))  # until the log has the route
+        # 503 until the route is committed
+        return None if status == 503 else (status, json.loads(body))
 
     status, told = eventually("the route", refused)
     assert (status, told["index"]) == (400, 99)

@@ -1,4 +1,4 @@
-"""A node with more routes and consumers than the first version had room for."""
+"""A node with more routes and consumers than the first version supported."""
 
 from __future__ import annotations
 

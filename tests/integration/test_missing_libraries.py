@@ -1,4 +1,4 @@
-"""A node on a machine that lacks what a consumer's destination needs."""
+"""A node on a machine that lacks the client library for a consumer's destination."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import importlib.util
 found = importlib.util.find_spec
 importlib.util.find_spec = lambda name, *rest: None if name == {!r} else found(name, *rest)
 """
-"""What Python runs before all else, if it is called ``sitecustomize``."""
+"""Source of a ``sitecustomize`` module that hides one library at interpreter startup."""
 
 
 @pytest.mark.parametrize(

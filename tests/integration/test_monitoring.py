@@ -1,6 +1,6 @@
-"""A real Prometheus with the alerts of cluster/monitoring: each one fires when it should, and clears.
+"""Each alert in cluster/monitoring fires and clears on a real Prometheus.
 
-Minutes are seconds here, in the rules too: what they ask is the same.
+The rules' durations are shortened from minutes to seconds; their conditions are the same.
 """
 
 from __future__ import annotations
@@ -49,14 +49,14 @@ scrape_configs:
 
 
 def sooner(rules):
-    """Return the rules as they are for a test that lasts for some minutes."""
+    """Return the rules with durations short enough for a test of a few minutes."""
     rules = re.sub(r"for: \w+", "for: 4s", rules)
     rules = rules.replace("[15m]", "[30s]").replace("[1d]", "[90s]")
     return rules.replace("> 900", "> 8")
 
 
 class Stage:
-    """Three nodes, a fourth with TLS, two consumers, and a Prometheus that asks the nodes."""
+    """Three nodes, a separate node with TLS, two consumers, and a Prometheus that scrapes them."""
 
     def __init__(self, directory, disk):
         self.directory, self.disk, self.fired = directory, disk, set()
@@ -103,7 +103,7 @@ class Stage:
     def ask(self, path):
         try:
             answer = requests.get(f"http://127.0.0.1:{self.port}/api/v1/{path}", timeout=60)
-            return answer.json() if answer.ok else {}  # it takes a moment to start
+            return answer.json() if answer.ok else {}  # not ready just after startup
         except requests.ConnectionError:
             return {}
 
@@ -138,7 +138,7 @@ def stage(tmp_path_factory):
     directory = tmp_path_factory.mktemp("stage")
     disk = directory / "disk"
     disk.mkdir()
-    if lack_of_mounts() is None:  # a small disk of the nodes' own, for the test that fills it
+    if lack_of_mounts() is None:  # a small private filesystem for the disk-low test
         name = f"{MOUNT}-{os.getpid()}"
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2g", name, disk], check=False)
     made = Stage(directory, disk)
@@ -181,7 +181,7 @@ def test_more_keys_than_are_kept(stage):
 
 
 def test_a_disk_that_changed_a_byte(stage):
-    """A segment is verified as soon as it is full, which this one is after some 70 messages."""
+    """A segment is verified as soon as it is full, which takes about 70 messages here."""
     nodes, leader = stage.nodes, stage.nodes.leader()
     follower = min(nodes.nodes.keys() - {leader})
     for number in range(80):
@@ -237,9 +237,9 @@ def test_the_dashboard_shows_something_in_each_panel(stage):
 
 
 def test_each_alert_was_shown(stage):
-    """By the tests before this one, in their order."""
+    """Depends on the preceding tests having run in order."""
     without = {"CrowdDiskLow"} if lack_of_mounts() else set()
-    stage.fires("CrowdBackupTooOld")  # nobody takes a backup here
+    stage.fires("CrowdBackupTooOld")  # this test suite takes no backup
     assert stage.fired == ALERTS - without - ONLY_WITH_PROMTOOL
     assert stage.firing() == {"CrowdBackupTooOld"}
 

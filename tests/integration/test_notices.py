@@ -1,4 +1,4 @@
-"""One URL hears of a consumer that is held, and that it is back, though the leader died meanwhile."""
+"""The notification URL is told when a circuit breaker opens and closes, across a leader change."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def test_a_url_hears_of_a_consumer_that_is_held_and_back_whoever_leads(tmp_path)
         return []
 
     def told(state, node):
-        """Return the notice that came from a node."""
-        notices = [notice for *_, notice in heard[1:]]  # the first one was refused
+        """Return the notification with this state from this node, or None."""
+        notices = [notice for *_, notice in heard[1:]]  # the first was rejected
         return next((n for n in notices if (n["state"], n["node"]) == (state, node)), None)
 
     consumer = free_ports(1) + 5

@@ -1,4 +1,4 @@
-"""A node that begins from an older copy of its directory, as after a volume was restored."""
+"""A node that starts from an older copy of its directory, as after a volume restore."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def test_what_it_had_acknowledged_comes_back_and_is_told_of(cluster):
     cluster.term(name)
     shutil.copytree(directory, copy)
     cluster.up()
-    for _ in range(5):  # should another node lead meanwhile, it knows nothing of this one
+    for _ in range(5):  # retry: a new leader does not know what this node had acknowledged
         for _ in range(20):
             assert cluster.post(name)[0] == 200
         before, _ = cluster.same_ledgers()

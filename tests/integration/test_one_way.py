@@ -1,4 +1,4 @@
-"""Members that can call others and cannot be called by them: behind a firewall, or at an address that is wrong."""
+"""Members that can dial out but cannot be reached, because of a firewall or a wrong address."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.faults.nodes import Cluster
 
 
 class Network(networks.Network):
-    """Some nodes run the version that is out."""
+    """Network in which the nodes named in `older` run the released version."""
 
     older = ""
 
@@ -33,7 +33,7 @@ def cluster(tmp_path):
 
 
 def test_a_member_that_cannot_be_called_is_there_from_the_start_and_after_a_restart(cluster):
-    """It calls the others itself when they do not reach it."""
+    """Holds both at bootstrap and after a restart."""
     for caller in "ab":
         cluster.ground.refuse_calls(caller, "c")
     cluster.start()
@@ -48,7 +48,7 @@ def test_a_member_that_cannot_be_called_is_there_from_the_start_and_after_a_rest
 
 @pytest.mark.parametrize(("caller", "called"), ["ab", "ba"])
 def test_a_member_of_the_released_version_is_called_if_it_cannot_call(cluster, caller, called):
-    """It takes a call that it did not expect. The two are a majority once the third node is gone."""
+    """The released node accepts the unexpected connection. Without c, the two form the majority."""
     if words := released.lack():
         pytest.skip(words)
     released.unpack(cluster.directory / "released")

@@ -1,4 +1,4 @@
-"""What operators change on a real node while it runs."""
+"""Operator changes to a running node: reloads and consumer commands."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from tests.integration.cluster import Nodes, eventually, free_ports
 
 @pytest.fixture
 def node(tmp_path):
-    """One node in front of a sink, and a port for another one."""
+    """One node with a recording consumer, and a free port for a second consumer."""
     port = free_ports(1) + 5
     nodes = Nodes(tmp_path, size=1, upstream=f"http://127.0.0.1:{port}")
     nodes.other_port = port + 1
@@ -23,7 +23,7 @@ def node(tmp_path):
 
 
 def crowd(node, capsys, *arguments, status=0):
-    """Run a command on the node; return what it prints, on both."""
+    """Run a command against the node; return standard output plus standard error."""
     capsys.readouterr()
     found = main([*arguments, "--directory", str(node.directory / "nodes")])
     out, err = capsys.readouterr()
@@ -37,7 +37,7 @@ def consumer(node, capsys, name):
 
 
 def got(node, number):
-    """Return the ids that a sink was delivered."""
+    """Return the ids delivered to one recording consumer."""
     lines = Path(node.sinks[number]).read_text("utf-8").splitlines()
     return {json.loads(line)["id"] for line in lines}
 
@@ -47,7 +47,7 @@ def post(node, count):
 
 
 def test_a_file_read_again_adds_a_consumer_that_gets_what_comes_from_then_on(node, capsys):
-    """And a bad one changes nothing, with its problems in the log."""
+    """An invalid file changes nothing, and its errors are logged."""
     before = post(node, 2) | {node.post("a", path="/other")[1]["Crowd-Message-Id"]}
     node.sink(node.other_port)
     file = Path(node.nodes["a"].config)
@@ -93,7 +93,7 @@ def test_a_paused_consumer_gets_nothing_until_it_is_resumed(node, capsys):
 
 
 def test_a_consumer_that_moved_while_no_node_ran_gets_nothing_where_it_was(node):
-    """The log still has the old place when the node begins to lead; so it does after `crowd restore`."""
+    """The log still has the old URL when the node becomes leader, as it does after a restore."""
     sink = node.children[0]
     sink.terminate()
     sink.wait(60)
@@ -143,7 +143,7 @@ def test_a_consumer_is_skipped_and_removed(node, capsys):
 
 
 def test_any_node_can_be_asked_and_all_go_by_it(cluster, capsys, tmp_path):
-    """A follower brings it to the leader; the ledgers stay the same."""
+    """A follower forwards the command to the leader, and the ledgers stay equal."""
     leader = cluster.leader()
     follower = next(name for name in cluster.nodes if name != leader)
     where = [

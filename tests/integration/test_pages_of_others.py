@@ -1,4 +1,4 @@
-"""A page of another origin reads and writes through one route, as a browser would have it."""
+"""CORS for reads and writes through one route, with the requests that a browser would send."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ALLOWED = "Access-Control-Allow-Origin"
 
 
 def orders(*, answers_pages):
-    """Return an API, which may or may not answer pages of other origins itself."""
+    """Return an API that sets its own CORS headers if `answers_pages` is true."""
     app = Flask("orders")
 
     @app.route("/orders", methods=["GET", "POST", "PUT"])
@@ -75,7 +75,7 @@ def test_a_page_asks_first_and_then_sees_the_answer(port, method, body):
     ],
 )
 def test_who_takes_a_request_says_whether_a_page_may_send_it(tmp_path, answers_pages, cors, may):
-    """One path has two routes: for the one crowd answers pages, for the other the API."""
+    """One path matches two routes: crowd handles CORS for one, and the API for the other."""
     with serving(orders(answers_pages=answers_pages)) as url:
         passing = {"reads": "proxy", "upstream": url, "answer": "upstream"}
         routes = [

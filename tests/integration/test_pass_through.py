@@ -54,7 +54,7 @@ def listens(port):
 
 
 class Applications:
-    """The process of `pass_through_apps`."""
+    """The process that runs `pass_through_apps`."""
 
     def __init__(self, directory):
         self.directory, self.port = directory, free_ports(1) + 5
@@ -121,7 +121,7 @@ def log_in(client, password):
 
 
 def upload(url, mebibytes, *, chunked):
-    """Upload so much; return the digest of what was sent, and the one that the API computed."""
+    """Upload `mebibytes` MiB; return the digest of the data and the one that the API computed."""
     block, digest = random.Random(1).randbytes(MIB), hashlib.sha256()
     for _ in range(mebibytes):
         digest.update(block)
@@ -296,9 +296,7 @@ def test_reload_and_shutdown_close_streams_in_an_orderly_way(apps, tmp_path, wor
     try:
         asyncio.run(talk())
         eventually("both Close frames", lambda: len(apps.seen("close_codes")) == closed_before + 2)
-        assert 1006 not in apps.seen(
-            "close_codes"
-        )  # which stands for a connection that was dropped
+        assert 1006 not in apps.seen("close_codes")  # 1006 means that the connection was dropped
         eventually("the node's end", lambda: "stopped" in single.log("a"))
         assert "Traceback" not in single.log("a")
     finally:

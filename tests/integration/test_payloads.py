@@ -1,4 +1,4 @@
-"""Real payloads, byte for byte: GitHub's webhook examples, fetched from the npm registry."""
+"""Byte-exact delivery of GitHub's webhook examples, fetched from the npm registry."""
 
 import hashlib
 import json
@@ -17,7 +17,7 @@ INDEX = "/api.github.com/index.json"
 
 @pytest.fixture(scope="module")
 def examples(tmp_path_factory):
-    """Return (event's name, body) pairs: what GitHub would post."""
+    """Return the examples as (event name, body) pairs."""
     npm = shutil.which("npm")
     if npm is None:
         pytest.skip("npm is not installed, so the examples cannot be fetched")
@@ -46,7 +46,7 @@ def examples(tmp_path_factory):
 
 
 def test_i9_github_webhooks_arrive_as_they_were_posted(cluster, examples):
-    """I9: each example, through each node in turn, with its headers and its exact body."""
+    """I9: every example keeps its headers and exact body. The nodes take turns accepting them."""
     cluster.sink(cluster.consumer_port)
     names, sent = list(cluster.nodes), {}
     for turn, (event, body) in enumerate(examples):

@@ -1,4 +1,4 @@
-"""A table behind PgBouncer, both of which are killed while leads come: each is there once, in order."""
+"""Delivery through PgBouncer stays ordered and duplicate-free when pooler and server are killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Producers over TLS, with a real node: whom they meet, who they must be, and renewed files."""
+"""TLS for producers on a real node: server certificates, client certificates and renewal."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def post(connection):
 
 
 def shown(node, trust):
-    """Return the serial number of the certificate that a new connection meets."""
+    """Return the serial number of the certificate presented to a new connection."""
     connection = connect(node, trust)
     serial = connection.sock.getpeercert()["serialNumber"]
     connection.close()
@@ -67,7 +67,7 @@ def shown(node, trust):
 
 
 def test_a_renewed_certificate_is_used_and_a_bad_one_is_not(tmp_path, authority, start):
-    """SIGHUP: connections go on, new ones meet the new certificate; junk changes nothing."""
+    """After SIGHUP, open connections continue and new ones get the new certificate."""
     certificate, key = authority.issue("door", "127.0.0.1")
     node = start((certificate, key))
     trust = context(authority)
@@ -101,7 +101,7 @@ def test_a_renewed_certificate_is_used_and_a_bad_one_is_not(tmp_path, authority,
 
 
 def test_producers_prove_who_they_are(tmp_path, authority, start):
-    """With an authority of clients only they get in: not strangers, not another's, not expired."""
+    """A missing certificate, one from another CA and an expired one are all rejected."""
     clients = Authority(tmp_path, "clients")
     node = start(authority.issue("door", "127.0.0.1"), f'client_authority = "{clients.file}"')
     good = context(authority, *clients.issue("shop-7", "shop-7.test", "spiffe://a.test/shop"))
@@ -145,7 +145,7 @@ def test_old_versions_are_refused_and_http_1_1_is_chosen(authority, start):
 
 @pytest.mark.parametrize("workers", [0, 1])
 def test_bodies_that_hardly_come_hold_up_nobody(authority, start, workers):
-    """Eighty producers announce 1 MiB each, more than `limits.in_flight`, and send a byte of it."""
+    """Eighty producers each announce 1 MiB, in total over `limits.in_flight`, and send one byte."""
     node = start(authority.issue("door", "127.0.0.1"), workers=workers)
     trust = context(authority)
     slow = [connect(node, trust) for _ in range(80)]
@@ -161,14 +161,14 @@ def test_bodies_that_hardly_come_hold_up_nobody(authority, start, workers):
     assert other.getresponse().status == 200
     for each in slow:
         each.sock.setblocking(False)
-        with pytest.raises(ssl.SSLWantReadError):  # it was neither refused nor ended meanwhile
+        with pytest.raises(ssl.SSLWantReadError):  # neither rejected nor closed
             each.sock.recv(1)
         each.close()
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="no openssl on this machine")
 def test_openssl_agrees(authority, start):
-    """The handshake as openssl's own client sees it; TLS 1.1 gets none."""
+    """Also checks that a TLS 1.1 handshake fails."""
     node = start(authority.issue("door", "localhost"))
     line = ["openssl", "s_client", "-connect", f"127.0.0.1:{node.port}", "-CAfile", authority.file]
     seen = subprocess.run(

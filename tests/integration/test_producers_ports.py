@@ -1,4 +1,4 @@
-"""Ports for producers behind a balancer, and on a UNIX socket, with a real node."""
+"""Producer ports of a real node that use the PROXY protocol or a UNIX socket."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def tcp(port):
 
 
 def test_a_balancer_says_whose_connection_it_is(tmp_path, start):
-    """Both versions of the header; without one, or from elsewhere, there is no answer at all."""
+    """Both versions are accepted. A connection without a valid header gets no response."""
     authority = Authority(tmp_path, "ours")
     files = authority.issue("door", "127.0.0.1")
     node = start(
@@ -61,7 +61,7 @@ def test_a_balancer_that_is_not_named_is_refused(start):
 
 
 def test_a_unix_socket_that_a_killed_node_left_is_taken_over(tmp_path, start):
-    """Its mode is as configured; two nodes never share one."""
+    """The socket has the configured mode and is removed on shutdown."""
     path = tmp_path / "crowd.sock"
     node = start(
         f'http = ["unix:{path}:mode=660", "haproxy:unix:{path}2:mode=600"]\nbalancers = ["10.0.0.0/8"]'

@@ -1,4 +1,4 @@
-"""A Flask application behind a node: its readers get what they would have got directly."""
+"""Proxied reads of a Flask application return the same responses as direct reads."""
 
 from __future__ import annotations
 
@@ -19,11 +19,13 @@ from tests.integration.cluster import Nodes, eventually
 PAYLOAD = bytes(range(256)) * 4_000
 THEN = datetime(2025, 7, 23, tzinfo=UTC)
 APART = {"date", "server", "via", "connection", "transfer-encoding", "keep-alive"}
-"""Fields that are the connection's, or documented to differ; Via and the coding are checked."""
+"""Headers that are hop-by-hop or documented to differ. Via and the transfer coding are checked
+separately.
+"""
 
 
 def make_app():
-    """Return an application as anyone would write it."""
+    """Return an ordinary Flask application."""
     app = Flask("api")
 
     @app.get("/page")
@@ -91,7 +93,7 @@ def make_app():
 
 
 class QuietHandler(WSGIRequestHandler):
-    """HTTP/1.1, so that bodies without a length come in chunks; says nothing."""
+    """Silent handler that uses HTTP/1.1, so that bodies of unknown length are chunked."""
 
     protocol_version = "HTTP/1.1"
 
@@ -117,7 +119,7 @@ def ports(tmp_path_factory):
 
 
 def answered(port, method, target, headers, body=None):
-    """Return status, reason, fields and body."""
+    """Send a request; return the response's status, reason, headers and body."""
     connection = HTTPConnection("127.0.0.1", port, timeout=60)
     connection.request(method, target, body, headers)
     answer = connection.getresponse()
@@ -161,7 +163,7 @@ READS = [
     ("method", "target", "headers"), READS, ids=[f"{m}-{t.split('?')[0]}-{i}" for i, (m, t, _) in enumerate(READS)]
 )  # fmt: skip
 def test_readers_get_what_they_would_have_got_directly(ports, method, target, headers):
-    """Status, reason, fields in their order and case, and body; whatever the application answers."""
+    """Compares status, reason, body and headers, including their order and case."""
     direct, through = (answered(port, method, target, headers) for port in ports)
     assert through[:2] == direct[:2]
     fields = [
@@ -178,14 +180,14 @@ def test_readers_get_what_they_would_have_got_directly(ports, method, target, he
 
 
 def test_a_read_with_a_body(ports):
-    """Seldom, and allowed."""
+    """A GET with a body is rare but allowed."""
     direct, through = (answered(port, "GET", "/echo/x", {}, b"a body") for port in ports)
     assert through[3] == direct[3]
     assert b'"body":"a body"' in through[3]
 
 
 def test_many_reads_on_one_connection(ports):
-    """Kept alive on both sides, whatever came before."""
+    """Keep-alive works after every type of response."""
     connection = HTTPConnection("127.0.0.1", ports[1], timeout=60)
     for _ in range(3):
         for target, length in (("/page", 6_000), ("/chunks", None), ("/none", 0), ("/file", None)):
@@ -197,13 +199,13 @@ def test_many_reads_on_one_connection(ports):
 
 
 def test_an_application_that_fails_within_a_body(ports):
-    """Its reader does not take what came for the whole."""
+    """The client must not mistake the truncated body for a complete one."""
     with pytest.raises((IncompleteRead, ConnectionError)):
         answered(ports[1], "GET", "/broken", {})
 
 
 def test_an_http_1_0_reader(ports):
-    """No chunks; the body ends with the connection."""
+    """Closing the connection marks the end of the body."""
     with socket.create_connection(("127.0.0.1", ports[1]), 60) as reader:
         reader.sendall(b"GET /chunks HTTP/1.0\r\n\r\n")
         came = b""
@@ -222,16 +224,15 @@ def stage(tmp_path_factory):
 
 
 def test_i7_a_slow_reader_costs_no_memory(stage):
-    """I7: 64 MiB at 16 MiB/s; the node grows by less than 8 MiB. The bench takes 1 GiB."""
-    stage.slowly(8 * MIB, 64)  # warm
+    """I7: at 64 MiB and 16 MiB/s the node grows by less than 8 MiB. The benchmark uses 1 GiB."""
+    stage.slowly(8 * MIB, 64)  # warm-up
     found, grown, ahead = stage.slowly(64 * MIB, 16)
     assert found == checksum(64 * MIB)
     assert grown < 8
-    assert ahead < 32  # the kernel's buffers of two connections, which grow by themselves
+    assert ahead < 32  # the auto-tuned kernel buffers of two connections
 
 
 def test_a_reader_that_goes_ends_its_read(stage):
-    """The upstream is not kept sending to nobody."""
     with socket.create_connection(("127.0.0.1", stage.port), 60) as reader:
         reader.sendall(b"GET /%d HTTP/1.1\r\nHost: x\r\n\r\n" % (1_024 * MIB))
         reader.recv(65_536)

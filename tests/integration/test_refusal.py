@@ -1,4 +1,4 @@
-"""Honest refusal: three real nodes, a consumer that is too slow, and producers that wait as told."""
+"""Backpressure on three real nodes with a slow consumer and producers that obey Retry-After."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from tests.integration.cluster import Nodes, eventually, free_ports
 RATE, BOUND = 40, 60
 PRODUCERS, EACH = 24, 20
 FACTOR = 2.0
-"""How much longer than the consumer needs for all of it a producer may be asked to wait."""
+"""Limit on a producer's total wait, as a multiple of the time the consumer needs for all messages.
+"""
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    """Return three nodes with one consumer that is given 40 messages a second, and may have 60 waiting."""
+    """Return three nodes whose consumer is limited to 40 messages/s and a backlog of 60."""
     port = free_ports(3) + 35
     slow = {
         "name": "slow", "url": f"http://127.0.0.1:{port}", "rate": f"{RATE}/s",
@@ -32,7 +33,7 @@ def cluster(tmp_path):
 
 
 class Producer(threading.Thread):
-    """Posts one message after the other; one that is refused again, as soon as it is asked to."""
+    """Posts messages sequentially, and retries a rejected one after its Retry-After."""
 
     def __init__(self, cluster, number):
         super().__init__(daemon=True)
@@ -53,7 +54,7 @@ class Producer(threading.Thread):
 
 
 def test_i7_producers_that_come_back_when_they_are_asked_to_get_through(cluster):
-    """None waits much longer than the consumer needs for all of it, and little is asked twice."""
+    """No producer waits much longer than the consumer needs for all messages."""
     cluster.sink(cluster.consumer_port)
     producers = [Producer(cluster, number) for number in range(PRODUCERS)]
     for producer in producers:
@@ -75,7 +76,7 @@ def test_i7_producers_that_come_back_when_they_are_asked_to_get_through(cluster)
 
 
 def test_i7_while_a_consumer_is_gone_producers_are_asked_back_less_and_less_often(cluster):
-    """On every node, up to a minute or somewhat more; and they get through when it is back."""
+    """It grows on every node, to about a minute. Posts succeed again once the consumer is back."""
 
     def refused():
         heard = {}

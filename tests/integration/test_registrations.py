@@ -1,4 +1,4 @@
-"""Providers of webhooks ask a new URL to say a word back, or read instructions in each answer: the application's reach them."""
+"""Webhook providers get the application's response to URL verification and reply instructions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TWIML = '<?xml version="1.0" encoding="UTF-8"?><Response><Message>Thanks!</Messa
 
 
 def make_hooks():
-    """Return an application that answers each provider as its documentation asks."""
+    """Return an application that responds to each provider as its documentation requires."""
     app = Flask("hooks")
 
     @app.post("/hooks/slack")
@@ -54,7 +54,7 @@ def make_hooks():
 
 @pytest.fixture(scope="module")
 def ask(tmp_path_factory):
-    """Return what sends a request to crowd; it returns status, fields and text of the answer."""
+    """Return a function that sends a request to crowd and returns (status, headers, text)."""
     with serving(make_hooks()) as url:
         shared = {"methods": ["POST"], "answer": "upstream"}
         directory = tmp_path_factory.mktemp("hooks")
@@ -82,7 +82,7 @@ def ask(tmp_path_factory):
 
 
 def test_slack_has_its_challenge_back(ask):
-    """It signs this request as it does each event."""
+    """Slack signs the verification request like any event."""
     challenge = "3eZbrw1aBm2rZgRNFdxV2595E9CY3gmdALWMmHkvFXO7tYXAYM8P"
     body = json.dumps({"token": "a", "challenge": challenge, "type": "url_verification"})
     now = str(int(time.time()))

@@ -1,4 +1,4 @@
-"""A cluster gets new certificates, a new authority and new tokens while it works."""
+"""Rotation of peer certificates, the CA and admin tokens in a running cluster."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def nodes(tmp_path):
 
 
 def reload(nodes, *names, until=READ):
-    """Have nodes read their files again, and wait until each says so."""
+    """Send SIGHUP to the named nodes and wait until each logs `until`."""
     before = {name: nodes.log(name).count(until) for name in names}
     for name in names:
         os.kill(nodes.nodes[name].pid, signal.SIGHUP)
@@ -37,7 +37,7 @@ def reload(nodes, *names, until=READ):
 
 
 def shown(nodes, name, files):
-    """Return the number of the certificate that a new peer of `name` meets; it proves itself as a."""
+    """Connect to the peer port of `name` as node a; return its certificate's serial number."""
     host, port = nodes.nodes[name].peer.split(":")
     context = ssl.create_default_context(cafile=files / "authority.pem")
     context.load_cert_chain(files / "a.pem", files / "a.key")
@@ -50,7 +50,7 @@ def shown(nodes, name, files):
 
 
 def test_all_certificates_change_while_messages_flow_and_nobody_is_elected(nodes):
-    """The authority, too: first both are believed, then each proves itself by the new one."""
+    """The CA changes too: nodes first trust both CAs, then switch to certificates of the new one."""
     files, names = nodes.directory / "nodes", tuple(nodes.nodes)
     leader, term = nodes.leader(), nodes.status()["term"]
     load = nodes.load(rate=100, seconds=8)

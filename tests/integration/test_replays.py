@@ -1,4 +1,4 @@
-"""`crowd replay` on three real nodes: a period once more, whoever leads; left off, and taken up again."""
+"""`crowd replay` on three real nodes, with leader changes, cancellation and resumption."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def nodes(tmp_path):
 
 
 def had(nodes, *, replayed):
-    """Return how often the consumer had each message, by id: replayed, or for the first time."""
+    """Return delivery counts by message id, for either replayed or original deliveries."""
     lines = Path(nodes.sinks[0]).read_text("utf-8").splitlines()
     requests = [json.loads(line) for line in lines if line.endswith("}")]
     return Counter(
@@ -86,7 +86,7 @@ def had_all(nodes, *, replayed):
 
 
 def test_a_filter_lets_only_those_through_that_find_would_find(nodes, capsys):
-    """However they are spelt; the command says beforehand what is known, and another leader goes on with it."""
+    """Matching ignores case and encoding. The command prints a count first; a new leader resumes."""
     body = nodes.directory / "lead.json"
     body.write_text('{"name": "Bert"}')
     nodes.fill(body, COUNT, connections=8)

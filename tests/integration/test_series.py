@@ -1,4 +1,4 @@
-"""How many series `/metrics` has does not depend on what producers send."""
+"""The number of series in `/metrics` does not depend on what producers send."""
 
 from __future__ import annotations
 

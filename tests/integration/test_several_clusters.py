@@ -1,4 +1,4 @@
-"""Two clusters behind one name, with HAProxy as `cluster/haproxy/several-clusters.cfg` has it."""
+"""Two clusters behind one HAProxy, configured by `cluster/haproxy/several-clusters.cfg`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CUSTOMERS = 12
 
 
 class Behind:
-    """Both clusters, of a node each, the consumer that they share, and the balancer."""
+    """Two single-node clusters, their shared consumer and the load balancer."""
 
     def __init__(self, directory, program):
         consumer = free_ports(1) + 5
@@ -46,7 +46,7 @@ class Behind:
             raise
 
     def _adapted(self, text):
-        """Put in what a reader puts in: where the nodes are, and the clusters' tags."""
+        """Substitute the node addresses and cluster tags, as a user of the file would."""
         ports = [nodes.plan.port for nodes in self.clusters]
 
         def server(found):
@@ -61,7 +61,7 @@ class Behind:
     def _reaches(self):
         try:
             return {self.post({"X-Customer": f"{n}"}, b"{}")[1][:8] for n in range(CUSTOMERS)}
-        except (OSError, KeyError):  # it does not listen yet, or no node is ready for it
+        except (OSError, KeyError):  # HAProxy is not listening yet, or no node is ready
             return set()
 
     def ask(self, method, target, headers, body=None):
@@ -73,7 +73,7 @@ class Behind:
         return result
 
     def post(self, headers, body, path="/leads"):
-        """Return whether it was known, and its id."""
+        """Post a message; return whether it was a duplicate, and its id."""
         status, told, _ = self.ask("POST", path, headers, body)
         if status != 200:
             raise KeyError(status)
@@ -104,7 +104,7 @@ def behind(tmp_path):
 
 
 def test_keys_streams_and_questions_find_their_cluster(behind):
-    """Both clusters get some of everything; what belongs together is at one of them."""
+    """Both clusters receive traffic, and related requests always reach the same cluster."""
     first = [behind.post({"Idempotency-Key": f"k-{n}"}, b"%d" % n) for n in range(CUSTOMERS)]
     assert {name[:8] for _, name in first} == set(behind.tags)
     again = [behind.post({"Idempotency-Key": f'"k-{n}"'}, b"%d" % n) for n in range(CUSTOMERS)]

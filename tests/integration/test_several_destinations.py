@@ -1,4 +1,4 @@
-"""``cluster/destinations``, which shows what README promises: one that is away does not slow the others."""
+"""The ``cluster/destinations`` demo: a destination that is down does not delay the others."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""An API's own tests, directly and behind a route that stores every write: its clients notice nothing.
+"""An API's own tests pass both directly and through a route that stores every write.
 
-The tests up to `test_what_differs` are those that somebody would write for the shop alone.
+The tests before `test_what_differs` are those one would write for the shop without crowd.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def client(stage, request):
 
 
 def product():
-    """Return a product that nobody has."""
+    """Return a product with a unique name."""
     return {"name": str(uuid.uuid4()), "price": 250}
 
 
@@ -167,11 +167,11 @@ def test_many_at_once(client):
     assert len({answer.json()["id"] for answer in made}) == 40
 
 
-# --- What differs ---------------------------------------------------------------------------------
+# --- Differences from direct access ---------------------------------------------------------------
 
 
 def test_what_differs(stage):
-    """Fields that say that crowd was there, and nothing else; and no message is left."""
+    """Also checks that no backlog or dead letter remains."""
     answers = {}
     for way, base in stage.bases.items():
         with Client(base) as client:
@@ -196,7 +196,7 @@ def test_what_differs(stage):
 
 
 def test_while_the_shop_is_down_crowd_answers_for_it(stage):
-    """At once, though nobody can say more; and the shop gets all of it."""
+    """Each write is acknowledged at once, and the shop receives all of them later."""
     wanted = [product() for _ in range(30)]
     stage.shop.down = True
     try:

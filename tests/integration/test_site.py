@@ -1,4 +1,4 @@
-"""The docs become a site, as docs/build makes it, and Sphinx has nothing to warn of."""
+"""Sphinx builds the documentation site without warnings, as docs/build does."""
 
 from __future__ import annotations
 
@@ -33,4 +33,5 @@ def test_the_site_is_made_without_a_warning(tmp_path):
     for page in ("docs/post.html", "docs/guarantees.html", "docs/internals/architecture.html"):
         assert f'href="{page}"' in front
         assert (tmp_path / page).exists()
-    assert '"_503":' in (tmp_path / "searchindex.js").read_text("utf-8")  # statuses are found
+    # status codes are searchable
+    assert '"_503":' in (tmp_path / "searchindex.js").read_text("utf-8")

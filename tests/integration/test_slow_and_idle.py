@@ -1,4 +1,4 @@
-"""Many connections at once, both families on one port, and connections that are idle for long."""
+"""Connection bursts, and IPv4 and IPv6 on one port, on a node with a long idle timeout."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from tests.integration.door import POST, Single, answer
 
 AT_ONCE = 600
-"""More than Twisted's own listen queue of 50, and few enough for the descriptors that a process may have."""
+"""Above Twisted's default listen backlog of 50, and below the process's file descriptor limit."""
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def test_one_line_listens_on_both_families(node):
 
 
 def test_a_spike_of_connections_waits_for_nobody(node):
-    """The system makes them all while the node does nothing; a full queue would drop their first packets."""
+    """The kernel completes the handshakes while the node is suspended; a full queue drops SYNs."""
     with ExitStack() as stack:
         os.kill(node.process.pid, signal.SIGSTOP)
         stack.callback(os.kill, node.process.pid, signal.SIGCONT)

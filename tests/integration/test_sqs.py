@@ -1,4 +1,4 @@
-"""Amazon SQS as moto plays it: access keys that it checks, certificates, and queues that keep no order."""
+"""Amazon SQS, emulated by moto: access keys, TLS certificates and standard queues."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ POLICY = {
     "Version": "2012-10-17",
     "Statement": {"Effect": "Allow", "Action": "sqs:SendMessage*", "Resource": "*"},
 }
-"""At AWS sqs:SendMessage allows batches too; to moto they are an action of their own."""
+"""At AWS, sqs:SendMessage also allows batches; moto treats them as a separate action."""
 TRUST = {
     "Version": "2012-10-17",
     "Statement": {"Effect": "Allow", "Action": "sts:AssumeRole", "Principal": {"AWS": "*"}},
@@ -40,7 +40,7 @@ def server(tmp_path):
 
 @pytest.fixture
 def deliver():
-    """Return what makes one attempt with a message, and returns the answer."""
+    """Return a function that makes one delivery attempt and returns its result."""
     reactor = SelectReactor()
     reactor.seconds = time.monotonic
 
@@ -68,7 +68,7 @@ def deliver():
 
 
 def test_only_a_key_with_the_right_to_send_may(server, deliver, tmp_path):
-    """The server computes each signature anew, and reads the user's policies."""
+    """The emulator verifies each signature and evaluates the user's IAM policies."""
     boto3 = pytest.importorskip("boto3")
     server.start()
     server.make("leads")
@@ -85,7 +85,7 @@ def test_only_a_key_with_the_right_to_send_may(server, deliver, tmp_path):
     iam.put_role_policy(RoleName="sender", **policy)
     session = sts.assume_role(RoleArn=role["Arn"], RoleSessionName="crowd")["Credentials"]
     connection = HTTPConnection("127.0.0.1", server.port)
-    connection.request("POST", "/moto-api/reset-auth", b"0")  # from here on it looks at keys
+    connection.request("POST", "/moto-api/reset-auth", b"0")  # enables authentication
     assert connection.getresponse().status == 200
     connection.close()
 
@@ -104,7 +104,7 @@ def test_only_a_key_with_the_right_to_send_may(server, deliver, tmp_path):
         attempt({"AccessKeyId": "AKIDNOBODY"}, "wrong"),
         attempt(keys["stranger"]),
     ):
-        assert answer == Failed(FailureKind.MISPLACED, "answered 403")  # moto says the rest in XML
+        assert answer == Failed(FailureKind.MISPLACED, "answered 403")  # moto's details are in XML
 
 
 def test_a_certificate_is_judged(server, deliver, tmp_path, monkeypatch):

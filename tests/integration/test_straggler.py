@@ -1,4 +1,4 @@
-"""Three real nodes: a consumer that is down neither closes other routes nor pins the log."""
+"""On three real nodes, a consumer that is down blocks neither other routes nor log compaction."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real node tells systemd how it is, over a socket like that of systemd."""
+"""A real node reports its state to a stand-in for systemd's notification socket."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.integration.door import ROOT
 
 
 class Unit:
-    """A node of a file, started as systemd would, and what it has said."""
+    """A node started as systemd would start it, and the notifications it has sent."""
 
     def __init__(self, file, watchdog_us):
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -38,7 +38,7 @@ class Unit:
             )  # fmt: skip
 
     def heard(self, words):
-        """Return whether the node has said something that begins so."""
+        """Return whether the node has sent a notification that starts with `words`."""
         while True:
             try:
                 self.said += self._socket.recv(10_000).decode().split("\n")
@@ -67,7 +67,7 @@ def start(tmp_path):
 
 
 def test_the_first_node_of_three_is_up_while_it_waits_for_the_others(start):
-    """Or systemd would end it before the others are started."""
+    """Otherwise systemd would time it out before the other nodes are started."""
     unit = start(3)
     eventually("it is up", lambda: unit.heard("READY=1"))
     eventually("its state", lambda: unit.heard("STATUS=not ready: quorum: no leader"))

@@ -1,4 +1,4 @@
-"""What a person sees who types commands at a terminal, with a real node behind them."""
+"""Output of commands on a terminal, against a real node."""
 
 import os
 import pty
@@ -20,7 +20,7 @@ def node(tmp_path):
 
 
 class Typed:
-    """A command at a terminal of its own: what it has shown so far, and its end."""
+    """A command running on its own pseudo-terminal."""
 
     def __init__(self, node, *words):
         where = ["--directory", str(node.directory / "nodes")]
@@ -29,15 +29,15 @@ class Typed:
         if self._pid == 0:
             os.environ["TERM"] = "xterm"
             os.environ.pop("NO_COLOR", None)
-            os.execv(command[0], command)  # does not come back
+            os.execv(command[0], command)  # does not return
         os.set_blocking(self._terminal, False)
         self.shown = ""
 
     def look(self):
-        """Return all that was shown since the last `forget`."""
+        """Return all output since the last `forget`."""
         try:
             self.shown += os.read(self._terminal, 1 << 16).decode()
-        except OSError:  # nothing new, or the end
+        except OSError:  # no new output, or the command has exited
             pass
         return self.shown
 
@@ -49,7 +49,7 @@ class Typed:
         os.write(self._terminal, keys)
 
     def end(self):
-        """Return the exit status."""
+        """Wait for the command to exit and return its status."""
 
         def ended():
             self.look()

@@ -1,4 +1,4 @@
-"""A route whose answer is the upstream's, on real processes: workers, old clients, keys, and a leader that dies."""
+"""Routes that return the upstream's response: workers, HTTP/1.0, idempotency keys and failover."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ routes = ["/orders"]
 
 
 class Shop:
-    """Takes orders; one that is "slow" when it is told to `go_on`."""
+    """Accepts orders. An order with the body "slow" blocks until `go_on` is set."""
 
     def __init__(self):
         self.came, self.go_on = [], threading.Event()

@@ -1,4 +1,4 @@
-"""The released version and this one, as processes of one cluster: replaced one by one under load, back and forth."""
+"""Rolling upgrade and downgrade between the released version and this one, under load."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ OPTION = """
 from crowd.config import kinds, options
 options.CONSUMER.add("tested", kinds.FLAG, False, "", since={since})
 """
-"""What a developer adds for an option, here in the new nodes of this test alone."""
+"""Source that defines a new option, loaded only by this test's upgraded nodes."""
 CONSUMER = """
 [[consumer]]
 name = "{}"
@@ -42,7 +42,7 @@ PRODUCERS = 4
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
-    """The released version's tree."""
+    """The source tree of the released version."""
     if words := lack():
         pytest.skip(words)
     tree = tmp_path_factory.mktemp("released")
@@ -51,7 +51,7 @@ def released(tmp_path_factory):
 
 
 class Producers:
-    """A steady load on all nodes that are said to be well; each request must get its 200 from them."""
+    """Steady load on the nodes in `well`. Any response other than 200 is recorded as a failure."""
 
     def __init__(self, nodes):
         self._nodes = nodes
@@ -86,13 +86,13 @@ class Producers:
             time.sleep(0.02)
 
     def leave(self, name):
-        """Send no more to a node, as a balancer does before it is stopped."""
+        """Drain a node, as a load balancer does before the node is stopped."""
         with self._lock:
             self.well.discard(name)
         eventually(f"nothing under way at {name}", lambda: not self._flying[name])
 
     def go_on(self):
-        """Wait until more is accepted."""
+        """Wait until 20 more messages are accepted, and assert that none failed."""
         count = len(self.accepted)
         eventually("more is accepted", lambda: len(self.accepted) >= count + 20 or self.failures)
         assert not self.failures
@@ -104,7 +104,7 @@ class Producers:
 
 
 class Mixed(Nodes):
-    """A local cluster whose nodes run the tree that each is given."""
+    """A local cluster in which each node can run a different source tree."""
 
     def launch(self, name, *trees):
         node = self.nodes[name]
@@ -132,7 +132,7 @@ class Mixed(Nodes):
             connection.close()
 
     def crowd(self, name, *words, status=0):
-        """Run a command of the new version's at one node; return what it says."""
+        """Run a command of the new version against one node and return its output."""
         where = ["--admin", self.nodes[name].admin]
         if words[0] != "status" and words[1] != "list":
             where += ["--token-file", str(self.directory / "nodes" / name / "token")]
@@ -152,19 +152,19 @@ def environment(*trees):
 def cluster(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(OPTION.format(since=FORMAT))
     port = free_ports(1) + 5
-    limits = {"limits": {"acknowledge_within": "30 s"}}  # a busy machine is no failure
+    limits = {"limits": {"acknowledge_within": "30 s"}}  # tolerate a busy machine
     nodes = Mixed(tmp_path, upstream=f"http://127.0.0.1:{port}", extra=limits)
     nodes.sink(port)
     options.CONSUMER.add(
         "tested", kinds.FLAG, False, "", since=FORMAT
-    )  # the nodes' files are read here, too
+    )  # this process also parses the nodes' files
     yield nodes
     nodes.close()
     del options.CONSUMER.known["tested"]
 
 
 def test_versions_take_each_others_place_until_something_new_is_used(cluster, released):
-    """No request fails on a node that is well, and nothing is missing; the way back ends with the first new option."""
+    """No request fails on a healthy node and nothing is lost. A new option prevents downgrade."""
     new = cluster.directory, ROOT
     producers = Producers(cluster)
 
@@ -227,7 +227,7 @@ def test_versions_take_each_others_place_until_something_new_is_used(cluster, re
 
 
 def test_a_released_leader_passes_the_upstreams_answer_on(tmp_path, released):
-    """It knows no route whose answer is the upstream's: what is refused is a dead letter there, too."""
+    """The released version does not know such routes, so it also dead-letters a rejected write."""
     shop = Flask("shop")
 
     @shop.post("/orders")

@@ -1,4 +1,4 @@
-"""Producers that wait for the consumer, and what became of messages, on three real nodes."""
+"""Waiting for the consumer's response, and the message status API, on three real nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DIGEST = sha256(KEY.encode()).hexdigest()
 
 
 class Api(BaseHTTPRequestHandler):
-    """Makes what it is sent, late or not at all, as the body says."""
+    """Responds 201, late for the body "slow", or 422 for the body "bad"."""
 
     protocol_version = "HTTP/1.1"
 
@@ -40,12 +40,12 @@ class Api(BaseHTTPRequestHandler):
         self.wfile.write(answer)
 
     def log_message(self, *_):
-        """Be quiet."""
+        """Suppress request logging."""
 
 
 @pytest.fixture(scope="module")
 def server():
-    """Return the consumer of all tests."""
+    """Return the consumer shared by all tests."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), Api)
     server.daemon_threads = True
     thread = threading.Thread(target=server.serve_forever, daemon=True)
@@ -57,7 +57,7 @@ def server():
 
 @pytest.fixture
 def api(server):
-    """Return the consumer: nothing came yet, and it holds up what is slow until it may go on."""
+    """Return the consumer, reset. It blocks "slow" requests until `go_on` is set."""
     server.came, server.go_on = [], threading.Event()
     yield server
     server.go_on.set()
@@ -65,7 +65,7 @@ def api(server):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, server):
-    """Return three nodes. Each test leaves nothing undelivered, and knows its own messages by their ids."""
+    """Return three shared nodes. Each test must leave no backlog, and finds its messages by id."""
     url = f"http://127.0.0.1:{server.server_address[1]}"
     made = Nodes(
         tmp_path_factory.mktemp("waits"),
@@ -87,13 +87,13 @@ def cluster(tmp_path_factory, server):
 
 @pytest.fixture
 def nodes(cluster, api):
-    """Return the three nodes, all of them running."""
-    del api  # there before them
+    """Return the three nodes, restarting any that are down."""
+    del api  # requested only so that the consumer is reset first
     return cluster.up()
 
 
 def asked(nodes, name, id_, headers=None):
-    """Ask a node what became of a message; return (status, document)."""
+    """Query a node for a message's status; return (HTTP status, document)."""
     parts = urlsplit(nodes.nodes[name].http)
     connection = HTTPConnection(parts.hostname, parts.port, timeout=60)
     connection.request("GET", f"/.crowd/messages/{id_}", headers=headers or {})
@@ -112,7 +112,7 @@ def states(nodes, id_, headers=None):
 
 
 def test_what_producers_hear_and_ask(nodes, api):
-    """The consumer's own answer, from the leader and a follower; late, large and dead ones."""
+    """Covers the leader and a follower, and late, large and dead-lettered responses."""
     leader = nodes.leader()
     follower = next(name for name in nodes.nodes if name != leader)
     for name in (leader, follower):
@@ -155,7 +155,7 @@ def test_what_producers_hear_and_ask(nodes, api):
 
 
 def test_who_may_ask(nodes):
-    """Only who may post; on every node."""
+    """Holds on every node."""
     status, headers, _ = post(nodes, nodes.leader(), b"one", path="/keyed", **SHOWN)
     assert status == 201
     id_ = headers["Crowd-Message-Id"]

@@ -1,4 +1,4 @@
-"""`crowd why`: each reason for which a message does not arrive, told by a node that does not lead."""
+"""`crowd why` on a follower, for each reason why a message is not delivered."""
 
 import json
 import re
@@ -16,7 +16,7 @@ ANSWERS = {"/wait": 503, "/key": 500, "/login": 401, "/dead": 422}
 
 
 class Api(BaseHTTPRequestHandler):
-    """Answers each path in its own way, and all others 200."""
+    """Responds with the status in `ANSWERS` for the path, or 200."""
 
     protocol_version = "HTTP/1.1"
 
@@ -31,7 +31,7 @@ class Api(BaseHTTPRequestHandler):
         self.wfile.write(answer)
 
     def log_message(self, *_):
-        """Be quiet."""
+        """Suppress request logging."""
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +46,7 @@ def server():
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, server):
-    """Return three nodes with a route for each reason, and a consumer for each but one of them."""
+    """Return three nodes with one route per reason. Every route except /nobody has a consumer."""
     url = f"http://127.0.0.1:{server.server_address[1]}"
     names = ("held", "wait", "key", "paused", "login", "dead", "slow", "nobody", "well")
     consumers = {
@@ -55,7 +55,7 @@ def cluster(tmp_path_factory, server):
         if name != "nobody"
     }
     with socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))  # and does not listen: who connects is refused
+        nobody.bind(("127.0.0.1", 0))  # bound but not listening: connections are refused
         consumers["held"] |= {
             "url": f"http://127.0.0.1:{nobody.getsockname()[1]}",
             "breaker": {"failures": 2, "first": "20 s"},
@@ -85,9 +85,7 @@ def crowd(capsys, *arguments, status=0):
     found = main([*arguments])
     out, err = capsys.readouterr()
     assert found == status, (out, err)
-    return (
-        err if status else out
-    )  # the consumer, a thread beside this, may say something on the other
+    return err if status else out  # the consumer thread may write to the other stream
 
 
 def post(cluster, path, **headers):
@@ -102,7 +100,7 @@ def without_numbers(text):
 
 
 def told(cluster, capsys, message, reason):
-    """Return what a follower says of a message's one consumer, once it gives this reason in JSON and in words."""
+    """Wait until a follower gives `reason` in JSON and text; return the consumer's JSON entry."""
     options = where(cluster, follower(cluster))
 
     def says():
@@ -110,7 +108,7 @@ def told(cluster, capsys, message, reason):
         (consumer,) = found["consumers"]
         words = crowd(capsys, "why", message, *options)
         assert "\x1b" not in words
-        # The consumer may have become held between the two, and seconds and counts go on.
+        # Between the two commands the breaker may open, and times and counts advance.
         is_same = without_numbers(consumer["why"]) in without_numbers(words)
         is_told = is_same and consumer["do"] in words
         return consumer if is_told and consumer["reason"] == reason else None
@@ -192,7 +190,7 @@ def test_an_id_that_nobody_knows(cluster, capsys):
 
 
 def test_a_message_that_arrived(cluster, capsys):
-    """It says when, and what the consumer answered, and who took it from whom."""
+    """The output has the time, the consumer's response and the node that accepted the message."""
     node = follower(cluster)
     status, fields, _ = cluster.post(node, path="/well?from=\x7f".replace("\x7f", "%7F"))
     assert status == 200
@@ -210,7 +208,7 @@ def test_a_message_that_arrived(cluster, capsys):
 
 
 def test_every_node_says_the_same_of_the_consumers(cluster, capsys):
-    """`crowd consumer list`, and what the dashboard is made of, on any node."""
+    """Covers `crowd consumer list` and the status data behind the dashboard."""
     for _ in range(3):
         post(cluster, "/held")
 
@@ -228,7 +226,7 @@ def test_every_node_says_the_same_of_the_consumers(cluster, capsys):
 
 
 def test_a_node_without_a_majority(cluster, capsys):
-    """The last test: two of three nodes are killed."""
+    """Must run last, because it kills two of the three nodes."""
     message = post(cluster, "/paused")
     waits = post(cluster, "/wait")
     cluster.same_ledgers()

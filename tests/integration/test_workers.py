@@ -1,4 +1,4 @@
-"""Nodes whose requests are taken by processes of their own: what a worker's end means, and a node's."""
+"""Nodes with worker processes, including the failure of a worker or of the whole node."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.integration.door import Authority, Single
 
 
 def started(directory, size):
-    """Start nodes with two workers each, in front of a consumer's address."""
+    """Start nodes with two workers each. Their consumer is not listening yet."""
     consumer = free_ports(1) + 5
     nodes = Nodes(
         directory,
@@ -43,20 +43,20 @@ def cluster(tmp_path):
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory):
-    """One node, where what is asked is of one node. Tests leave it with both workers and its routes."""
+    """A shared single node. Tests must leave it with both workers and its original routes."""
     nodes = started(tmp_path_factory.mktemp("alone"), 1)
     yield nodes
     nodes.close()
 
 
 def workers(cluster, name):
-    """Return what a node says of its workers; nothing while it is gone."""
+    """Return the status of a node's workers, or an empty list while the node is down."""
     node = next((n for n in cluster.status()["nodes"] if n.get("name") == name), {})
     return node.get("workers", [])
 
 
 def all_ready(cluster, name):
-    """Wait until both workers of a node take requests; return their process ids."""
+    """Wait until both workers of a node are ready; return their PIDs."""
 
     def ready():
         found = workers(cluster, name)
@@ -84,7 +84,7 @@ def is_alive(pid):
 
 
 def delivered(cluster, within_s=60):
-    """Wait until every acknowledged message has arrived; return the figures."""
+    """Wait until every acknowledged message has arrived; return the delivery counts."""
 
     def all_there():
         figures = check_deliveries(cluster.loads, cluster.sinks)
@@ -109,7 +109,7 @@ def test_every_node_accepts_through_its_workers_and_says_how_they_are(cluster):
 
 @pytest.mark.long
 def test_i1_killing_workers_under_load_loses_nothing_acknowledged_and_the_port_goes_on(cluster):
-    """I1, at 500 a second: only who was connected to the killed ones hears nothing."""
+    """I1 at 500 requests/s: only clients connected to a killed worker get no response."""
     cluster.sink(cluster.consumer_port)
     killed = [all_ready(cluster, name)[0] for name in cluster.nodes]
     load = cluster.load(rate=500, seconds=7)
@@ -131,7 +131,7 @@ def test_i1_killing_workers_under_load_loses_nothing_acknowledged_and_the_port_g
 
 
 def test_connections_are_taken_while_a_worker_is_away(alone):
-    """With both gone they queue, and get their answer from the next worker."""
+    """With both workers dead, connections queue until a replacement accepts them."""
     pids = all_ready(alone, "a")
     os.kill(pids[0], signal.SIGKILL)
     for _ in range(20):
@@ -144,7 +144,7 @@ def test_connections_are_taken_while_a_worker_is_away(alone):
 
 @pytest.mark.long
 def test_workers_end_with_their_engine_and_a_started_node_has_new_ones(cluster):
-    """Killed, it tells them nothing; they find its socket closed, and give its port free."""
+    """Workers notice the closed socket of the killed engine, exit and release the port."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
     before = all_ready(cluster, leader)
@@ -163,7 +163,7 @@ def test_workers_end_with_their_engine_and_a_started_node_has_new_ones(cluster):
 
 
 class Keeper(Thread):
-    """A producer that keeps its connection, and posts on it until it is told that it ends."""
+    """A producer that posts on one keep-alive connection until it gets "Connection: close"."""
 
     def __init__(self, url):
         super().__init__(daemon=True)
@@ -183,7 +183,7 @@ class Keeper(Thread):
 
 @pytest.mark.long
 def test_sigterm_fails_no_request_of_those_who_keep_their_connections(cluster):
-    """Each is answered until it hears "Connection: close" with an answer; then it goes elsewhere."""
+    """Each client is served until a response carries "Connection: close"."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
     pids = all_ready(cluster, leader)
@@ -230,7 +230,7 @@ def test_a_worker_that_is_stuck_is_killed_and_its_producers_may_try_again(alone)
 
 @pytest.mark.long
 def test_what_a_request_asks_for_is_the_same_at_every_worker(tmp_path):
-    """Keys, many messages, waits, and where a message stands; on connections to both workers."""
+    """Covers idempotency keys, bulk requests, waiting and status queries across both workers."""
     consumer = free_ports(1) + 5
     route = {"path": "/leads", "methods": ["POST"], "many": True, "wait": "20 s"}
     nodes = Nodes(
@@ -261,7 +261,7 @@ def test_what_a_request_asks_for_is_the_same_at_every_worker(tmp_path):
             with urlopen(page) as answer:
                 return json.load(answer)["state"]
 
-        # The answer was told when it came; the log says so a moment later.
+        # The response is returned on arrival; its result is committed slightly later.
         eventually("the log knows", lambda: state() == "delivered")
         assert {state() for _ in range(6)} == {"delivered"}
     finally:
@@ -270,7 +270,7 @@ def test_what_a_request_asks_for_is_the_same_at_every_worker(tmp_path):
 
 @pytest.mark.long
 def test_workers_do_tls_go_on_with_renewed_files_and_start_without_them(tmp_path):
-    """The node hands them what it read: a worker that comes later needs no file."""
+    """The node passes the files' contents to workers, so a later worker does not need the files."""
     authority = Authority(tmp_path, "ours")
     certificate, key = authority.issue("door", "127.0.0.1")
     node = Single(

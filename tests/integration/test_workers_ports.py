@@ -1,4 +1,4 @@
-"""Ports behind a balancer, and UNIX sockets, of a node whose workers share them."""
+"""PROXY protocol ports and UNIX sockets shared by a node's workers."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.integration.cluster import eventually
 from tests.integration.door import BINARY, LINE, POST, Single, answer
 
 CLIENT = "198.51.100.9"
-"""Whom `LINE` and `BINARY` name."""
+"""The client address in `LINE` and `BINARY`."""
 RARE = POST.replace(b"/leads", b"/rare")
 
 
 class Api(BaseHTTPRequestHandler):
-    """Takes all, and notes whose each was."""
+    """Accepts every request and records its target and client address."""
 
     def do_POST(self):
         self.rfile.read(int(self.headers["Content-Length"]))
@@ -32,7 +32,7 @@ class Api(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, *_):
-        """Be quiet."""
+        """Suppress request logging."""
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +47,7 @@ def api():
 
 
 def started(directory, api, ports):
-    """Start a node with two workers at these ports."""
+    """Start a node with two workers that listen on `ports`."""
     return Single(
         directory,
         f'workers = 2\nbalancers = ["127.0.0.1/32"]\nhttp = {json.dumps(ports)}',
@@ -66,7 +66,7 @@ def started(directory, api, ports):
 
 @pytest.fixture(scope="module")
 def balanced(tmp_path_factory, api):
-    """One node behind a balancer."""
+    """One node with a PROXY protocol port."""
     directory = tmp_path_factory.mktemp("balanced")
     node = started(directory, api, ["haproxy:tcp:PORT:interface=127.0.0.1"])
     yield node
@@ -74,7 +74,7 @@ def balanced(tmp_path_factory, api):
 
 
 def both(node):
-    """Wait until both workers take requests; return their process ids."""
+    """Wait until both workers are ready; return their PIDs."""
 
     def ready():
         found = json.loads(node.page("/api/status")[1])["workers"]
@@ -85,7 +85,7 @@ def both(node):
 
 @contextmanager
 def stopped(pid):
-    """Have a worker do nothing meanwhile: the other one takes who connects."""
+    """Suspend one worker, so that the other accepts all new connections."""
     os.kill(pid, signal.SIGSTOP)
     try:
         yield
@@ -105,17 +105,17 @@ def unix(path):
 
 
 def status(connected, data):
-    """Send; return the status of the answer."""
+    """Send `data` and return the response status."""
     return int(answer(connected, data).split(b" ")[1])
 
 
 def named(name):
-    """Return a request that the consumer knows by its target."""
+    """Return a request with `name` in its query string, to identify it at the consumer."""
     return POST.replace(b"/leads", b"/leads?" + name.encode())
 
 
 def seen(api, *names):
-    """Wait until the consumer has had these; return whose they were, each of them once."""
+    """Wait until the named requests are delivered; return the set of their client addresses."""
     targets = {f"/leads?{name}" for name in names}
     return eventually(
         "deliveries",
@@ -127,7 +127,7 @@ def seen(api, *names):
 
 
 def test_each_worker_knows_from_the_balancer_whose_connection_it_is(api, balanced):
-    """Both versions of the header. No answer without one, or from elsewhere; that is counted."""
+    """Both versions work. A missing header or an untrusted source is dropped and counted."""
     pids = both(balanced)
     for pid in pids:
         with stopped(pid):
@@ -143,7 +143,7 @@ def test_each_worker_knows_from_the_balancer_whose_connection_it_is(api, balance
 
 
 def test_each_worker_counts_a_rate_by_the_address_that_the_balancer_names(balanced):
-    """One an hour is one an hour at each of two workers; another address is another producer."""
+    """The limit of 1/h applies separately to each worker and each client address."""
     other = LINE.replace(CLIENT.encode(), b"198.51.100.10")
     for pid in both(balanced):
         with stopped(pid):
@@ -153,7 +153,7 @@ def test_each_worker_counts_a_rate_by_the_address_that_the_balancer_names(balanc
 
 @pytest.mark.long
 def test_workers_share_unix_sockets_and_a_started_node_takes_them_over(tmp_path, api):
-    """At each worker, with and without a balancer; after kill -9, too, and gone with the node."""
+    """Covers sockets with and without the PROXY protocol, and their removal on shutdown."""
     path, proxied = tmp_path / "crowd.sock", tmp_path / "balanced.sock"
     node = started(tmp_path, api, [f"unix:{path}:mode=660", f"haproxy:unix:{proxied}:mode=600"])
     plain, told = [], []

@@ -1,4 +1,4 @@
-"""Python's aiohttp."""
+"""Client of the test shop that uses aiohttp."""
 
 import asyncio
 import sys
@@ -7,7 +7,7 @@ import aiohttp
 
 
 async def main(base, name):
-    jar = aiohttp.CookieJar(unsafe=True)  # the base's host is an address
+    jar = aiohttp.CookieJar(unsafe=True)  # accept cookies from an IP address
     async with aiohttp.ClientSession(base, cookie_jar=jar) as client:
 
         async def read(method, path, **options):

@@ -1,4 +1,4 @@
-"""Python's httpx."""
+"""Client of the test shop that uses httpx."""
 
 import sys
 

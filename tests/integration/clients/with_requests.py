@@ -1,4 +1,4 @@
-"""Python's requests."""
+"""Client of the test shop that uses requests."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Real servers that consumers can be, one file for each kind, all with the methods of `destination.Server`."""
+"""Real destination servers, one module per type, each implementing `destination.Server`."""
 
 from tests.integration.destinations.http import HTTPServer
 from tests.integration.destinations.kafka import KafkaServer
@@ -7,4 +7,4 @@ from tests.integration.destinations.rabbitmq import RabbitMQ
 from tests.integration.destinations.sqs import SQSServer
 
 SERVERS = (HTTPServer, KafkaServer, PostgreSQLServer, RabbitMQ, SQSServer)
-"""What ``tests/integration/test_destinations.py`` is run with."""
+"""The server types that ``tests/integration/test_destinations.py`` runs against."""

@@ -1,7 +1,7 @@
-"""One lead goes to an HTTP service, a Kafka topic and a table of PostgreSQL, while one of them is away.
+"""Demonstrate delivery to HTTP, Kafka and PostgreSQL while one of them is down.
 
-Starts the servers that are installed here, three nodes that deliver to all of them, and ends everything again. The exit
-status is 0 only if each lead is in each place, once.
+Starts the servers that are installed and three nodes that deliver to all of them, then stops
+everything. The exit status is 0 only if every destination has every lead exactly once.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ KINDS = ("http", "kafka", "postgresql")
 
 
 def places(server, lead):
-    """Return how often a lead is in the server's queue or table."""
+    """Return the number of copies of a lead in the server's queue or table."""
     return [had.id for had in server.had("leads")].count(lead)
 
 
 def post(nodes, name, text):
-    """Post a lead to a node, again while it is refused; return its id."""
+    """Post a lead to a node, retrying until it is accepted, and return its id."""
 
     def accepted():
         status, headers, body = nodes.post(name, json.dumps({"message": text}).encode())
@@ -38,7 +38,7 @@ def post(nodes, name, text):
 
 
 def follow(lead, servers):
-    """Say of each server when it has the lead."""
+    """Wait for the lead at each server and print the elapsed time."""
     begin_s = time.monotonic()
     for server in servers:
         eventually(f"{server.name} has the lead", lambda server=server: places(server, lead))
@@ -46,7 +46,7 @@ def follow(lead, servers):
 
 
 def play(directory, servers, away):
-    """Show two leads on their way, the second one while a server is away."""
+    """Deliver two leads, the second while the server named `away` is down."""
     for server in servers:
         server.directory = directory / server.name
         server.directory.mkdir()
@@ -77,7 +77,7 @@ def play(directory, servers, away):
 
 
 def main(arguments=None):
-    """Show it; return the exit status."""
+    """Run the demonstration and return the exit status."""
     parser = argparse.ArgumentParser(prog="cluster/destinations", description=__doc__)
     parser.add_argument("--away", choices=KINDS, default="postgresql", help="which one is away")
     away = parser.parse_args(arguments).away

@@ -1,4 +1,4 @@
-"""What the tests of every destination ask of a server that messages go to."""
+"""Interface that the destination tests require of a server."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.integration.cluster import WITHIN_S, eventually
 
 
 class Had(NamedTuple):
-    """A message as it lies in a queue or a table: `key` is what its order hangs on there, or None."""
+    """A message stored in a queue or table. `key` is its ordering key there, or None."""
 
     id: str
     position: int
@@ -20,22 +20,22 @@ class Had(NamedTuple):
 
 
 class Server:
-    """One server of a kind, on loopback, that ends with the test."""
+    """A destination server that listens on loopback and is stopped after the tests."""
 
     name = ""
-    """Of the kind, for the tests' names."""
+    """Name of the server type, used in test ids."""
 
     drops_known_ids = False
-    """Whether a message that comes a second time is not kept twice."""
+    """Whether the server deduplicates messages by id."""
 
     too_large: bytes | None = None
-    """The body of a JSON request that the server never takes; None if it takes all that crowd does."""
+    """A JSON body that the server always rejects; None if it accepts everything crowd does."""
 
     is_in_memory = False
-    """Whether all is lost when the process is killed: then it is stopped for a while instead."""
+    """Whether killing the process loses its data. If so, `interrupt` suspends it instead."""
 
     slowness = 1
-    """By how much fewer messages than other servers it gets."""
+    """Divisor applied to the load rate for this server."""
 
     def __init__(self, directory):
         self.directory = directory
@@ -43,27 +43,27 @@ class Server:
 
     @staticmethod
     def lack():
-        """Return why there is no such server here, or None."""
+        """Return the reason why this server is unavailable on this machine, or None."""
         return
 
     def start(self):
-        """Start it, or start it again with what it had, and wait until it answers."""
+        """Start the server, or restart it with its data, and wait until it responds."""
         raise NotImplementedError
 
     def make(self, queue):
-        """Make a queue, a topic or a table that is not there yet."""
+        """Create a new queue, topic or table."""
         raise NotImplementedError
 
     def consumer(self, queue):
-        """Return the keys of a [[consumer]] that say where its messages go, tables as dicts."""
+        """Return the ``[[consumer]]`` options that target `queue`, with tables as dicts."""
         raise NotImplementedError
 
     def had(self, queue):
-        """Return all that was ever put there, as `Had`, in its order."""
+        """Return every message ever written to `queue`, as `Had`, in stored order."""
         raise NotImplementedError
 
     def interrupt(self):
-        """Take the server away: killed, or stopped if it would forget all."""
+        """Kill the server, or suspend it if its data is only in memory."""
         if self.is_in_memory:
             os.kill(self.process.pid, signal.SIGSTOP)
         else:
@@ -71,20 +71,20 @@ class Server:
             self.process.wait()
 
     def resume(self):
-        """Bring it back."""
+        """Restart or resume the server after `interrupt`."""
         if self.is_in_memory:
             os.kill(self.process.pid, signal.SIGCONT)
         else:
             self.start()
 
     def spawn(self, *command, **options):
-        """Start a process whose output goes to a file."""
+        """Start the server process with its output in a log file."""
         with (self.directory / f"{self.name}.log").open("ab") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, **options)
         return self.process
 
     def wait_for(self, condition, within_s=WITHIN_S):
-        """Wait until the server that was started answers."""
+        """Wait until `condition` is true. Fail if the server process exits."""
 
         def there():
             assert self.process.poll() is None, (self.directory / f"{self.name}.log").read_text()[
@@ -95,7 +95,7 @@ class Server:
         eventually(f"{self.name} answers", there, within_s)
 
     def close(self):
-        """End it."""
+        """Stop the server."""
         if self.process is not None and self.process.poll() is None:
             os.kill(self.process.pid, signal.SIGCONT)
             self.process.terminate()

@@ -1,4 +1,4 @@
-"""The destination that crowd has always had, for the tests of all: an HTTP service that writes down what it gets."""
+"""HTTP destination for the destination tests: a service that logs the requests it accepts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.integration.destinations.destination import Had, Server
 
 
 class HTTPServer(Server):
-    """A service that takes any path, none of whose bodies may be over a megabyte."""
+    """HTTP service that responds 404 to unknown paths and 413 to bodies of 1 MB or more."""
 
     name = "http"
     too_large = json.dumps({"a": "x" * 1_000_000}).encode()

@@ -1,4 +1,4 @@
-"""PgBouncer, which lends the few connections of a PostgreSQL server to many clients in turn."""
+"""PgBouncer connection pooler in front of a PostgreSQL test server."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from tests.integration.destinations.destination import Server
 from tests.integration.destinations.postgresql import PostgreSQLServer
 
 LOGIN = ("pooled", "a-pooled-secret")
-"""Who logs in at the pooler, by SCRAM; it goes on to the server as the same user."""
+"""SCRAM credentials for the pooler, which connects to the server as the same user."""
 
 
 class PgBouncer(Server):
-    """A pooler before a server, whose rows are asked for behind its back."""
+    """A pooler in front of `server`. Test queries bypass the pooler."""
 
     name = "pgbouncer"
 
@@ -35,10 +35,10 @@ class PgBouncer(Server):
 
     @property
     def _path(self):
-        return Path(self.server.data) / "pgbouncer.ini"  # where the server's user may read
+        return Path(self.server.data) / "pgbouncer.ini"  # readable by the server's user
 
     def configure(self, **settings):
-        """Change settings; a process that runs reads them anew."""
+        """Update the settings, and make a running pooler reload them."""
         self.settings |= settings
         users = self._path.with_name("pgbouncer-users")
         users.write_text('"{}" "{}"\n'.format(*LOGIN))
@@ -67,5 +67,5 @@ class PgBouncer(Server):
             return probe.connect_ex(("127.0.0.1", self.port)) == 0
 
     def query(self, text):
-        """Ask the server itself."""
+        """Run a query directly on the PostgreSQL server."""
         return self.server.query(text)

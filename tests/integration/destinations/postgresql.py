@@ -1,4 +1,4 @@
-"""PostgreSQL, as Debian, conda-forge and others install it."""
+"""PostgreSQL destination, using the server installed by Debian, conda-forge or similar."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def program(name):
 
 
 class PostgreSQLServer(Server):
-    """A server with a new database. It takes no bodies over a megabyte."""
+    """A server with a new database. Its tables reject bodies of 1 MB or more."""
 
     name = "postgresql"
     drops_known_ids = True
     too_large = json.dumps({"a": "x" * 1_000_000}).encode()
     settings: tuple[str, ...] = ()
-    """Further ones, such as ``ssl=on``."""
+    """Additional server settings, such as ``ssl=on``."""
 
     @staticmethod
     def lack():
@@ -44,8 +44,8 @@ class PostgreSQLServer(Server):
     def start(self):
         if self.data is None:
             self.port = free_ports(1) + 8
-            self.data = tempfile.mkdtemp()  # the test's own directory is open to no other user
-            if os.geteuid() == 0:  # as whom it refuses to run
+            self.data = tempfile.mkdtemp()  # other users cannot access the test's directory
+            if os.geteuid() == 0:  # PostgreSQL refuses to run as root
                 shutil.chown(self.data, "postgres", "postgres")
             self._run("initdb", "-D", self.data, "-A", "trust", "-U", "crowd", "--no-sync")
         settings = (
@@ -78,7 +78,7 @@ class PostgreSQLServer(Server):
             return False
 
     def query(self, text):
-        """Return the rows that a query has."""
+        """Run a query and return its rows."""
 
         async def ask():
             connection = await asyncpg.connect(

@@ -1,4 +1,4 @@
-"""RabbitMQ from Debian's package, with quorum queues."""
+"""RabbitMQ destination, using Debian's package and quorum queues."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ PROGRAMS = Path("/usr/lib/rabbitmq/bin")
 
 
 class RabbitMQ(Server):
-    """A broker that takes no message of a megabyte."""
+    """A broker that rejects messages over 1 MB."""
 
     name = "rabbitmq"
     too_large = json.dumps({"a": "x" * 1_000_000}).encode()
 
     further = ()
-    """More terms of its configuration."""
+    """Additional Erlang terms for ``advanced.config``."""
 
     def __init__(self, directory):
         super().__init__(directory)
         self.port = free_ports(1) + 7
-        self._names = None  # the process that Erlang asks for nodes' ports
+        self._names = None  # the Erlang port mapper process (epmd)
         self._had = {}
 
     @staticmethod
@@ -42,7 +42,7 @@ class RabbitMQ(Server):
         return None
 
     def start(self):
-        """Start it, in a directory of its own, with nothing that listens beyond loopback."""
+        """Start the broker in its own directory, listening on loopback only."""
         directory, names_port = self.directory, str(self.port + 1)
         listens = f'{{tcp_listeners,[{{"127.0.0.1",{self.port}}}]}}'
         terms = ",".join((listens, "{max_message_size,1000000}", *self.further))
@@ -51,7 +51,7 @@ class RabbitMQ(Server):
             names = ("epmd", "-address", "127.0.0.1", "-port", names_port)
             self._names = subprocess.Popen(names, stdout=subprocess.DEVNULL)
         self.spawn(PROGRAMS / "rabbitmq-server", env=self._environment)
-        # It takes six seconds of a core, of which there may be little.
+        # Startup takes six seconds of CPU time, and the machine may be busy.
         self.wait_for(self._listens, 180)
 
     @property
@@ -61,7 +61,7 @@ class RabbitMQ(Server):
             "HOME": self.directory,
             "ERL_EPMD_ADDRESS": "127.0.0.1",
             "ERL_EPMD_PORT": self.port + 1,
-            "NOTIFY_SOCKET": "none",  # then its script becomes the server, whose process is ours
+            "NOTIFY_SOCKET": "none",  # makes the start script exec the server
             "RABBITMQ_NODENAME": "crowd@localhost",
             "RABBITMQ_MNESIA_BASE": self.directory,
             "RABBITMQ_LOG_BASE": self.directory,
@@ -74,7 +74,7 @@ class RabbitMQ(Server):
         return {**os.environ, **{name: str(own[name]) for name in own}}
 
     def control(self, *words):
-        """Have the broker's own command change something."""
+        """Run ``rabbitmqctl`` with these arguments."""
         command = (PROGRAMS / "rabbitmqctl", "--node", "crowd@localhost", *words)
         subprocess.run(command, env=self._environment, check=True, stdout=subprocess.DEVNULL)
 
@@ -84,7 +84,7 @@ class RabbitMQ(Server):
 
     @contextmanager
     def channel(self):
-        """Speak to it as its other clients do."""
+        """Open a channel with pika, as an ordinary client would."""
         from pika import Connection, ConnectionParameters
 
         connection = Connection(ConnectionParameters("127.0.0.1", self.port))
@@ -104,7 +104,7 @@ class RabbitMQ(Server):
         from pika.exceptions import AMQPError
 
         had = self._had.setdefault(queue, [])
-        # A queue may take a while longer to come back than its server.
+        # After a restart, a queue may become available later than the broker.
         with suppress(AMQPError, TimeoutError), self.channel() as channel:
             while (one := channel.basic_get(queue))[0] is not None:
                 method, properties, body = one

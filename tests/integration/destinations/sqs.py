@@ -1,7 +1,7 @@
-"""Amazon SQS as moto plays it, in a process of its own that also makes queues and tells what is in them.
+"""Amazon SQS destination: moto in a subprocess, with extra endpoints to create and inspect queues.
 
-Who reads a queue takes its messages away, and what moto no longer has it would take a second time. So tests ask for them
-as they lie there.
+Consuming a queue removes its messages, and moto deduplicates only against messages it still holds.
+The tests therefore inspect queues without consuming them.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ ACCOUNT, REGION = "123456789012", "eu-central-1"
 
 
 class SQSServer(Server):
-    """FIFO queues, which drop what they know."""
+    """FIFO queues, which deduplicate messages by id."""
 
     name = "sqs"
     drops_known_ids = True
     is_in_memory = True
     slowness = 5
-    too_large = json.dumps({"a": "x" * ((1 << 20) - 20)}).encode()  # with its id it is over 1 MiB
+    too_large = json.dumps({"a": "x" * ((1 << 20) - 20)}).encode()  # over 1 MiB with its id
 
     @staticmethod
     def lack():
         return None if find_spec("moto") else "no moto; pip install 'moto[server]'"
 
     def start(self, *certificate):
-        """Start it, over TLS with the files of a certificate and its key."""
+        """Start the server, with TLS if certificate and key files are given."""
         self.port = free_ports(1) + 8
         self.spawn(sys.executable, "-m", __name__, str(self.port), *map(str, certificate))
         self.wait_for(lambda: b" * Running" in (self.directory / "sqs.log").read_bytes())
@@ -45,7 +45,7 @@ class SQSServer(Server):
         key.write_text("secret\n")
         return {
             "url": f"sqs://{REGION}/{ACCOUNT}/{queue}.fifo",
-            "timeout": "1 s",  # less than it is away in a test, so that messages come twice
+            "timeout": "1 s",  # shorter than the tests' outages, to force duplicates
             "auth": {"user": "AKIDEXAMPLE", "password": f"file:{key}"},
             "sqs": {"endpoint": f"http://127.0.0.1:{self.port}"},
         }
@@ -57,7 +57,7 @@ class SQSServer(Server):
         ]
 
     def ask(self, path):
-        """Ask the process behind moto's back."""
+        """Call one of the extra endpoints that bypass moto's API."""
         connection = HTTPConnection("127.0.0.1", self.port, timeout=60)
         connection.request("GET", path)
         answer = json.loads(connection.getresponse().read())
@@ -66,14 +66,14 @@ class SQSServer(Server):
 
 
 def main(port, *certificate):
-    """Serve moto, one request at a time: it looks for a known id before it keeps a message, without a lock."""
+    """Serve moto one request at a time, because its deduplication check has no lock."""
     from moto.server import DomainDispatcherApplication, MotoRequestHandler, create_backend_app
     from moto.sqs.models import Queue, sqs_backends
     from werkzeug.serving import run_simple
 
     moto = DomainDispatcherApplication(create_backend_app)
     lock = threading.Lock()
-    # It counts all messages four times for each new one, which takes a millisecond for each that is there.
+    # moto counts all messages four times per send, which costs 1 ms per stored message.
     for count in ("", "_delayed", "_not_visible"):
         setattr(Queue, f"approximate_number_of_messages{count}", 0)
 

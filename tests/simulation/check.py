@@ -1,13 +1,10 @@
-"""What every check is, and what has happened, for all of them.
-
-Decides nothing: `Truth` is filled before checks look.
-"""
+"""Base class of the invariant checks, and the ground truth that they share."""
 
 from __future__ import annotations
 
 
 class Truth:
-    """What has happened, for all checks: filled before they look."""
+    """Ground truth of a run, updated before the checks receive each event."""
 
     def __init__(self):
         self.entries = {}
@@ -15,17 +12,17 @@ class Truth:
         self.committed = 1
         """The highest index that any leader committed."""
         self.commits = {}
-        """By a leader's term: (index, term) of the last entry that it committed."""
+        """By leader term: (index, term) of the last entry committed in it."""
         self.positions = {}
         """By position: (index, stored message, token)."""
         self.tokens = {}
-        """By token: the position that it was accepted at."""
+        """The position of each accepted message, by token."""
         self.story = None
-        """What the entries say became of messages (``story``)."""
+        """The reference model of the ledger (`tests.simulation.story`)."""
 
 
 class Check:
-    """One invariant. Methods are named after the events that they look at."""
+    """One invariant. Each method handles the event with the same name."""
 
     def __init__(self, checks):
         self.world = checks.world

@@ -1,13 +1,12 @@
-"""What must hold, all along and at the end: one class for each invariant, named after it.
+"""Registry of the invariant checks, and event dispatch to them.
 
-Decides which checks there are, and hands each event to those that have a method of its name. A
-check keeps what it needs to compare with and looks at each event once, so that all of them
-together stay cheap: nothing here walks a log.
+Each invariant is one class. An event goes to every check that has a method of that name. Checks are
+incremental, to stay cheap: each keeps the state it needs and sees an event once.
 
-What is true is taken from outside crowd where that can be: the disks' content from the
-simulated disks, votes and acknowledgements from what leaves a node, deliveries from what
-reaches a consumer, what became of messages from the log's entries alone (``story``). The
-numbers I1 to I9 are those of docs/internals/guarantees.md.
+Ground truth comes from outside crowd where possible: disk contents from the simulated disks, votes
+and acknowledgements from outgoing peer messages, deliveries from the consumers, and message
+outcomes from the log entries alone (`tests.simulation.story`). I1 to I9 refer to
+docs/internals/guarantees.md.
 """
 
 from __future__ import annotations
@@ -61,11 +60,11 @@ EVENTS = (
     "taken", "answered", "restored", "ended_well", "not_healed", "told", "took", "settled",
     "buried", "let_go", "released", "promoted", "reached", "covered", "waited", "stamped", "rejected",
 )  # fmt: skip
-"""What checks may have a method for; the story's are among them."""
+"""The events that a check can handle, including those emitted by the reference model."""
 
 
 class Checks:
-    """All checks of a run; its methods are the events."""
+    """All checks of a run, with one method per event."""
 
     def __init__(self, cluster):
         self.world = cluster.world
@@ -80,11 +79,11 @@ class Checks:
         self._refused = 0
 
     def one(self, kind):
-        """Return the check of this class."""
+        """Return the check instance of the given class."""
         return next(check for check in self.all if type(check) is kind)
 
     def applied(self, process, index, term, command):
-        """Note an applied entry: the first time it says what is true, later it must agree."""
+        """Record an entry the first time it is applied; later applications must match."""
         truth = self.truth
         if index not in truth.entries:
             truth.entries[index] = (term, command)
@@ -92,7 +91,7 @@ class Checks:
         self._history.applied(process, index, term, command)
 
     def _tell(self, process, index, command):
-        """Note what an entry says that nobody had applied before."""
+        """Update the ground truth with an entry that is applied for the first time."""
         self.reached(process, index)
         if command[:1] != b"\x00":
             return
@@ -108,7 +107,7 @@ class Checks:
             self.promoted(process, value)
 
     def _stored(self, index, value, ledger):
-        """Note what a ledger made of a batch; return the batch without what took no position."""
+        """Record a batch's positions; return the batch without its unstored messages."""
         if ledger.refused != self._refused:
             self._refused = ledger.refused
             return value
@@ -126,7 +125,7 @@ class Checks:
         )
 
     def look(self):
-        """Look at every process that runs."""
+        """Run the periodic checks on every running process."""
         for process in self.cluster.processes():
             self.looked(process)
 

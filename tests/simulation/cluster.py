@@ -1,8 +1,8 @@
-"""One run: a cluster, its producers and consumers, faults for a while, and then healing.
+"""One simulation run: a fault phase followed by a recovery phase.
 
-Decides the course: the faults of the plan happen while producers post; then everything works
-again, a node that an operator must see to is seen to, and within a bounded time one node
-leads, all ledgers are one, every producer has its 200 and every consumer its messages.
+The plan's faults are injected while producers post. Then all faults are cleared and a simulated
+operator replaces damaged data directories. Within a time limit there must be one leader, identical
+ledgers, a 200 for every producer and a result for every message.
 """
 
 from __future__ import annotations
@@ -33,29 +33,30 @@ from tests.simulation.world import START_S, World
 
 ROUTES = ("/orders", "/leads")
 HEAL_WITHIN_S = 15.0
-"""Elections, links and retries take a few seconds each; nothing takes more, or it is a defect."""
+"""Elections, reconnects and retries take a few seconds each; anything longer is a defect."""
 DRAIN_WITHIN_S = 5.0
-"""A backlog takes as long as its consumer does: then the next message is settled within this."""
+"""Deadline extension for each settled message, since a backlog drains at the consumer's pace."""
 HEAL_LOOK_S = 0.25
 SHORT = 0.25
-"""The share of runs after which the disks are short of room."""
+"""Fraction of runs that end with a phase of low disk space."""
 FULL_S = 15.0
-"""Time for a checkpoint that finds no room, and for a release without it."""
+"""Long enough for a checkpoint to fail on a full disk, and for a release without one."""
 SHORT_WITHIN_S = 75.0
-"""Five seconds without a message, and some rounds of a checkpoint and a release, the last of them for
-a node that came later than the others."""
+"""Covers five idle seconds and several checkpoint and release rounds, the last for a node that
+joined late.
+"""
 MACHINES = "abcdefgh"
 MACHINES_MAX = 7
 OPERATOR_S = 0.5
 
 
 def address_of(name):
-    """Return where a node is to be found."""
+    """Return a node's peer address."""
     return f"{name}:1"
 
 
 class Figures(msgspec.Struct):
-    """What one run came to."""
+    """Statistics and result of one run."""
 
     seed: int
     profile: str
@@ -66,13 +67,13 @@ class Figures(msgspec.Struct):
     posted: int = 0
     acknowledged: int = 0
     reused: int = 0
-    """Requests that ended with the refusal of their key."""
+    """Requests refused because their idempotency key was reused."""
     replayed: int = 0
-    """Messages that were not stored, as their key was known."""
+    """Messages deduplicated by their idempotency key."""
     evicted: int = 0
-    """Keys that went for the bound."""
+    """Keys evicted by the count limit."""
     expired: int = 0
-    """Keys that went for their age."""
+    """Keys expired by age."""
     deliveries: int = 0
     duplicates: int = 0
     entries: int = 0
@@ -84,7 +85,7 @@ class Figures(msgspec.Struct):
 
 
 class Cluster:
-    """Everything in one simulated world. Made for one run."""
+    """The nodes, network, producers and consumers of a single run."""
 
     def __init__(self, plan, *, keep_trace=False, raise_errors=False):
         self.plan = plan
@@ -106,7 +107,7 @@ class Cluster:
         for name in self.names:
             self.nodes[name] = Node(self, name, peers)
         self.consumers = {}
-        """Every consumer's service that ever was, by its name."""
+        """All consumer services by name, including removed ones."""
         self._consumer_chance = chance
         self.consumer_definitions = tuple(
             self.make_consumer(f"consumer-{place}", (ROUTES[0],) if place == 1 else ())
@@ -118,16 +119,16 @@ class Cluster:
         self.injector = Injector(self)
         self.versions = Versions(self)
         self.operation = None
-        """The member that is to leave, as ("expel", name)."""
+        """The pending member removal, as ("expel", name)."""
         self._lives_on_s = 0.0
         self.joining = []
-        """Machines that are there and no members yet."""
+        """Nodes that are started but not yet members."""
         self.heals = 0
         self._healed_at_s = START_S + plans.FAULTS_S
         self.elections = 0
 
     def make_consumer(self, name, routes):
-        """Set a consumer's service up, and return how it is to be defined."""
+        """Create a simulated consumer service and return its definition."""
         plan = self.plan
         service = Consumer(self.world, name, routes, random.Random(f"{plan.seed} {name}"))
         self.consumers[name] = service
@@ -142,15 +143,15 @@ class Cluster:
         return in_front(definition, plan) if plan.front else definition
 
     def serve_replay(self, name, of):
-        """Set up what a replay is delivered to: its consumer's service, of which it is told apart."""
+        """Create a separate service to receive a replay of consumer `of`."""
         if name not in self.consumers:
             chance = random.Random(f"{self.plan.seed} {name}")
             self.consumers[name] = Consumer(self.world, name, self.consumers[of].routes, chance)
 
-    # --- What others ask --------------------------------------------------------------------------
+    # --- Queries ----------------------------------------------------------------------------------
 
     def processes(self):
-        """Return the processes that run, and were put together whole."""
+        """Return the running processes that accept requests."""
         return [
             node.process
             for node in self.nodes.values()
@@ -159,7 +160,7 @@ class Cluster:
 
     @property
     def leader(self):
-        """The process that leads the highest term, if any does."""
+        """The leader with the highest term, or None."""
         leaders = [p for p in self.processes() if p.leads]
         return max(leaders, key=lambda process: process.term) if leaders else None
 
@@ -169,17 +170,17 @@ class Cluster:
         return leader is not None and leader.engine.ledger.tag is not None
 
     def present(self):
-        """Return the machines that are there: not those that were removed."""
+        """Return the nodes that have not been removed."""
         return [self.nodes[name] for name in self.names]
 
     def addresses(self):
-        """Return where the members of today are to be found."""
+        """Return the addresses of the current members, by name."""
         return {name: address_of(name) for name in self.names}
 
     # --- Members ----------------------------------------------------------------------------------
 
     def add_member(self):
-        """Set a new machine up, and have a member that runs propose it. False if that cannot be."""
+        """Start a new node and propose it as a member; return False if impossible."""
         ready = [process for process in self.processes() if process.engine.ledger.tag is not None]
         if self.plan.size == 1 or not ready or len(self.nodes) >= MACHINES_MAX:
             return False
@@ -192,7 +193,7 @@ class Cluster:
         return True
 
     def remove_member(self, node, *, dead=False, lives_on_s=0.0):
-        """Have a member leave; its machine is switched off so long after the ledger says so."""
+        """Remove a member, and power it off `lives_on_s` after the removal is applied."""
         if self.operation is not None or not self.is_born or self.plan.size == 1:
             return False
         impaired = [other.name for other in self.present() if other.is_impaired]
@@ -208,12 +209,12 @@ class Cluster:
         return True
 
     def ask_again(self):
-        """See to the change of members that an operator wants: ask for it again, or end it."""
+        """Re-propose pending membership changes, and finish those that were applied."""
         leader = self.leader
         if leader is None or leader.engine.ledger.tag is None or not leader.engine.may_attempt():
             return
         ledger = leader.engine.ledger
-        # Who was asked before may have ended since, and forgot.
+        # The node that received the request may have crashed and lost it.
         self.joining = [name for name in self.joining if name not in ledger.members]
         for name in self.joining:
             leader.engine.changes.enroll(name, address_of(name))
@@ -233,10 +234,10 @@ class Cluster:
         else:
             leader.engine.changes.expel(name)
 
-    # --- The course -------------------------------------------------------------------------------
+    # --- Phases of a run --------------------------------------------------------------------------
 
     def run(self):
-        """Run it all; return its figures."""
+        """Run the simulation and return its statistics."""
         world, plan = self.world, self.plan
         began_s = time.process_time()
         watching = _watch_log(world)
@@ -287,7 +288,7 @@ class Cluster:
         self.world.after(LOOK_EVERY_S, self._look)
 
     def see_to_nodes(self):
-        """Be the operator: set a damaged directory aside; know who is a whole member again."""
+        """Act as the operator: replace damaged directories and track node recovery."""
         leader = self.leader
         for node in self.present():
             if node.refusal is not None:
@@ -299,7 +300,7 @@ class Cluster:
                 member = leader.engine.ledger.members.get(node.name)
                 node.is_impaired = not (
                     node.process.accepting
-                    # Not the journal before: a leader that is cut off may still believe in that.
+                    # A partitioned leader may still list the node's previous journal.
                     and member is not None
                     and member.journal_id == node.process.journal.journal_id
                     and node.is_mended
@@ -351,11 +352,11 @@ class Cluster:
             self.checks.ended_well(self.processes())
 
     def _run_short(self):
-        """Have the disks be short when all is delivered: the log lets go of it."""
+        """Simulate low disk space after delivery, and require the logs to be compacted."""
         is_full = random.Random(f"{self.plan.seed} full").random() < SHORT
         for node in self.present():
             node.system.short, node.system.full = True, is_full
-        if is_full:  # not one free byte at first, and then what the log gives back
+        if is_full:  # no free space at first, then only what compaction frees
             self.world.run(self.world.now + FULL_S)
             for node in self.present():
                 node.system.full = False
@@ -374,11 +375,11 @@ class Cluster:
             self.checks.not_healed(words)
 
     def _missing(self):
-        """Return what is not well yet, in words; empty when everything is."""
+        """Describe the first unmet recovery condition, or return an empty string."""
         return next(filter(None, self._complaints()), "")
 
     def _complaints(self):
-        """Yield what is not well, the most telling first; what holds is an empty text."""
+        """Yield a description of each unmet recovery condition, or a false value if met."""
         processes = self.processes()
         running = [process.name for process in processes]
         yield self.operation and f"{self.operation} is not done"
@@ -408,7 +409,7 @@ class Cluster:
         yield len(set(indices.values())) > 1 and f"ledgers are at {indices}"
 
     def _over(self):
-        """Return a replay of which nothing is left; the leader has it go."""
+        """Return the name of a finished replay that the leader has yet to remove, or ""."""
         ledger = self.leader.engine.ledger
         for known in ledger.consumers.values():
             if known.replay_of and not known.backlog and not ledger.letter_tally(known.id).held:
@@ -416,7 +417,7 @@ class Cluster:
         return ""
 
     def _left(self):
-        """Return how much is still to be delivered, as the leader knows it; pauses count, too."""
+        """Return the leader's count of pending deliveries, plus one per paused consumer."""
         leader = self.leader
         if leader is None:
             return 0
@@ -428,7 +429,7 @@ class Cluster:
 
 
 def _is_cut(engine):
-    """Tell whether a restart would begin behind all messages, so that the log need not have them."""
+    """Return whether the base checkpoint covers all messages, so the log can drop them."""
     ledger, floor = engine.ledger, engine.store.floor
     return not ledger.consumers or (floor is not None and floor.tip == ledger.tip)
 
@@ -438,7 +439,7 @@ def _left_words(count):
 
 
 def _in_waves(times, chance):
-    """Have some messages come together: batches form then."""
+    """Make about half of the send times coincide, so that batches form."""
     moments = []
     for place, moment in enumerate(times):
         together = place and chance.random() < 0.5
@@ -447,7 +448,7 @@ def _in_waves(times, chance):
 
 
 def _watch_log(world):
-    """Take crowd's log lines: what is an error's trace in one is lost to nobody."""
+    """Install a log observer that fails the run on an unhandled exception."""
     if not _watch_log.begun:
         globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
         _watch_log.begun = True
@@ -457,7 +458,7 @@ def _watch_log(world):
         if failure is None or event.get("log_level") is not LogLevel.critical:
             return
         is_planted = Garbled.__name__ in str(failure.value)
-        # Else a process that ended in its turn.
+        # A BaseException is a simulated crash, not an error.
         if isinstance(failure.value, Exception) and not is_planted:
             world.fail("NoErrorIsLost", f"{event.get('log_format')}: {failure.value!r}")
 

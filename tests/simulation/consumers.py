@@ -1,9 +1,8 @@
-"""Consumers, simulated: quick or slow, failing, refusing, gone, or done without having said so.
+"""Simulated consumers and their failure modes.
 
-Decides how a consumer treats a request in each of its moods, and what it remembers of it.
-`SimulatedCourier` stands where ``crowd/delivery/courier.py`` does: it asks the fence right
-before it sends, has a deadline for the whole answer, and fires once. What it sent arrives,
-whatever becomes of its process.
+`SimulatedCourier` replaces `crowd.delivery.courier`: it checks the leader lease just before
+sending, applies one deadline to the whole response, and fires once. A sent request arrives even if
+the sending process dies.
 """
 
 from __future__ import annotations
@@ -18,20 +17,19 @@ from tests.simulation.manners import host_of
 
 LATENCY_S = 0.0005
 FAR_S = (0.05, 1.4)
-"""How long a request is on its way to a consumer that is far: less than a new leader waits that
-attempts what is in order."""
+"""Transit time to a distant consumer. Shorter than a new leader's wait before ordered delivery."""
 POISON_STATUSES = (500, 422, 404, 410, 302)
 ALIKE_STATUSES = (302, 400, 401, 404, 409, 422, 451, 500, 503, 599)
 STRETCH = 40
-"""Messages in a row that are refused, or taken."""
+"""Length of each run of rejected or accepted messages in the ``stretches`` mode."""
 
 
 class Request:
-    """One request, on its way or there, with what held when it was sent.
+    """A delivery request, with the sender's state when it was sent.
 
-    `items` are the messages and their namings; `letter` is the number of the letter that is
-    attempted, or 0; `position` its first message's. `probe` and `held` are what the lane said of the
-    consumer, and `aged_s` is for how long it had been attempted.
+    `items` pairs each message with its delivery metadata. `letter` is the letter's number, or 0 for
+    ordinary messages. `held` is whether the circuit breaker was open, `probe` whether this is its
+    probe, and `aged_s` how long the consumer had been receiving attempts.
     """
 
     __slots__ = (
@@ -67,16 +65,23 @@ class Request:
 
 
 class Consumer:
-    """One consumer's service, wherever the leader is.
+    """A simulated consumer service, shared by all leaders.
 
-    Moods: ``well``; ``slow`` (many answers come after the deadline); ``failing`` (503, at
-    times with a Retry-After); ``mute`` (does the work, and the answer is lost); ``gone``;
-    ``refusing`` (400 and 422 to some messages); ``barring`` (401 and 404 to most); ``alike`` (the
-    same to all, whatever they say); ``stretches`` (the same to many in a row, again and again);
-    ``halved`` (one of two replicas refuses all); ``far`` (requests are long on their way). `poison` are the positions that it never takes, as a
-    remainder, until it is cured.
+    `mood` selects the failure mode:
 
-    It has two hosts. The mood is the first one's; the other is always well.
+    - ``well``: none.
+    - ``slow``: many responses miss the deadline.
+    - ``failing``: 503, sometimes with Retry-After.
+    - ``mute``: processes the request, but the response is lost.
+    - ``gone``: refuses connections.
+    - ``refusing``: 400 or 422 for some messages.
+    - ``barring``: 401 or 404 for most requests.
+    - ``alike``: the same status for every request.
+    - ``stretches``: alternating runs of rejected and accepted messages.
+    - ``halved``: one of two replicas rejects everything.
+    - ``far``: long transit times.
+
+    The service has two hosts. The mode applies to the first; the second is always healthy.
     """
 
     def __init__(self, world, name, routes, chance):
@@ -88,7 +93,7 @@ class Consumer:
         self.mood_since_s = world.now
         self.quick_s = 0.001 + 0.02 * chance.random()
         self.done = {}
-        """By position: how many requests it did the work of and answered 2xx."""
+        """Number of requests processed successfully, by position."""
         self.poison_every = 0
         self.poison_status = 500
         self.alike_status = 400
@@ -100,7 +105,7 @@ class Consumer:
         self.alike_status = self.chance.choice(ALIKE_STATUSES)
 
     def poison(self, chance):
-        """Never take one message in some, from now on."""
+        """Reject every n-th position until `cure` is called."""
         self.poison_every = chance.choice((7, 15, 40))
         self.poison_status = chance.choice(POISON_STATUSES)
 
@@ -116,13 +121,13 @@ class Consumer:
         return "well" if host_of(definition).endswith("-b") else self.mood
 
     def way_s(self, definition):
-        """Return how long a request is on its way."""
+        """Return a request's transit time."""
         if self.mood_at(definition) == "far" and self.chance.random() < 0.3:
             return FAR_S[0] + (FAR_S[1] - FAR_S[0]) * self.chance.random()
         return LATENCY_S
 
     def serve(self, request, timeout_s):
-        """Take a request; return (an answer for each message, seconds until they are there)."""
+        """Handle a request; return (a response per message, processing time in seconds)."""
         chance, mood = self.chance, self.mood_at(request.definition)
         count = len(request.items)
         self.attempts += 1
@@ -153,7 +158,7 @@ class Consumer:
         return answers, took_s
 
     def _status_for_all(self, mood):
-        """Return what a request is answered whatever it says, 0 for nothing."""
+        """Return the status to send regardless of the request's content, or 0."""
         if mood == "barring" and self.chance.random() < 0.8:
             return self.chance.choice((401, 404))
         if mood == "halved" and self.chance.random() < 0.5:
@@ -174,14 +179,14 @@ OK = Answered(200)
 
 
 def _with_body(answer, naming):
-    """Return a response as the HTTP client does: complete, if a client waits for it."""
+    """Add headers and a body to the response if a client waits for it."""
     if naming.awaited and isinstance(answer, Answered):
         return msgspec.structs.replace(answer, whole=((), b""))
     return answer
 
 
 class SimulatedCourier:
-    """Brings one process's messages to one consumer."""
+    """Sender from one process to one simulated consumer."""
 
     def __init__(self, process, service, definition, checks):
         self.process = process
@@ -198,7 +203,7 @@ class SimulatedCourier:
         return sent.addCallback(lambda answers: _with_body(answers[0], naming))
 
     def attempt_batch(self, items):
-        """Make one attempt with many."""
+        """Send several messages in one request."""
         if not self.process.engine.may_attempt():
             return succeed([Failed(FailureKind.FENCED, "no majority heard of late")] * len(items))
         return self._send(tuple(items))
@@ -234,7 +239,7 @@ class SimulatedCourier:
             self._checks.heard(request, answers)
 
     def close(self):
-        """Attempts under way end by themselves."""
+        """Do nothing: attempts in flight finish on their own."""
 
     def abort(self):
         for request in list(self._under_way):

@@ -1,7 +1,7 @@
-"""What must hold of deliveries: I3, I4, I9, whose turn it is, and in which order.
+"""Delivery invariants: I3, I4, I9, fairness and ordering.
 
-Decides whether what is seen is allowed, as ``checks`` says. What was delivered is what a
-consumer's service answered; what ended is what the log's entries say (``story``).
+Deliveries are taken from the consumers' responses, and final results from the log entries
+(`tests.simulation.story`).
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from crowd.model.message import ANSWER_MARK, decode_message, encode_message, mes
 from tests.simulation.check import Check
 
 STARVES_S = 4.0
-"""Longer than any wait here, of a breaker, a Retry-After or a new leader with an order."""
+"""Longer than any simulated wait: a breaker, a Retry-After, or a new leader's ordering delay."""
 FULL_LATE_S = 1.5
-"""How late a door hears that a consumer is full: a look at the bounds each half second."""
+"""Allowed delay until admission sees a full backlog; the limits are polled every half second."""
 PARTIAL_BYTES = 4_096
-"""What a ledger's count of bytes may be off by: entries that are settled in part."""
+"""Tolerance of the ledger's backlog size, which is inexact for partly settled entries."""
 
 
 def is_success(request, naming, answer):
@@ -26,7 +26,7 @@ def is_success(request, naming, answer):
 
 
 def _awaits_rejection(truth, lane):
-    """Return whether a client still waits for the API's response to the lane's next message."""
+    """Return whether a client still waits for the response to the pipeline's next message."""
     around = lane._around
     if lane.consumer not in around.ledger.consumers:
         return False
@@ -37,7 +37,7 @@ def _awaits_rejection(truth, lane):
 
 
 class KeptUntilSettled(Check):
-    """I3: a message leaves no log before every consumer has it."""
+    """I3: no log drops a message before it is settled for every consumer."""
 
     def __init__(self, checks):
         super().__init__(checks)
@@ -45,14 +45,14 @@ class KeptUntilSettled(Check):
         self._relocated = False  # from then on `PendingMessagesStayReadable` checks this
 
     def told(self, ledger):
-        """Take note of what an entry settled, from the first ledger that has it."""
+        """Update the settled watermark from the first ledger that applies an entry."""
         self._settled = max(self._settled, ledger.lowest_watermark)
         self._relocated = self._relocated or bool(ledger.relocations.started_index)
 
     def looked(self, process):
-        """No log begins above the first message that is not settled by what was committed.
+        """Check that the log still has the first unsettled message.
 
-        Its own ledger, if it has just come from a checkpoint, may not know yet what was settled since.
+        Uses the committed watermark, since a ledger just restored from a checkpoint may be behind.
         """
         needed = self.truth.positions.get(self._settled + 1)
         if needed is not None and needed[0] < process.journal.first_index and not self._relocated:
@@ -63,10 +63,10 @@ class KeptUntilSettled(Check):
 
 
 class EveryMessageEnds(Check):
-    """I3: each message of each consumer ends as the log says, and what it says is so.
+    """I3: every message has a final result for each consumer, and the result is true.
 
-    What is settled as delivered was answered 2xx, and at the end nothing is without an end: it
-    was delivered, or is a letter, or an operator's order or a full backlog had it skipped.
+    A message settled as delivered got a 2xx. At the end of the run, every message was delivered,
+    became a letter, or was skipped by an operator or because the backlog was full.
     """
 
     def __init__(self, checks):
@@ -91,7 +91,7 @@ class EveryMessageEnds(Check):
 
 
 class StoryAgrees(Check):
-    """I5: the ledger says of consumers and letters what the entries add up to; nothing is silent."""
+    """I5: the ledger's consumers and letters match the reference model."""
 
     def told(self, ledger):
         story = self.truth.story
@@ -115,7 +115,7 @@ class StoryAgrees(Check):
                 )
 
     def looked(self, process):
-        """Compare each letter's state, where a node has applied all there is."""
+        """Compare each letter's state on a node that has applied every entry."""
         ledger, story = process.engine.ledger, self.truth.story
         if ledger.applied_index != max(self.truth.entries, default=0):
             return
@@ -129,7 +129,7 @@ class StoryAgrees(Check):
 
 
 class AtLeastOnce(Check):
-    """I4: one name for each message, no attempt of what is settled, one deliverer at a time."""
+    """I4: ids are stable, settled messages are not sent, and only one node delivers."""
 
     def __init__(self, checks):
         super().__init__(checks)
@@ -149,7 +149,7 @@ class AtLeastOnce(Check):
 
 
 class OnlyWhatWasSent(Check):
-    """I9: what a consumer gets was sent, as it was sent, and has the position it was given."""
+    """I9: consumers get only messages that producers sent, unchanged and at their position."""
 
     def attempted(self, request):
         for message, naming in request.items:
@@ -168,10 +168,9 @@ class OnlyWhatWasSent(Check):
 
 
 class OrdersAreKept(Check):
-    """What an operator ordered holds from when the leader has applied it on.
+    """Operator commands take effect as soon as the leader applies them.
 
-    A consumer that is paused or removed is attempted no more, and one that was redefined only
-    as it is defined now.
+    A paused or removed consumer gets no attempts, and a redefined one uses its new definition.
     """
 
     def attempted(self, request):
@@ -186,11 +185,11 @@ class OrdersAreKept(Check):
 
 
 class OrderKept(Check):
-    """In order: a message is first attempted once the one before it of its key is done.
+    """Ordered delivery: a message is not sent until the previous one with its key is done.
 
-    That one was delivered, as this leader or the log knows, or is dead and its letter in the
-    log; and with ``on_dead = "hold"`` its letter is gone. Keys are read here anew. And what an
-    old leader sent has arrived before a new one begins.
+    Done means delivered (known to this leader or the log) or committed as a dead letter. With
+    ``on_dead = "hold"`` that letter must also be gone. Keys are extracted independently of crowd.
+    An old leader's requests must arrive before a new leader's.
     """
 
     def __init__(self, checks):
@@ -198,7 +197,7 @@ class OrderKept(Check):
         self._lines = {}
         self._terms = {}
         self._delivered = {}
-        """By lane: what was answered 2xx there."""
+        """Positions that got a final response, by pipeline."""
 
     def attempted(self, request):
         order = request.definition.order
@@ -222,7 +221,7 @@ class OrderKept(Check):
                 break
             is_held = holds and ledger.is_letter(told.id, earlier)
             if ledger.is_settled(told.id, earlier) and not is_held:
-                line.remove(earlier)  # nearly always the first
+                line.remove(earlier)  # almost always the first element
             elif is_held or earlier not in delivered:
                 what = "held as a letter" if is_held else "not done"
                 self.fail(
@@ -232,12 +231,12 @@ class OrderKept(Check):
                 return
 
     def _line(self, told, order, *, holds):
-        """Return the lines of one order; whoever begins to hold has letters from before."""
+        """Return the per-key queues, rebuilt for ``hold`` since earlier letters then block."""
         lines = _Lines(self.truth.story, told, order)
         return self._lines.setdefault((told.id, order, holds), lines)
 
     def answering(self, request, answers):
-        """Note what this lane knows to be delivered."""
+        """Record the positions that this pipeline knows to be delivered."""
         if request.definition.order == "none" or request.letter:
             return
         delivered = self._delivered.setdefault(request.lane, set())
@@ -260,12 +259,12 @@ class OrderKept(Check):
 
 
 class OneOfAKey(Check):
-    """In order: of one key a lane has one thing under way, a letter or a message."""
+    """Ordered delivery: a pipeline has at most one message or letter per key in flight."""
 
     def __init__(self, checks):
         super().__init__(checks)
         self._under_way = {}
-        """By lane: the keys of each request."""
+        """The ordering keys of each request in flight, by pipeline."""
 
     def attempted(self, request):
         order = request.definition.order
@@ -281,13 +280,12 @@ class OneOfAKey(Check):
         under_way[request] = keys
 
     def answering(self, request, answers):
-        """Forget what ended."""
         del answers
         self._under_way.get(request.lane, {}).pop(request, None)
 
 
 class _Lines:
-    """The messages of one consumer by their keys, as one order has them."""
+    """One consumer's messages, queued by ordering key."""
 
     def __init__(self, story, told, order):
         self._story = story
@@ -298,7 +296,7 @@ class _Lines:
         self._keys = {}
 
     def key_of(self, truth, position):
-        """Return a message's key, having read all up to it."""
+        """Queue all messages up to `position` and return its ordering key."""
         while self._read < position:
             self._read += 1
             is_own = self._told.takes(self._read, self._story.messages[self._read - 1][0])
@@ -307,15 +305,15 @@ class _Lines:
                 self._keys[self._read] = key
                 if key is not None:
                     self._lines.setdefault(key, []).append(self._read)
-        return self._keys.get(position)  # none of what a filter does not mean
+        return self._keys.get(position)  # None if a replay's filter excludes it
 
     def of(self, key):
-        """Return a key's messages that are not known to be done, rising; to be taken from."""
+        """Return the mutable, ascending list of a key's positions not known to be done."""
         return self._lines[key]
 
 
 def key_of(order, message):
-    """Return by what a message is in order, or None."""
+    """Return a message's ordering key, or None."""
     if order == "all":
         return "all"
     if order == "path":
@@ -330,11 +328,11 @@ def key_of(order, message):
 
 
 class NobodyStarves(Check):
-    """A consumer that is well is attempted, whatever becomes of another one."""
+    """A healthy consumer gets attempts regardless of the state of other consumers."""
 
     def __init__(self, checks):
         super().__init__(checks)
-        self._leads_s = {}  # since when each process leads, and runs, as far as was looked at
+        self._leads_s = {}  # since when each process was seen leading and not paused
         self._seen_s = {}
         self._free_s = {}
 
@@ -352,7 +350,7 @@ class NobodyStarves(Check):
             if lane is None or not engine.may_attempt() or self._is_free_to_rest(lane, known):
                 self._free_s[number] = now_s
                 continue
-            free_s = self._free_s.setdefault(number, now_s)  # one that is new has not starved yet
+            free_s = self._free_s.setdefault(number, now_s)  # starts the clock for a new consumer
             since_s = max(leads_s, self._seen_s.get(number, 0.0), free_s)
             if now_s - since_s > STARVES_S:
                 self.fail(
@@ -367,16 +365,16 @@ class NobodyStarves(Check):
             or known.paused
             or not service.is_well
             or service.mood_since_s > self.world.now - STARVES_S
-            or lane.plan.held(self.world.now)[0]  # full, asked to wait, or with an open breaker
+            or lane.plan.held(self.world.now)[0]  # full, Retry-After, or an open breaker
             or known.definition.on_dead == "hold"
             or _awaits_rejection(self.truth, lane)
             or lane.plan.blocked  # behind a replay
-            or lane.plan.endings.proposed  # what is left is on its way into the log
+            or lane.plan.endings.proposed  # the remaining results are being committed
         )
 
 
 class StragglersPinNothing(Check):
-    """What fails again and again holds up no others, where there is no order: they are attempted."""
+    """Without ordering, messages that keep failing do not block new ones."""
 
     def __init__(self, checks):
         super().__init__(checks)
@@ -419,7 +417,7 @@ class StragglersPinNothing(Check):
 
 
 class BacklogsAreBounded(Check):
-    """I7: a full consumer's new messages are refused at the door, or skipped: as it says."""
+    """I7: a full backlog refuses or skips new messages, according to `when_full`."""
 
     def __init__(self, checks):
         super().__init__(checks)
@@ -437,7 +435,7 @@ class BacklogsAreBounded(Check):
         if is_skipped:
             self.fail(f"{told.name} skips, and is to refuse")
         before_s, self._took_s[told.id] = self._took_s.get(told.id, now_s), now_s
-        # After a time without a leader comes what was proposed before, when there was room.
+        # After a leaderless period, proposals admitted before the backlog filled still commit.
         if before_bytes < bound + PARTIAL_BYTES or now_s - before_s > FULL_LATE_S:
             self._full_since_s.pop(told.id, None)
             return

@@ -1,4 +1,4 @@
-"""The guards of delivery and of letters; see ``mutations`` for the rest and for what a row is."""
+"""Mutations of delivery and letters. See `tests.simulation.mutation` for the row format."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OF_PLAN = "tests/unit/delivery/planning/test_plan.py::"
 
 DELIVERY = (
     *FRONT,
-    # --- What delivers ------------------------------------------------------------------------------
+    # --- Response classification ------------------------------------------------------------------
     Mutation(
         "a 503 delivers", "only a 2xx delivers", "crowd/delivery/planning/outcome.py",
         "if 200 <= answer.status <= 299:", "if True:",
@@ -35,7 +35,7 @@ DELIVERY = (
         DELIVER + "planning/plan.py", "if not trial.attempts and trial.first_s != now_s:", "if False:",
         test=OF_PLAN + "test_what_was_never_sent_has_not_aged",
     ),
-    # --- Whose turn it is -----------------------------------------------------------------------------
+    # --- Fairness between consumers ---------------------------------------------------------------
     Mutation(
         "no first turn", "each consumer has one attempt before any has two", DELIVER + "dispatcher.py",
         "            if may_start and (lane.is_replay or lane.start_one(now_s)):\n                still.append(lane)\n",
@@ -83,7 +83,7 @@ DELIVERY = (
         profile="operators", alone="what finds no room is set aside, and a letter behind it goes at once; "
         "it is held up only by a message whose bytes are damaged",
     ),
-    # --- Order ----------------------------------------------------------------------------------------
+    # --- Ordering ---------------------------------------------------------------------------------
     Mutation(
         "no lines", "one of a key at a time", DELIVER + "planning/order.py",
         "        if key not in self._lines:\n", "        if True:\n", profile="orders",
@@ -153,7 +153,7 @@ DELIVERY = (
         "if head is not None and head not in self.holding:", "if head is not None:",
         profile="orders", seeds=300,
     ),
-    # --- How often, and when ------------------------------------------------------------------------
+    # --- Retry limits, backoff and rates ----------------------------------------------------------
     Mutation(
         "no bound of attempts", "a message dies by its attempts", DELIVER + "planning/backoff.py",
         "if self.attempts_max and attempts >= self.attempts_max:", "if False:", profile="trials",
@@ -213,7 +213,7 @@ DELIVERY = (
         "        self._set(1, now_s)\n        self._slow_start = True\n",
         "        self._slow_start = True\n", profile="trials",
     ),
-    # --- Held ---------------------------------------------------------------------------------------
+    # --- Circuit breaker --------------------------------------------------------------------------
     Mutation(
         "nothing holds", "different messages that fail in a row hold a consumer", DELIVER + "planning/hold.py",
         "if not (at_once or self._run >= enough or self._fails_often):", "if not at_once:",
@@ -323,7 +323,7 @@ DELIVERY = (
         "skip is not counted", "what was skipped is counted", LEDGER + "consumers.py",
         "        self.skipped += self.done - before\n", "", profile="operators",
     ),
-    # --- The window and what waits in it --------------------------------------------------------------
+    # --- Delivery window and backlog --------------------------------------------------------------
     Mutation(
         "no window", "the cursor stays near the watermark", DELIVER + "planning/backlog.py",
         "            if position > self.watermark + WINDOW:\n                self._beyond = position\n"
@@ -364,7 +364,7 @@ DELIVERY = (
         "refuse nothing when full", "a full consumer closes its routes", "crowd/raft/engine.py",
         "        self.proposer.refusals = self.room.refusals()\n", "", profile="straggling", seeds=300,
     ),
-    # --- Letters: which there are ---------------------------------------------------------------------
+    # --- Letter lifecycle -------------------------------------------------------------------------
     Mutation(
         "no bound of dead letters' bytes", "dead letters are bounded", DELIVER + "reports.py",
         "            if kept_bytes > self.dead_bytes_max:\n", "            if False:\n", profile="letters",
@@ -439,7 +439,7 @@ DELIVERY = (
         "letters wait for who was removed", "nothing waits for who is gone", LEDGER + "ledger.py",
         "        self._letters.dismiss(consumer.id)\n", "", profile="operators", seeds=300,
     ),
-    # --- Letters: their bytes -------------------------------------------------------------------------
+    # --- Letter payloads --------------------------------------------------------------------------
     Mutation(
         "a checkpoint before its letters", "letters are durable up to it", "crowd/raft/compaction.py",
         "durable=lambda: journal.durable_index >= index and self._is_settled(index),",
@@ -541,7 +541,7 @@ DELIVERY = (
         DELIVER + "planning/backlog.py", "due_s=first_s, not", "due_s=now_s, not",
         test=OF_PLAN + "test_in_an_outage_a_letter_goes_as_soon_as_its_bytes_are_here",
     ),
-    # --- What producers hear that wait --------------------------------------------------------------
+    # --- Results for waiting producers ------------------------------------------------------------
     Mutation(
         "dead before the log has it", "dead is told once the ledger shows it", DELIVER + "awaited.py",
         "        self._keep(consumer, position, ending, now_s, is_certain=False)\n",

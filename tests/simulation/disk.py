@@ -1,14 +1,12 @@
-"""A node's disk and the journal's thread, simulated: what is written, what is safe, what fails.
+"""Simulated disk and journal I/O thread.
 
-Decides how long a write takes and what a crash leaves of it. crowd's journal runs on it
-unchanged: `SimulatedFileSystem` is the unit tests' `FaultyFileSystem` (un-synced writes and
-renames are lost in any subset, writes tear) with room that ends and with traps, and
-`SimulatedWriter` is the thread: a job takes simulated time, its effects happen at its end,
-or in part when the process or the machine dies before.
+The real journal runs on these unchanged. `SimulatedFileSystem` extends the unit tests'
+`FaultyFileSystem` (torn writes; any subset of unsynced writes and renames is lost) with a full disk
+and crash points. `SimulatedWriter` replaces the thread: a job takes simulated time and has its
+effect at the end, or partly if the process dies first.
 
-`DurableLog` is what the disk is known to hold, kept apart from crowd's own account of it: a
-batch enters it when its write has returned *and* the simulated file has nothing un-synced
-and a name on the disk. Checks look there.
+`DurableLog` tracks the disk's entries for the checks, independently of crowd. A batch is added once
+its write has returned *and* the file's data and directory entry are synced.
 """
 
 from __future__ import annotations
@@ -25,13 +23,13 @@ DIRECTORY = "/node"
 FREE_BYTES = 64 << 30
 TOTAL_BYTES = 128 << 30
 SHORT_BYTES = 1 << 30
-"""Below the floor of free space that a node keeps, and far from none."""
+"""Below the node's free space reserve, but far from full."""
 HANG_LOOK_S = 0.05
 SUFFIX = ".segment"
 
 
 class Trap:
-    """Ends the process at the n-th step from now of one kind, or of any that changes something."""
+    """Crash point: kills the process at the n-th write operation of `kind` (None: any)."""
 
     def __init__(self, kind, count, power):
         self.kind = kind
@@ -40,11 +38,11 @@ class Trap:
 
 
 class Garbled:
-    """What nobody foresaw, in place of a thread's report."""
+    """An invalid value that replaces the I/O thread's result."""
 
 
 class SimulatedFile(FaultyFile):
-    """A file on a disk that may be full. What was allocated before can always be written."""
+    """A file on a disk that may be full. Preallocated space stays writable."""
 
     def write(self, data, offset):
         self._system.need(offset + len(data) - len(self._inode.seen))
@@ -60,7 +58,7 @@ class SimulatedFile(FaultyFile):
 
 
 class _Stored:
-    """The bytes that the disk holds of a file, for who may only look."""
+    """Read-only view of a file's durable bytes."""
 
     def __init__(self, content):
         self._content = content
@@ -70,19 +68,19 @@ class _Stored:
 
 
 class SimulatedFileSystem(FaultyFileSystem):
-    """A disk. It outlives processes and power cuts."""
+    """A disk that survives process crashes and power cuts."""
 
     def __init__(self):
         super().__init__()
         self.full = False
         self.short = False
         self.refuses = 0
-        """How many of the next writes to the log find no space, after a part of each."""
+        """Number of upcoming log writes that fail with ENOSPC after a partial write."""
         self.trap = None
         self.sprung = None
-        """The trap that has just ended the process, for who clears up."""
+        """The crash point that just fired, until the node handles it."""
         self.failed = None
-        """The kind of step that failed for good, if one did since the process began."""
+        """The kind of operation that failed permanently since the process started, if any."""
         self.steps = 0
 
     def step(self, kind):
@@ -107,7 +105,7 @@ class SimulatedFileSystem(FaultyFileSystem):
                 raise error
 
     def need(self, growth_bytes):
-        """Refuse to grow a file on a full disk."""
+        """Raise ENOSPC if a file would grow on a full disk."""
         if self.full and growth_bytes > 0:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -122,18 +120,18 @@ class SimulatedFileSystem(FaultyFileSystem):
         super().kill()
         self.trap = self.failed = None
 
-    # --- What is looked at ----------------------------------------------------------------------
+    # --- Inspection -------------------------------------------------------------------------------
 
     @property
     def newest_segment(self):
-        """The file that the log ends in, if there is one."""
+        """The inode of the log's last segment, or None."""
         return self.inodes.get(self._newest())
 
     def _newest(self):
         return max((path for path in self.inodes if path.endswith(SUFFIX)), default=None)
 
     def is_synced(self):
-        """Tell whether the newest segment's bytes and name are all on the disk."""
+        """Return whether the newest segment's data and directory entry are durable."""
         newest = self._newest()
         if newest is None:
             return False
@@ -143,7 +141,7 @@ class SimulatedFileSystem(FaultyFileSystem):
         )
 
     def votes(self):
-        """Return (term, vote) of each slot of the memory file that the disk holds whole."""
+        """Return (term, vote) from each intact durable slot of the metadata file."""
         inode = self._on_disk.get(f"{DIRECTORY}/{FILE_NAME}")
         if inode is None:
             return []
@@ -151,7 +149,7 @@ class SimulatedFileSystem(FaultyFileSystem):
         return [(found[1].term, found[1].vote) for found in slots if found is not None]
 
     def flip(self, path, bit):
-        """Let one bit of a stored file be another, for readers and on the disk."""
+        """Flip one bit of a file, both in the page cache and on the disk."""
         inode = self.inodes[path]
         for content in (inode.seen, inode.disk):
             if bit // 8 < len(content):
@@ -159,13 +157,13 @@ class SimulatedFileSystem(FaultyFileSystem):
 
 
 class DurableLog:
-    """The terms of the entries that a disk holds, by index."""
+    """The terms of the durable entries on a disk, by index."""
 
     def __init__(self):
         self.terms = {}
         self.last = 0
         self.under_way = []
-        """Batches whose write was cut short: the disk may hold them, or not."""
+        """Batches whose write was interrupted, and which may or may not be durable."""
 
     def append(self, batch):
         cut = batch.cut
@@ -182,7 +180,7 @@ class DurableLog:
             self.last = index
 
     def possible(self):
-        """Yield what the disk may hold: this, or this and what was under way."""
+        """Yield each possible disk state: without, then with each interrupted batch."""
         yield self
         for batch in self.under_way:
             other = DurableLog()
@@ -191,7 +189,7 @@ class DurableLog:
             yield other
 
     def agrees(self, journal):
-        """Tell whether a journal that was just opened holds exactly this."""
+        """Return whether a newly opened journal has exactly these entries."""
         if journal.last_index != max(1, self.last):
             return False
         terms = self.terms
@@ -201,7 +199,7 @@ class DurableLog:
         )
 
     def read(self, journal):
-        """Take what a journal that was just opened holds."""
+        """Reset to the contents of a newly opened journal."""
         self.last, self.under_way = journal.last_index, []
         self.terms = {
             index: journal.term_at(index)
@@ -210,7 +208,7 @@ class DurableLog:
 
 
 class SimulatedWriter:
-    """The journal's thread, of one process."""
+    """Simulated I/O thread of one process."""
 
     def __init__(self, world, process, *, chance, of_letters=False):
         self._world = world
@@ -236,7 +234,7 @@ class SimulatedWriter:
         self._process.clock.callLater(0, call)
 
     def close(self):
-        """Do what was submitted; the reactor waits meanwhile."""
+        """Run the queued jobs synchronously, as if blocking the reactor."""
         self._closed = True
         while self._jobs:
             job, done = self._jobs.popleft()
@@ -267,7 +265,7 @@ class SimulatedWriter:
             self._begin()
 
     def _do(self, job):
-        """Do one job, as the thread would. A trap on the way ends the process."""
+        """Run one job. A crash point that fires during it kills the process."""
         process = self._process
         system, durable = process.node.system, process.node.durable
         batch = _batch_of(job)
@@ -276,19 +274,19 @@ class SimulatedWriter:
         except PowerCutError:
             durable.under_way += [batch] if batch is not None else []
             process.node.trapped()
-        except Exception as error:  # noqa: BLE001  a result like any other
+        except Exception as error:  # noqa: BLE001  errors are returned as results
             if system.failed is not None:
                 durable.under_way += [batch] if batch is not None else []
                 process.node.disk_failed(system.failed)
             return error
-        if system.failed is not None:  # nobody may live on with that, whoever hears of it
+        if system.failed is not None:  # fatal, even if the job swallowed the error
             process.node.disk_failed(system.failed)
         if batch is not None and system.is_synced():
             durable.append(batch)
         return result
 
     def cut_short(self, steps):
-        """The process dies now: the job under way gets so far, and no further."""
+        """Run only `steps` operations of the current job, because the process is dying."""
         if not self._busy or not self._jobs:
             return
         job, _ = self._jobs[0]
@@ -298,12 +296,12 @@ class SimulatedWriter:
         system.trap, system.steps_left = None, steps
         try:
             job()
-        except (PowerCutError, Exception):  # noqa: BLE001  nobody is left to hear of it
+        except (PowerCutError, Exception):  # noqa: BLE001  the process is already dead
             pass
         system.steps_left = None
 
 
 def _batch_of(job):
-    """Return the batch that a job of the journal's writes, or None if it writes none."""
+    """Return the batch that a journal job writes, or None for other jobs."""
     call = getattr(job, "func", None)
     return job.args[0] if getattr(call, "__name__", "") == "append" else None

@@ -1,7 +1,7 @@
-"""What must hold of erased messages: they are in no log and no letter, and nobody gets them.
+"""Erasure invariants: an erased message is in no log or letter, and is not delivered.
 
-Decides whether what is seen is allowed, as ``checks`` says. Copies are found by what producers sent: in
-their own entry, in batches that were proposed again, posted again under a key, and in letters.
+Copies are searched for in the original entry, in re-proposed batches, in retries under an
+idempotency key, and in letters.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.simulation.check import Check
 
 
 def same_entry(one, other):
-    """Tell whether two entries are one, of which some messages may be erased in either."""
+    """Return whether two entries are equal, apart from erased content in either."""
     if one == other:
         return True
     if len(one) != len(other) or one[:1] != REGULAR or other[:1] != REGULAR:
@@ -35,7 +35,7 @@ def same_entry(one, other):
 
 
 def _definitions(value):
-    """Return the consumers that an operator's request defines."""
+    """Return the consumer definitions in an operator's command."""
     is_definition = isinstance(value, Once) and isinstance(value.command, Define)
     return value.command.consumers if is_definition else ()
 
@@ -47,18 +47,18 @@ def _messages(value):
 
 
 class ErasedIsGone(Check):
-    """An erased message is in nobody's log at the end, nor any copy of it; all others are whole."""
+    """At the end, no log has a copy of an erased message, and all other messages are intact."""
 
     def __init__(self, checks):
         super().__init__(checks)
         self._places = {}
-        """By session, number and place in a batch: its position, or of whom it is a copy."""
+        """By (session, batch number, offset): the position of the message or of its original."""
         self._copies = set()
 
     def batch(self, batch):
         erased, beginning = self.truth.story.erased, batch.ledger.beginning
         for place, position in {**batch.left_out, **batch.stored}.items():
-            # What is posted again once it was erased and released is there again.
+            # A message posted again after it was erased and released may be in the log.
             if position > beginning or (position and position not in erased):
                 self._places[*batch.name, place] = position
         self._copies.update((*batch.name, place) for place in batch.left_out)
@@ -80,7 +80,7 @@ class ErasedIsGone(Check):
                 try:
                     command = journal.entry(index)[0]
                 except DamagedEntryError:
-                    continue  # the scrub has not come there yet
+                    continue  # not repaired by the scrub yet
                 if command[:1] == REGULAR:
                     self._look(process, index, read_command(open_entry(command, 1)[1]))
 
@@ -103,7 +103,7 @@ class ErasedIsGone(Check):
                 position = self._places.get(name)
                 if position is None or (position in story.erased) == is_blank(message):
                     continue
-                # What was proposed again, or repeats a key, is of no use.
+                # Re-proposed and deduplicated copies are not needed, so they may be blank.
                 is_own = name not in self._copies and self.truth.positions[position][0] == index
                 if not is_blank(message) or is_own:
                     what = "lacks" if is_blank(message) else "still has"

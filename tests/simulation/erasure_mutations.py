@@ -1,4 +1,4 @@
-"""The guards of what is erased, as ``mutations`` has them."""
+"""Mutations of message erasure. See `tests.simulation.mutation` for the row format."""
 
 from __future__ import annotations
 

@@ -1,13 +1,13 @@
-"""What each kind of fault does to a cluster.
+"""Fault injection for the simulated cluster.
 
-`inject` carries one out. A fault whose condition does not hold when its time comes does nothing.
-Which faults there are is in ``plans``; the failure model is kept here. It is:
+`tests.simulation.plans` lists the kinds of fault. A fault whose precondition does not hold at its
+scheduled time is skipped. The failure model enforced here:
 
-- any process may end, stop or lose power at any step, all of them at once too;
-- any message may be late, held or lost; any link may be half-open; any way may be blocked;
-- any write or sync may fail, and then the process ends;
-- a minority of the disks at most is lost or damaged at a time, and the next one only when
-  the last one's node is a whole member again; no disk says that it has what it has not.
+- Any process may crash, pause or lose power at any step, including all at once.
+- Any message may be delayed or lost, any link half-open, and any direction blocked.
+- Any write or fsync may fail, after which the process exits.
+- At most a minority of disks is lost or corrupt at a time, and a node counts as such until it has
+  fully recovered. No disk falsely reports a write as durable.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ from tests.simulation.world import START_S
 
 SLOW_DISK_S = (0.02, 0.4)
 HANGS_S = 2.0
-"""Longer than a leader goes on with such a disk."""
+"""Longer than a leader tolerates a stalled disk."""
 SOON_S = 0.0002
-"""Less than a message takes."""
+"""Shorter than the network latency."""
 CLOCK_JUMP_US = 4 * 3600 * 10**6
 
 
 class Injector:
-    """Carries faults out on a cluster, and takes all of them back."""
+    """Injects faults into a cluster and schedules their removal."""
 
     def __init__(self, cluster):
         self._cluster = cluster
         self._world = cluster.world
         self.operators = Operators(cluster)
         self.occurred = {}
-        """By kind: how many had an effect."""
+        """Number of faults that took effect, by kind."""
 
     def inject(self, fault):
-        """Carry a fault out, if what it needs is there."""
+        """Inject a fault if its precondition holds."""
         node = self._node(fault.node)
         if fault.kind in ORDERS:
             done = self.operators.carry_out(fault.kind, fault, node)
@@ -61,7 +61,7 @@ class Injector:
             leader = self._cluster.leader
             return leader.node if leader is not None else self._node(self._cluster.names[0])
         node = self._cluster.nodes[name]
-        if node.name not in self._cluster.names:  # it was removed: another one's turn
+        if node.name not in self._cluster.names:  # removed: use another node
             node = self._cluster.nodes[self._cluster.names[0]]
         return node
 
@@ -82,7 +82,7 @@ class Injector:
             self._cluster.network.unblock(pairs)
 
     def _partition(self, fault, node):
-        """Two groups: the node, perhaps with another one, and the rest."""
+        """Partition the node, sometimes with one other, from the rest."""
         names = self._cluster.names
         group = {node.name}
         if fault.count % 2 and len(names) > 3:
@@ -91,7 +91,7 @@ class Injector:
         self._block(pairs, fault.for_s)
 
     def _one_way(self, fault, node):
-        """The node hears the others, or they hear it; not both."""
+        """Block either all outgoing or all incoming traffic of the node."""
         others = [name for name in self._cluster.names if name != node.name]
         if fault.power:
             self._block([(node.name, name) for name in others], fault.for_s)
@@ -99,20 +99,20 @@ class Injector:
             self._block([(name, node.name) for name in others], fault.for_s)
 
     def _bridge(self, fault, node):
-        """Two nodes do not hear each other; all others hear both."""
+        """Block traffic between two nodes while the others can reach both."""
         others = [name for name in self._cluster.names if name != node.name]
         one = self._other(fault, node)
         if len(others) < 2:
             return False
         pairs = [(one, node.name), (node.name, one)]
-        if len(others) > 2:  # of five: two on each side, and one in the middle
+        if len(others) > 2:  # larger clusters: cut the node off from a second peer
             two = next(name for name in others if name != one)
             pairs += [(two, node.name), (node.name, two)]
         self._block(pairs, fault.for_s)
         return None
 
     def _cut_off(self, fault, node):
-        """The leader, whoever it is then, is cut off from all."""
+        """Isolate the current leader."""
         leader = self._cluster.leader
         if leader is None:
             return False
@@ -149,7 +149,7 @@ class Injector:
         node.disk_s = self._cluster.plan.disk_s
 
     def _hanging_disk(self, fault, node):
-        """Have no job of the disk end, at a minority of the nodes."""
+        """Stall all disk jobs, on at most a minority of nodes."""
         others = [other for other in self._cluster.present() if other.hangs and other is not node]
         if node.hangs or 2 * (len(others) + 1) >= len(self._cluster.names):
             return False
@@ -158,7 +158,7 @@ class Injector:
         return None
 
     def _garbled_report(self, fault, node):
-        """Have the disk's thread report what nobody foresaw, once."""
+        """Make the I/O thread return one invalid result."""
         node.garbles = node.process is not None
         return node.garbles
 
@@ -180,7 +180,7 @@ class Injector:
         self._world.after(fault.for_s, setattr, node.system, "full", False)
 
     def _no_space(self, fault, node):
-        """Have some writes of the log find no space, though there was some; then perhaps the power goes."""
+        """Fail a few log writes with ENOSPC despite free space, then maybe cut the power."""
         if node.process is None:
             return False
         node.system.refuses = 1 + fault.count % 3
@@ -189,21 +189,22 @@ class Injector:
         return None
 
     def _may_impair(self, node):
-        """Keep the failure model: a minority's disks, and each whole again before the next."""
+        """Return whether damaging this node's disk leaves a majority intact."""
         cluster = self._cluster
         if not cluster.is_born or cluster.operation is not None or node.journal_id is None:
             return False
         impaired = {n.name for n in cluster.present() if n.is_impaired} | {node.name}
         ledger = cluster.leader.engine.ledger
         agreed = {name for name, member in ledger.members.items() if member.votes}
-        # What the log says, and what each member counts by: a change counts once all know of it.
+        # Check the committed configuration and each node's, since a change takes time to spread.
         views = [process.engine.membership.voters for process in cluster.processes()]
         return all(len(impaired & v) * 2 < len(v) for v in (agreed, *views) if v)
 
     def _bit_rot(self, fault, node):
-        """Flip a bit of a stored file; the node goes on, or restarts at once.
+        """Flip a bit in a stored file; the node keeps running or restarts.
 
-        Not in the log's last batch, which a start cannot tell from a torn one; see `tail-rot`.
+        Spares the log's last batch, where recovery cannot tell corruption from a torn write. See
+        `tail-rot`.
         """
         return self._rot(fault, node, self._flip)
 
@@ -211,7 +212,7 @@ class Injector:
         node.flip(path, chance.randrange(end), chance.randrange(8))
 
     def _bad_sector(self, fault, node):
-        """The same with a block that cannot be read."""
+        """Make a block of a stored file unreadable."""
         return self._rot(fault, node, self._spoil)
 
     def _spoil(self, node, path, end, chance):
@@ -238,7 +239,7 @@ class Injector:
         return None
 
     def _certain_bytes(self, node, path):
-        """Return how much of a file a start can tell good from bad."""
+        """Return the length of the file's prefix in which recovery can detect corruption."""
         size = len(node.system.inodes[path].disk)
         segments = node.process.journal._holdings._places.segments
         if path.endswith(segments[-1].name):
@@ -246,7 +247,7 @@ class Injector:
         return size
 
     def _tail_rot(self, fault, node):
-        """Flip a bit of the last batch, of which all other nodes have what it says; restart."""
+        """Flip a bit in the last batch, if all other nodes have that batch, and restart."""
         if not self._may_impair(node) or node.process is None:
             return False
         others = [other.durable.last for other in self._cluster.present() if other is not node]
@@ -265,14 +266,14 @@ class Injector:
         return None
 
     def _memory_rot(self, fault, node):
-        """Flip a bit of one of the two copies of term and vote."""
+        """Flip a bit in one of the two stored copies of term and vote."""
         path = f"{DIRECTORY}/memory"
         inode = node.system.inodes.get(path)
         if node.process is None or inode is None:
             return False
         node.kill(power=False)
-        # The copies are compared at a start: one is harmed at a time. One that was just being
-        # written may be torn.
+        # Startup compares the copies, so damage only one. A copy that was being written may already
+        # be torn.
         if not inode.changes:
             node.system.flip(path, int(fault.chance * 8 * len(inode.seen)))
         node.start_in(fault.for_s / 2)
@@ -320,7 +321,7 @@ class Injector:
         node.commit_trap = (fault.count, fault.power)
 
     def _restart(self, fault, node):
-        over = self._world.now >= START_S + FAULTS_S  # the rest of a rolling restart is left out
+        over = self._world.now >= START_S + FAULTS_S  # skip the rest of a rolling restart
         if over or node.process is None or not node.process.accepting:
             return False
         process = node.process
@@ -329,7 +330,7 @@ class Injector:
         return None
 
     def _has_stopped(self, process):
-        """Start a node that was stopped; one that does not stop is killed, as systemd does."""
+        """Restart a stopped node, first killing it if it has not exited, as systemd does."""
         node = process.node
         if process.alive:
             node.kill(power=False)
@@ -348,7 +349,7 @@ class Injector:
         return None
 
     def _stop(self, process, fault):
-        """Stop it, no longer than until the faults end."""
+        """Pause the process, at most until the fault phase ends."""
         left_s = START_S + FAULTS_S - self._world.now
         process.stop_for(min(fault.for_s, max(0.05, left_s)))
 
@@ -358,9 +359,9 @@ class Injector:
         )  # fmt: skip
 
     def _pause_cut_off(self, fault, node):
-        """Stop the node right after it sent, and cut it off once it has its answers.
+        """Pause the node right after a send, and isolate it once the replies have arrived.
 
-        When it wakes it finds answers that are old, and nothing of who leads by then.
+        On resuming it reads stale replies and does not know of a new leader.
         """
         pairs = [(name, node.name) for name in self._cluster.names if name != node.name]
 
@@ -385,10 +386,10 @@ class Injector:
         return self._cluster.remove_member(node)
 
     def _split_change(self, fault, node):
-        """Remove a member, of whose removal only the leader knows, and have the others elect.
+        """Remove a member while only the leader knows of the commit, then force an election.
 
-        The leader is cut off once the change is committed. Whoever stands then hears only one of
-        the others, perhaps the removed one, which lives on, until the ways open one by one.
+        The leader is isolated once the change is committed. The first candidate can then reach only
+        one peer, possibly the removed node, which is still running. Links are restored one by one.
         """
         cluster, leader = self._cluster, self._cluster.leader
         if leader is None or leader.node is node or len(cluster.names) < 4:
@@ -416,14 +417,14 @@ class Injector:
         return None
 
     def _once(self, holds, call, tries=10_000):
-        """Make a call as soon as something holds, if it does so soon enough."""
+        """Poll until `holds()` is true and then run `call`; give up after `tries` polls."""
         if holds():
             call()
         elif tries:
             self._world.after(SOON_S, self._once, holds, call, tries - 1)
 
     def _replace_member(self, fault, node):
-        """Put another machine in the place of one that is gone for good."""
+        """Replace a permanently failed node with a new one."""
         if not self._may_impair(node) or not self._cluster.add_member():
             return False
         self._cluster.remove_member(node, dead=True)
@@ -438,11 +439,11 @@ class Injector:
         return None
 
     def _old_copy(self, fault, node):
-        """Copy a node's disk, and some time later have the node begin from that.
+        """Copy a node's disk, and later restart the node from that stale copy.
 
-        Whoever leads then ends right after that, in half of the cases, and the one with the copy may
-        be heard by one that lags. The others have heard of all that is committed: what nobody who
-        lives knows of cannot be seen.
+        In half of the cases the leader crashes right afterwards, so the stale node may get the vote
+        of a lagging one. The other nodes must know the commit index first: a loss that no running
+        node knows of cannot be detected.
         """
         if node.process is None or node.process.writer.is_busy or not node.system.is_synced():
             return False
@@ -487,19 +488,19 @@ class Injector:
         return consumers[int(fault.chance * len(consumers))]
 
     def _poison(self, fault, node):
-        """Have a consumer refuse some messages, each time; for good, or for some seconds."""
+        """Make a consumer always reject some messages, for a while or until recovery."""
         consumer = self._consumer(fault)
         consumer.poison(random.Random(fault.chance))
         if fault.power:
             self._world.after(2 * fault.for_s, setattr, consumer, "poison_every", 0)
 
     def _slow_letters(self, fault, node):
-        """Have the letters' file take longer than all others."""
+        """Make the letter store slower than the other files."""
         node.letters_s = (0.0, 1.5 * fault.chance)
         self._world.after(fault.for_s, setattr, node, "letters_s", None)
 
     def _letters_rot(self, fault, node):
-        """Flip a bit of a letter's stored bytes, or have the whole table be damaged."""
+        """Corrupt one stored letter or the whole letter table."""
         if not self._may_impair(node) or node.process is None or not node.system.letters:
             return False
         chance = random.Random(fault.chance)
@@ -509,7 +510,7 @@ class Injector:
 
 
 def _mood(mood):
-    """Return what puts a consumer into a mood."""
+    """Return a fault action that puts a consumer into the given failure mode."""
 
     def put(injector, fault, _):
         consumer = injector._consumer(fault)

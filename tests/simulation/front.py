@@ -1,7 +1,8 @@
-"""crowd in front of an API: `ROUTE` has ``answer = "upstream"``, and its clients get the API's response.
+"""Simulation of crowd in front of an API: `ROUTE` has ``answer = "upstream"``.
 
-The real handler marks the messages. A simulated producer first gets the acknowledgement, as in every
-other run, and then waits for the response through the node's real waits (``waits``).
+The real handler marks the messages. A simulated producer first gets the acknowledgement, as in
+every other run, and then waits for the API's response through the node's real wait logic
+(`tests.simulation.waits`).
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class Marking(Waiting):
 
 
 def in_front(definition, plan):
-    """Return a consumer's definition for such a run: half of them are not idempotent."""
+    """Adapt a consumer definition to this mode; about half become non-idempotent."""
     chance = random.Random(f"{plan.seed} {definition.name} front")
     if chance.random() < 0.7:
         definition = msgspec.structs.replace(definition, batch=None)

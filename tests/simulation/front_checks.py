@@ -68,13 +68,13 @@ class UnrepeatableSentOnce(Check):
 
 
 class OutagesKeepOrder(Check):
-    """While a consumer cannot be connected to, only its oldest message probes it."""
+    """While a consumer is unreachable, only its oldest message is used as the probe."""
 
     def __init__(self, checks):
         super().__init__(checks)
         self._is_unreachable = {}
         self._unsent = {}
-        """By lane: the messages whose every attempt failed to connect."""
+        """By pipeline: the messages whose every attempt failed to connect."""
 
     def heard(self, request, answers):
         kind = getattr(answers[0], "kind", None)

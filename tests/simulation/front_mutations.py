@@ -1,4 +1,4 @@
-"""The guards of crowd in front of an API; see ``mutation`` for what a row is."""
+"""Mutations of crowd in front of an API. See `tests.simulation.mutation` for the format."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""What must hold of idempotency keys and groups: each is stored once, and the answer says where (I2).
+"""Invariants of idempotency keys and bulk requests (I2): stored once, reported correctly.
 
-Decides whether what is seen is allowed, as ``checks`` says. Whose key a message has, and which
-request it is of, is what its producer drew (``postings``): digests are not believed. Which
-messages took no position is what a ledger says, and held against all that came before.
+A message's key and request come from the simulated producer (`tests.simulation.postings`), not from
+crowd's digests. The ledger's deduplication decisions are checked against the earlier history.
 """
 
 from __future__ import annotations
@@ -18,14 +17,14 @@ from tests.simulation.check import Check
 from tests.simulation.producers import NO_ROOM, read_answer, token_of
 
 OWN_PARTS = 32
-"""Who has no more than such a part of the bound has few."""
+"""A producer with at most 1/`OWN_PARTS` of the key limit is protected from eviction."""
 
 SHARES = 16
-"""A key is remembered for at most a sixteenth longer than the window, and all of that go at once."""
+"""Keys expire in segments, at most 1/`SHARES` of the window late."""
 
 
 class Batch:
-    """A batch that a ledger accepted, and what it made of each message."""
+    """An accepted batch, with the ledger's decision for each message."""
 
     def __init__(self, value, ledger, truth, tries):
         self.ledger = ledger
@@ -39,14 +38,14 @@ class Batch:
             )
             for n in range(count)
         }
-        """By place: the position of the first under its key, or `MISMATCH`."""
+        """For unstored messages, by offset: the original's position, or `MISMATCH`."""
         self.owners = {place: key[NAME_BYTES:] for place, _, key, _ in keyed_messages(value.keys)}
-        """By the place of a key's first message: whose it says it is."""
+        """The owner recorded for each key, by the offset of the key's first message."""
         places = [place for place in range(len(self.messages)) if place not in self.left_out]
         self.stored = {place: self.first + n for n, place in enumerate(places)}
-        """By place, rising: the position."""
+        """The positions of the stored messages, by ascending offset."""
         self.requests = []
-        """Each try with the place of its first message, and how many there are."""
+        """[attempt, offset of its first message, message count] for each request."""
         self.tokens = []
         for message in self.messages:
             self._add(token_of(message), tries)
@@ -64,9 +63,9 @@ class Batch:
 
 
 class Life(msgspec.Struct, frozen=True, order=True):
-    """A key from when it is remembered on, by its message's position.
+    """A remembered idempotency key, ordered by its message's position.
 
-    `owner` is what the log was told of whose it is; empty before it told producers' keys apart.
+    `owner` identifies the producer. It is empty in log format 1, which has no owners.
     """
 
     position: int
@@ -76,35 +75,35 @@ class Life(msgspec.Struct, frozen=True, order=True):
 
 
 class KeyStoresOnce(Check):
-    """I2: one key stores one message, or one group, for as long as it is to be remembered.
+    """I2: while a key is remembered, it stores only one message or bulk request.
 
-    It is forgotten when it is older than the window, by the log's time, or when there are more than
-    the bound; no sooner, and not much later. While it is known, its request is
-    a replay of what is stored, and another request is refused: also by a node that has no room, which
-    refuses only what is new to it.
+    A key is forgotten when it is older than the window in log time, or when the count limit is
+    exceeded: never earlier, and not much later. Until then the same request is deduplicated and a
+    different one is refused. This also holds on a node with a full backlog, which refuses only new
+    keys.
 
-    For lack of room the oldest go. Once the log tells producers' keys apart those are of who has many, and
-    nobody's few.
+    Eviction takes the oldest keys. Once the log records owners, it takes them from producers with
+    many keys and spares those with few.
     """
 
     def __init__(self, checks):
         super().__init__(checks)
         self._lives = {}
-        """By position, what is remembered."""
+        """The remembered keys, by position."""
         self._came = {}
-        """The same of the entry that is looked at."""
+        """The keys added by the current entry, by position."""
         self._newest = {}
         self._room = 1
-        """The most keys that a segment ever took, and for how long."""
+        """The largest key count and time span that a segment could have so far."""
         self._span_us = 0
         self._few = 1
-        """The most keys of a producer that were ever few."""
+        """The largest per-producer count that was protected from eviction so far."""
         self._evicted = 0
         self._expired = 0
         self._replayed = 0
 
     def figures(self):
-        """Return what a run's figures say of keys."""
+        """Return the key counters for the run's statistics."""
         return {"replayed": self._replayed, "evicted": self._evicted, "expired": self._expired}
 
     def batch(self, batch):
@@ -132,7 +131,7 @@ class KeyStoresOnce(Check):
         }
 
     def _key(self, batch, one, place, named, again):
-        """Look at one key of a request whose first message is at `place`."""
+        """Check one key of a request whose first message is at offset `place`."""
         at = place + named.place
         life, words = self._newest.get(named.name), f"{batch.tokens[at]} under {named.name}"
         if at in batch.stored:
@@ -166,13 +165,13 @@ class KeyStoresOnce(Check):
             self.fail(f"{one.token} hears that there is no room, and {lives[0].position} is stored")
 
     def _is_surely_known(self, life, ledger):
-        """Return whether a node whose ledger this is must know a key."""
+        """Return whether a node with this ledger must remember the key."""
         bounds, is_there = ledger.key_bounds, life.position <= ledger.tip
         is_young = life.us + bounds.window_us > ledger.log_time_us
         return is_there and is_young and bounds.count_max > 0 and life.position in self._lives
 
     def told(self, ledger):
-        """Look at which keys went with an entry: the right ones, and only for a reason."""
+        """Check that an entry dropped only the right keys, and for a valid reason."""
         bounds, tally, now_us = ledger.key_bounds, ledger.key_tally, ledger.log_time_us
         room = max(1, bounds.count_max // SHARES)
         if ledger.keys_held:
@@ -206,7 +205,7 @@ class KeyStoresOnce(Check):
         self._expired += len(gone) - early
 
     def _fair(self, young, there, few):
-        """Look at whose keys went early."""
+        """Check that eviction was fair between producers."""
         had = Counter(life.owner for life in there.values())
         has = Counter(life.owner for life in self._lives.values())
         for life in young:
@@ -228,7 +227,7 @@ class KeyStoresOnce(Check):
                 )
 
     def _kept(self, ledger):
-        """Look at which keys are known after a batch."""
+        """Check the count and age limits after a batch."""
         bounds, held = ledger.key_bounds, ledger.keys_held
         if held > bounds.count_max:
             self.fail(f"{held} keys are held; the bound is {bounds.count_max}")
@@ -239,7 +238,7 @@ class KeyStoresOnce(Check):
 
 
 def remembered(ledger):
-    """Return the positions under the keys that a ledger knows."""
+    """Return the positions of the keys that a ledger remembers."""
     segments = ledger._keys._index.segments.values()
     return {
         int.from_bytes(records[at - 8 : at], "big")
@@ -249,7 +248,7 @@ def remembered(ledger):
 
 
 class GroupsAreWhole(Check):
-    """A request's messages are in one entry, all of them and in their order, or none is there."""
+    """A request's messages are stored atomically and in order, in one entry."""
 
     def batch(self, batch):
         for one, place, count in batch.requests:
@@ -268,7 +267,7 @@ class GroupsAreWhole(Check):
 
 
 class First(msgspec.Struct, frozen=True):
-    """What was stored under a key as the first, since when by the log's time, and of which request."""
+    """The original message of a key: its position, log time and request."""
 
     position: int
     us: int
@@ -276,9 +275,9 @@ class First(msgspec.Struct, frozen=True):
 
 
 class AnswersAreTrue(Check):
-    """A producer hears of each of its messages what the log has: a position, a replay, a refusal.
+    """A producer's response matches the log for each message: stored, duplicate or refused.
 
-    What is not in the log may be answered, too, by what the node's own ledger knows then.
+    A node may also respond from its own ledger, without a log entry.
     """
 
     def __init__(self, checks):
@@ -286,13 +285,13 @@ class AnswersAreTrue(Check):
         self._outcomes = {}
         self._refused = {}
         self._firsts = {}
-        """By a key's name, all that ever were."""
+        """Every original that a key has had, by key name."""
         self._unlogged = {}
-        """As outcomes: of tries that were answered without the log."""
+        """Outcomes of the attempts that got a response without a log entry."""
         self._span_us = 0
 
     def batch(self, batch):
-        """Note what became of each try; the log says it once."""
+        """Record each attempt's outcome, and check that it is logged only once."""
         for one, place, count in batch.requests:
             if one is None:
                 continue
@@ -319,7 +318,7 @@ class AnswersAreTrue(Check):
                 self._firsts.setdefault(named.name, []).append(first)
 
     def answered(self, process, one, wire):
-        """Note what is answered without an entry, if the node's ledger can know it."""
+        """Record a response given without a log entry, if the node's ledger justifies it."""
         status = int(wire[9:12])
         if one.token in self._outcomes or status not in (200, 422):
             return
@@ -339,7 +338,7 @@ class AnswersAreTrue(Check):
             self._unlogged[one.token] = positions, frozenset(range(len(one.tokens)))
 
     def _known(self, named, ledger):
-        """Return what a node whose ledger this is may know of a key."""
+        """Return the originals of a key that a node with this ledger may remember."""
         past_us = ledger.log_time_us - ledger.key_bounds.window_us - self._span_us
         return [
             first
@@ -361,7 +360,7 @@ class AnswersAreTrue(Check):
             self.fail(f"{one.token} hears {told}, and another thing in the answer's head")
         posting = one.post.posting
         if any(named.request is None for named in posting.keys):
-            return  # an event is the same one whatever it says
+            return  # an event's identity does not depend on its content
         for place in answer.replayed:
             message = decode_message(self.truth.positions[answer.positions[place]][1])
             if (message.target, message.body) != (posting.target, posting.bodies[place]):

@@ -1,4 +1,4 @@
-"""The guards of idempotency keys and groups; see ``mutations`` for the rest and for what a row is."""
+"""Mutations of idempotency keys and bulk requests, as `tests.simulation.mutation` rows."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PROPOSAL = "crowd/raft/proposal.py"
 PROPOSER = "crowd/raft/proposer.py"
 
 KEYED = (
-    # --- What a key is known by ---------------------------------------------------------------------
+    # --- Key scope and digests --------------------------------------------------------------------
     Mutation(
         "keys of all credentials", "a key is its credential's", NAMED,
         "_key_stem(path, credential)", '_key_stem(path, "")', profile="keys",
@@ -37,7 +37,7 @@ KEYED = (
         "pack((path, credential, source, event))", "pack((path, credential, event))",
         profile="keys",
     ),
-    # --- What is remembered -------------------------------------------------------------------------
+    # --- Deduplication ----------------------------------------------------------------------------
     Mutation(
         "no key is known", "a known key stores nothing", KEYS_OF_LEDGER,
         "            if record is None:\n", "            if True:\n", profile="keys",
@@ -60,7 +60,7 @@ KEYED = (
         '        if not self.bounds.count_max:\n            return b""\n', "", profile="keys",
         seeds=300,
     ),
-    # --- What is forgotten --------------------------------------------------------------------------
+    # --- Expiry and eviction ----------------------------------------------------------------------
     Mutation(
         "half the window", "a key is remembered for the window", KEYS_OF_LEDGER,
         "        window_us = self.bounds.window_us\n", "        window_us = self.bounds.window_us // 2\n",
@@ -106,7 +106,7 @@ KEYED = (
         "crowd/ledger/key_index.py", "        del part[at : at + _ENTRY.size]\n",
         "        pass\n", profile="keys",
     ),
-    # --- Whose keys go ------------------------------------------------------------------------------
+    # --- Fair eviction ----------------------------------------------------------------------------
     Mutation(
         "all keys are one share", "nobody loses a few keys for another's many", KEYS_OF_LEDGER,
         "        if not self._have_owners:\n            return self._shares[EARLIER]\n",
@@ -121,7 +121,7 @@ KEYED = (
         "whose keys were few is forgotten", "a restored ledger has the same shares", KEYS_OF_LEDGER,
         "                self._few.update(_owners_of(records))\n", "                pass\n", profile="keys",
     ),
-    # --- Captured and restored ----------------------------------------------------------------------
+    # --- Snapshot and restore ---------------------------------------------------------------------
     Mutation(
         "sealed keys are not restored", "a checkpoint's keys are known", KEY_SHARE,
         "self._index.add_all(section)", "self._index.begin(section)", profile="keys",
@@ -140,7 +140,7 @@ KEYED = (
         "what was left out is not restored", "a checkpoint has what was left out", SESSIONS,
         "        self.left_out = dict(part.left_out)\n", "", profile="keys",
     ),
-    # --- What was left out --------------------------------------------------------------------------
+    # --- Tracking of unstored messages ------------------------------------------------------------
     Mutation(
         "left out, and not noted", "a batch's node learns what was left out", LEDGER,
         "            session.left_out[batch.number] = left_out\n", "            pass\n",
@@ -166,7 +166,7 @@ KEYED = (
         "        if len(without) == len(routes):\n            return\n", "", profile="keys",
         alone="not needed for truth: runs around what was left out are none, and add nothing",
     ),
-    # --- Groups -------------------------------------------------------------------------------------
+    # --- Bulk requests ----------------------------------------------------------------------------
     Mutation(
         "a group's first message has its key", "a key is of all messages of a group",
         "crowd/producers/api.py",
@@ -186,7 +186,7 @@ KEYED = (
         "size > BATCH_BYTES_MAX or len(messages) + self._open[0][6] > BATCH_MESSAGES_MAX",
         "size > BATCH_BYTES_MAX", profile="keys",
     ),
-    # --- What a producer hears ----------------------------------------------------------------------
+    # --- Responses to producers -------------------------------------------------------------------
     Mutation(
         "a group takes one position", "those behind a group stand behind all of it", PROPOSAL,
         "            first += count or 1\n", "            first += 1\n", profile="keys",

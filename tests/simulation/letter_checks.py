@@ -1,8 +1,7 @@
-"""What must hold of letters: their bytes, where they are, and that they get to their targets.
+"""Letter invariants: payload integrity, replication and delivery to the target.
 
-Decides whether what is seen is allowed, as ``checks`` says. A node *has* a letter if its disk
-does, whole, or if the entry that buried it is on its disk and no checkpoint of its has covered
-that one yet.
+A node *has* a letter if its letter store has the intact payload, or if the `Bury` entry is on its
+disk and not yet covered by one of its checkpoints.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from tests.simulation.check import Check
 
 
 def has(node, letter):
-    """Tell whether a node's disk has the bytes of a letter."""
+    """Return whether a letter's payload is on the node's disk."""
     row = node.system.letters.get(letter.number)
     is_stored = row is not None and hashlib.sha256(row.message).digest() == letter.sha256
     if is_stored and not node.system.letters_damaged:
@@ -24,7 +23,7 @@ def has(node, letter):
 
 
 def _covered(node):
-    """Return the index that a start of this node begins from: what it applies again is above."""
+    """Return the index of the node's newest checkpoint; a restart replays later entries."""
     process = node.process
     store = process.engine.store if process is not None and process.journal is not None else None
     newest = store.newest if store is not None else None
@@ -32,7 +31,7 @@ def _covered(node):
 
 
 class LettersKept(Check):
-    """I3: a letter's bytes are those that were accepted; at the end every disk has them all."""
+    """I3: a letter's payload is the accepted message, and at the end every disk has it."""
 
     def buried(self, letter, burial, older):
         known = self.truth.positions.get(burial.position)
@@ -53,10 +52,10 @@ class LettersKept(Check):
 
 
 class LettersCount(Check):
-    """I3: who counts as having everything has every letter; and a majority has what is released."""
+    """I3: complete nodes have every letter, and a majority has those in released entries."""
 
     def looked(self, process):
-        """A node that says it is whole has the bytes of each letter of its ledger."""
+        """Check that a node that reports no missing letters has every payload."""
         if not process.engine.letters.whole or process.node.has_rotten_letters:
             return
         story, store = self.truth.story, process.engine._letter_store
@@ -70,7 +69,7 @@ class LettersCount(Check):
                 self.fail(f"{process.name} says that it is whole, and lacks letter {number}")
 
     def covered(self, process):
-        """What a new checkpoint covers need not be in the log: its letters are on the disk."""
+        """Check that the letters covered by a new checkpoint are on the disk."""
         if not process.engine.letters.whole or process.node.has_rotten_letters:
             return
         node, covered = process.node, _covered(process.node)
@@ -82,7 +81,7 @@ class LettersCount(Check):
                 )
 
     def promoted(self, process, command):
-        """A member that votes from here on has them: it counts for whoever is lost next."""
+        """Check that a new voter has every letter, since it now counts toward the majority."""
         ledger = process.engine.ledger
         member = ledger.members.get(command.name)
         node = self.cluster.nodes.get(command.name)
@@ -91,20 +90,20 @@ class LettersCount(Check):
         if ledger.members_index != ledger.applied_index or node.process is None:
             return
         letters = self.truth.story.letters.values()
-        # Letters of entries that its log has yet to get come with those.
+        # Letters in entries that it has not received yet arrive with those entries.
         behind = {one.number for one in letters if one.index > node.durable.last}
         lacking = [number for number in self._lacking([node]) if number not in behind]
         if lacking and not node.has_rotten_letters:
             self.fail(f"{command.name} is promoted, and lacks letters {lacking[:5]}")
 
     def released(self, process, floor):
-        """What leaves the logs is with a majority: of letters that were buried up to there."""
+        """Check that a majority has each letter created at or below the released index."""
         members = process.engine.ledger.members
         voters = [self.cluster.nodes[name] for name, m in members.items() if m.votes]
         for letter in self.truth.story.letters.values():
             if letter.index > floor:
                 continue
-            # Whoever's letters rotted is the one that may have lost them.
+            # Corruption of a node's letters is a tolerated fault, so that node still counts.
             having = [n.name for n in voters if n.has_rotten_letters or has(n, letter)]
             if len(having) * 2 <= len(voters):
                 self.fail(
@@ -119,9 +118,9 @@ class LettersCount(Check):
 
 
 class ReplaysArrive(Check):
-    """A letter that is let go as delivered was delivered, to the consumer that it waited for.
+    """A letter settled as delivered did reach its target consumer.
 
-    What is replayed says so, and what is not does not.
+    Replayed requests, and only those, are marked as replays.
     """
 
     def __init__(self, checks):
@@ -161,15 +160,15 @@ class ReplaysArrive(Check):
 
 
 class NothingEvicted(Check):
-    """No letter goes but by delivery, an operator's order, or its age; none comes beyond the bound."""
+    """Letters leave only by delivery, operator request or age, and stay within their limit."""
 
     def __init__(self, checks):
         super().__init__(checks)
         self._leads_s = {}
-        self._past_s = {}  # when each letter was first seen to be past its age
+        self._past_s = {}  # when each letter was first seen to be expired
 
     def buried(self, letter, burial, older):
-        """A consumer has no more bytes of letters than it says: then it is held, and none dies."""
+        """Check that a new letter does not exceed the consumer's dead-letter byte limit."""
         if older is not None:
             return
         story = self.truth.story
@@ -186,7 +185,7 @@ class NothingEvicted(Check):
                 self.fail(f"letter {letter.number} is given up for its age, and is {letter.state}")
 
     def looked(self, process):
-        """Letters that are past their age go, once somebody looks."""
+        """Check that the leader removes expired letters in time."""
         now_s = self.world.now
         if not process.leads or not process.engine.may_attempt():
             self._leads_s.pop(process, None)
@@ -201,5 +200,6 @@ class NothingEvicted(Check):
 
 
 EXPIRES_LATE_S = 3.0
-"""It is looked for now and then, and only when there is something to do. Not in the log's time, which
-a clock that is ahead moves by seconds within a moment."""
+"""Allowed delay, since expiry runs only periodically. Measured in simulated time, because a fast
+wall clock can advance log time by seconds at once.
+"""

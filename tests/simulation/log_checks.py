@@ -1,7 +1,4 @@
-"""What must hold of logs, votes and commits: the Raft paper's properties, and I1, I2, I5.
-
-Decides whether what is seen is allowed, as ``checks`` says.
-"""
+"""Invariants of logs, votes and commits: the Raft paper's properties, I1, I2 and I5."""
 
 from __future__ import annotations
 
@@ -15,24 +12,25 @@ from tests.simulation.check import Check
 from tests.simulation.erasure_checks import same_entry
 
 NO_OPS = 8
-"""Entries in a row that are of no command, and have no log time."""
+"""Maximum run of no-op entries, which have no log time."""
 
 LOOKS_US = 1_000
-"""For what a process does between two looks at its clock."""
+"""Tolerance for the work that a process does between two clock reads."""
 
 READING_US = LEADER_FALLBACK_S * 1e6
-"""How far log time may be behind a majority's clocks when a leader begins: it knows them from those who
-voted for it, each read after it asked for the vote, and no vote counts that is older. The next leader
-may make up for all of that."""
+"""Maximum lag of log time behind a majority's clocks at the start of a term. A leader learns the
+clocks from its voters, which read them after its vote request, and older votes do not count. The
+next leader may catch up by this much.
+"""
 
 DIGEST_EVERY = 64
-"""Entries between two comparisons of whole ledgers; other figures are compared at each."""
+"""Entries between comparisons of ledger digests. Counters are compared at every entry."""
 
 
 class LogMatching(Check):
-    """Two logs that have an entry of one index and term agree in it and in all before it.
+    """Two logs with an entry of the same index and term are identical up to that entry.
 
-    By induction: such an entry has one command, and one term before it, wherever it is added.
+    Checked by induction: every append of that entry has the same command and previous term.
     """
 
     def __init__(self, checks):
@@ -41,7 +39,7 @@ class LogMatching(Check):
 
     def appended(self, process, index, term, command):
         journal = process.journal
-        # A log that was cleared begins behind a snapshot, and has no entry before this one.
+        # A log that was reset by a snapshot has no previous entry.
         before = journal.last_term if journal.last_index >= journal.first_index else None
         self._see(process, index, term, command, before)
 
@@ -65,9 +63,9 @@ class LogMatching(Check):
 
 
 class ElectionSafety(Check):
-    """At most one node leads in a term, and it votes once in a term, whatever it forgot.
+    """A term has at most one leader, and a node votes once per term, even across crashes.
 
-    Who begins to lead has the votes of a majority of those by whom it counts.
+    A new leader has votes from a majority of its configuration.
     """
 
     def __init__(self, checks):
@@ -111,10 +109,10 @@ class ElectionSafety(Check):
 
 
 class LeaderCompleteness(Check):
-    """Who leads has every entry that was committed before."""
+    """A leader has every entry committed in earlier terms."""
 
     def led(self, process):
-        # One that was stopped while it was elected may wake to lead a term that is over.
+        # A node paused during its election may resume as leader of an old term.
         earlier = [term for term in self.truth.commits if term < process.term]
         if not earlier:
             return
@@ -133,10 +131,10 @@ class LeaderCompleteness(Check):
 
 
 class CommittedStays(Check):
-    """No log loses an entry that was committed, not even to have it again."""
+    """No log truncates a committed entry, even temporarily."""
 
     def cut(self, process, last_kept):
-        """Look at the first entry that goes: the rest follows it."""
+        """Check the first truncated entry; that covers the later ones."""
         index = last_kept + 1
         known = self.truth.entries.get(index)
         if known is not None and process.journal.term_at(index) == known[0]:
@@ -144,19 +142,19 @@ class CommittedStays(Check):
 
 
 class LogTimePasses(Check):
-    """Between two entries log time passes as time does, whoever leads, and if a minority's clocks are ahead.
+    """Log time advances no faster than real time, even if a minority of clocks is ahead.
 
-    So what is remembered for a time is remembered for that time. Nothing is said of runs in which more
-    clocks than that were ever wrong, or one was behind, as two of three nodes cannot tell which is
-    right; nor of old nodes, which do not tell their clocks.
+    This holds across leaders, so nothing expires early. The check is off if more clocks were ever
+    wrong, or one was behind, because two of three nodes cannot tell which is right. It is also off
+    with old nodes, which do not report their clocks.
     """
 
     def __init__(self, checks):
         super().__init__(checks)
         self._stamps = {}
-        """By process and log time: when it stamped the entry."""
+        """When an entry was stamped, by process and log time."""
         self._stamped = {}
-        """By index and term: when a leader stamped that entry, and the log's time from then on."""
+        """By index and term: when the leader stamped the entry, and the resulting log time."""
         self._wrong = set()
         self._behind = self.cluster.plan.mixed
 
@@ -170,7 +168,7 @@ class LogTimePasses(Check):
         stamp_us, _ = open_entry(command, 1)
         now_s = self._stamps.pop((process, stamp_us), None)
         if now_s is None:
-            return  # of several with one log time, the first
+            return  # only the first entry with a given log time is checked
         known = self._before(process.journal, index)
         self._stamped[index, term] = now_s, max(stamp_us, known[1] if known else 0)
         self._behind |= any(node.wall_offset_us < 0 for node in self.cluster.present())
@@ -188,7 +186,7 @@ class LogTimePasses(Check):
             )
 
     def _before(self, journal, index):
-        """Return when the last entry before this one was stamped, the log's time from then on, and its term."""
+        """Return (stamp time, log time, term) of the previous stamped entry, or None."""
         for before in range(index - 1, max(journal.first_index, index - NO_OPS) - 1, -1):
             term = journal.term_at(before)
             if (before, term) in self._stamped:
@@ -197,7 +195,7 @@ class LogTimePasses(Check):
 
 
 class DurableThenAcknowledged(Check):
-    """I1: nothing is acknowledged or committed that is not on the disks that it takes."""
+    """I1: nothing is acknowledged or committed until it is durable on the required disks."""
 
     def sent(self, process, peer, message):
         if type(message) is not NextIndex or not message.success:
@@ -241,7 +239,7 @@ class DurableThenAcknowledged(Check):
         truth.commits[process.term] = (index, term)
 
     def acknowledged(self, one, answer):
-        """A message that is not a replay stands where the answer has it; all are committed."""
+        """Check that each message is committed, and new ones are at the reported position."""
         for place, (token, position) in enumerate(zip(one.tokens, answer.positions, strict=True)):
             known = self.truth.positions.get(position)
             if known is None:
@@ -253,13 +251,13 @@ class DurableThenAcknowledged(Check):
 
 
 def _voters_of(process):
-    """Return the journal ids of those by whom a process counts, by their names."""
+    """Return the journal ids of the voters in a process's configuration, by name."""
     seats = process.engine.membership.roster.seats
     return {seat.name: seat.journal_id for seat in seats if seat.journal_id}
 
 
 class AcceptedOnce(Check):
-    """I2: a try of a producer is accepted once at most, and never after it was refused."""
+    """I2: a producer's attempt is accepted at most once, and never if it was refused."""
 
     def __init__(self, checks):
         super().__init__(checks)
@@ -294,7 +292,7 @@ class OneHistory(Check):
             return
         ledger = process.engine.ledger
         if not ledger.is_whole:
-            return  # it has met blanks, and not the entry that erased them
+            return  # it has applied tombstones, but not yet the erase entry
         figures = _figures(ledger)
         if self._seen.setdefault(index, figures) != figures:
             self.fail(f"{process.name}'s ledger differs at {index}: {figures[:3]}")
@@ -304,7 +302,7 @@ class OneHistory(Check):
                 self.fail(f"{process.name}'s ledger has another digest at {index}")
 
     def restored(self, process, checkpoint):
-        """A ledger that comes from a checkpoint is the one that came from the entries."""
+        """Check that a restored ledger equals the one built by applying entries."""
         ledger = process.engine.ledger
         figures = _figures(ledger)
         known = self._seen.get(ledger.applied_index)
@@ -319,7 +317,7 @@ class OneHistory(Check):
 
 
 def _figures(ledger):
-    """Return what of a ledger is compared at each entry."""
+    """Return the ledger values that are compared at every entry."""
     return (
         ledger.tip, ledger.refused, ledger.log_time_us, ledger._history, ledger.keys_held,
         ledger.key_tally,

@@ -1,10 +1,8 @@
-"""Consumers' manners: how a simulated consumer is defined, drawn from the seed.
+"""Random consumer definitions, drawn from the seed.
 
-Decides the bounds of what is drawn: small enough that within a run messages die, windows fill
-and breakers open, and quick enough that all of it is over soon after the faults end. A *plain*
-consumer has none of that: no order, and retries without a bound.
-
-A `bent` says what is drawn more often than not, for profiles that look for one kind of thing.
+Limits are small enough that messages are dead-lettered, windows fill and breakers open within a
+run, and waits short enough that recovery is quick. A *plain* consumer has no ordering and unlimited
+retries. `bent` biases the choices for profiles that target one feature.
 """
 
 from __future__ import annotations
@@ -23,11 +21,11 @@ from crowd.model.definition import (
 
 PLAIN_RETRY = Retry(50_000, 2.0, 500_000, FOR_US)
 BATCHES = 0.3
-"""The share of consumers that take many messages in one request."""
+"""Fraction of consumers that receive batches."""
 MANNERLY = 0.6
-"""The share of consumers that are not plain, where no bent says otherwise."""
+"""Default fraction of consumers that are not plain."""
 KEYS = 7
-"""Values of the header, and of the body's field, by which some consumers order."""
+"""Number of distinct ordering keys in the header and in the JSON body."""
 TIMEOUT_US = 300_000
 ASKED_MOST_US = 1_500_000
 DEAD_FOR_US = 1_500_000
@@ -36,12 +34,12 @@ ORDERS = ("all", "path", "header:X-Key", "json:/key")
 
 
 def host_of(definition):
-    """Return the host that a definition's url names."""
+    """Return the first label of the host in a definition's URL."""
     return definition.url.removeprefix("http://").partition(".")[0]
 
 
 def plain(name, routes, chance, own):
-    """Return a consumer without manners; some take batches."""
+    """Return a plain consumer definition, sometimes with batching."""
     batch = BatchBounds("ndjson", own.choice((1, 3, 20)), linger_us=own.choice((0, 20_000)))
     return ConsumerDefinition(
         name=name, url=f"http://{name}.example/", path=None, routes=routes,
@@ -52,10 +50,10 @@ def plain(name, routes, chance, own):
 
 
 def draw(plain_one, chance, *, bent="", messages, body_bytes):
-    """Return a definition with manners, made from a plain one.
+    """Return a plain definition with randomized delivery settings.
 
-    `messages` of `body_bytes` at most are posted in the run, about: rates and bounds of bytes
-    are measured by them.
+    Rates and byte limits scale with the run's load: about `messages` messages of at most
+    `body_bytes` each.
     """
     batch = plain_one.batch
     if batch is not None and chance.random() < 0.5:
@@ -86,7 +84,7 @@ def draw(plain_one, chance, *, bent="", messages, body_bytes):
 
 
 def _retry(chance, bent):
-    if bent == "straggling":  # what waits is to be waited for
+    if bent == "straggling":  # long waits, so that failing messages stay pending
         return Retry(
             200_000, 1.0, 400_000, FOR_US, chance.choice((0, 30)), chance.choice((0.0, 0.5)),
             asked_most_us=ASKED_MOST_US,
@@ -114,7 +112,7 @@ def _dead(chance, small, bent):
 
 
 def redrawn(definition, chance):
-    """Return a definition with another pace, and the same order."""
+    """Return the definition with new concurrency, breaker and rate settings."""
     return msgspec.structs.replace(
         definition,
         concurrency=chance.randrange(1, 8),
@@ -125,7 +123,7 @@ def redrawn(definition, chance):
 
 
 def reordered(definition, chance):
-    """Return a definition with another order, or with another `on_dead` in the same."""
+    """Return the definition with a different `order` or `on_dead`."""
     orders = ORDERS if definition.order == "none" else ("none", *ORDERS)
     order = chance.choice(orders)
     on_dead = "release" if order == "none" else chance.choice(("release", "hold"))
@@ -135,7 +133,7 @@ def reordered(definition, chance):
 
 
 def moved(definition):
-    """Return a definition whose url names the other one of a consumer's two hosts."""
+    """Return the definition with its URL switched to the consumer's other host."""
     host = host_of(definition)
     host = host.removesuffix("-b") if host.endswith("-b") else f"{host}-b"
     return msgspec.structs.replace(definition, url=f"http://{host}.example/")

@@ -1,11 +1,10 @@
-"""Takes one guard after the other out of crowd and looks whether the simulation notices.
+"""Mutation testing: remove each safeguard from crowd and check that the simulation fails.
 
-Decides how a mutation is tried: a copy of the package in a directory of its own, one text in
-it replaced, seeds run until one violates something, or the unit test that the mutation names fails.
-A guard that no run misses is not shown to be needed, or to work; the table says so, and `mutations`
-says why where a reason is known.
+Each mutation replaces text in a temporary copy of the package. Seeds then run until one violates an
+invariant, or the mutation's unit test is run. An undetected mutation means that the safeguard is
+not shown to be needed or to work; `tests.simulation.mutations` gives the reason where one is known.
 
-A seed or a test that fails without any mutation proves nothing, so the unchanged package runs first.
+The unmodified package runs first, since a seed or test that already fails proves nothing.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ from tests.simulation.mutations import MUTATIONS
 ROOT = Path(__file__).parents[2]
 PARTS = ("crowd", "tests/simulation", "tests/unit")
 KNOWN_SEEDS = 100
-"""Seeds for a guard of which it is known why nothing misses it."""
+"""Seed limit for a mutation with a known reason for going undetected."""
 WITHIN_S = 900.0
-"""A mutation may make a run endless; that is noticed, too."""
+"""A mutation may hang a run; the timeout counts as detection."""
 
 
 def copy_tree(directory):
-    """Copy what the simulation and the unit tests need."""
+    """Copy the files that the simulation and the unit tests need."""
     for part in PARTS:
         shutil.copytree(ROOT / part, directory / part, ignore=shutil.ignore_patterns("__pycache__"))
     for settings in ("pyproject.toml", "tests/conftest.py"):
@@ -38,7 +37,7 @@ def copy_tree(directory):
 
 
 def apply(mutation, directory):
-    """Take the guard out. Raises ValueError if a text of it is not there exactly once."""
+    """Apply a mutation. Raise ValueError unless each old text occurs exactly once."""
     for file, old, new in ((mutation.file, mutation.old, mutation.new), *mutation.also):
         path = directory / file
         text = path.read_text("utf-8")
@@ -48,7 +47,7 @@ def apply(mutation, directory):
 
 
 def run(directory, seeds, *, profile=None, size=None, jobs=1, until_violation=True):
-    """Run so many seeds on the package in a directory; return {seed: violation}."""
+    """Run seeds 0 to `seeds` - 1 on the package in `directory`; return {seed: violation}."""
     command = [sys.executable, "-m", "tests.simulation.run", "--json", "--jobs", str(jobs)]
     command += ["--seeds", f"0:{seeds}"]
     command += ["--profile", profile] if profile else []
@@ -67,7 +66,7 @@ def run(directory, seeds, *, profile=None, size=None, jobs=1, until_violation=Tr
 
 
 def passes(test, directory):
-    """Return whether a unit test passes on the package in a directory. Raises ValueError if it cannot be run."""
+    """Return whether a unit test passes in `directory`; raise ValueError if it cannot run."""
     command = [sys.executable, "-m", "pytest", "--tb=no", test]
     try:
         ended = subprocess.run(
@@ -81,12 +80,12 @@ def passes(test, directory):
 
 
 def seeds_for(mutation):
-    """Return how many seeds are tried at most."""
+    """Return the maximum number of seeds to run for a mutation."""
     return min(mutation.seeds, KNOWN_SEEDS) if mutation.alone else mutation.seeds
 
 
 def try_one(mutation, jobs, unchanged):
-    """Return (seeds until it was noticed or None, what was violated, seconds)."""
+    """Return (seeds until detection or None, the violation, elapsed seconds)."""
     began_s = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="crowd-mutation-") as name:
         directory = Path(name)
@@ -102,7 +101,7 @@ def try_one(mutation, jobs, unchanged):
 
 
 def is_tested(mutation):
-    """Return whether the mutation's test fails once the guard is out. Raises ValueError if it fails before."""
+    """Return whether the mutation makes its test fail; raise ValueError if it already does."""
     with tempfile.TemporaryDirectory(prefix="crowd-mutation-") as name:
         directory = Path(name)
         copy_tree(directory)
@@ -113,7 +112,7 @@ def is_tested(mutation):
 
 
 def noticed(mutation, jobs, failing):
-    """Try a mutation; return, in words, after how many seeds it was noticed and by what, "" for nothing."""
+    """Test a mutation; return two table cells: seeds needed, and the detector or ""."""
     if mutation.test:
         return "its test", f"`{mutation.test}`" if is_tested(mutation) else ""
     unchanged = failing.get((mutation.profile, mutation.size), frozenset())
@@ -141,7 +140,7 @@ def baseline(chosen, jobs):
 
 
 def main(arguments=None):
-    """Run as a command; the status is 1 if a guard without a known reason was not missed."""
+    """Run the command; return 1 if a mutation went undetected without a known reason."""
     parser = argparse.ArgumentParser(
         prog="tests/simulation/mutate", description=__doc__.partition("\n")[0]
     )

@@ -1,4 +1,4 @@
-"""A guard taken out of crowd, as a value."""
+"""The row type of the mutation tables."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import msgspec
 
 
 class Mutation(msgspec.Struct, frozen=True):
-    """A guard taken out: in `file`, `old` becomes `new`. At most `seeds` runs look for it.
+    """Removal of one safeguard: `old` is replaced by `new` in `file`.
 
-    What is too rare for them has a `test` that plays it, a unit test's node id: it must fail then.
-
-    `also` are further (file, old, new): what stands behind the guard, taken out with it.
+    At most `seeds` runs try to detect it. If the situation is too rare for that, `test` is the node
+    id of a unit test that must fail. `also` lists further (file, old, new) replacements that remove
+    backup safeguards.
     """
 
     name: str

@@ -1,13 +1,12 @@
-"""The network between nodes, simulated: connections that delay, stall, break and go silent.
+"""Simulated peer network with latency, partitions, resets and half-open connections.
 
-Decides when a message arrives, or whether. One connection joins two processes, as in
-``crowd/raft/links.py``: one of the two calls, as the engine says; a newer connection replaces
-an older one; entries and offers are refused while too much waits (back-pressure); an end that
-hears nothing for three seconds hangs up. Every message passes through ``crowd.raft.wire``.
+Connections behave as in `crowd.raft.links`: the engine chooses which side dials, a newer connection
+replaces an older one, entries and forwarded proposals are subject to backpressure, and an end
+closes after three silent seconds. Every message passes through `crowd.raft.wire`.
 
-What is one direction of a pair blocked (a partition) is held, as TCP holds what it must send
-again, and arrives late if the way opens in time. What is under way when a connection ends is
-lost. A connection may be half-open: it swallows everything and says nothing.
+Data sent in a blocked direction is queued, like TCP retransmissions, and arrives late if the
+partition heals in time. Data in flight is lost when a connection ends. A half-open connection
+silently discards everything.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ from crowd.raft.wire import (
 )
 
 BULK_BYTES_MAX = 32 * 1024
-"""Far less than the real bound, so that a slow link meets it."""
+"""Far below the real limit, so that a slow link reaches it."""
 LIVES_S = 0.25
-"""How often a large message on its way shows that both ends live."""
+"""Interval of the liveness signals to both ends while a large message is in transit."""
 SILENT_S = 3.0
 SILENT_LATE_S = 0.5
 DIAL_FIRST_S = 0.05
@@ -50,15 +49,15 @@ class End:
         self.name = process.name
         self.peer = peer
         self.is_open = False  # the peer's hello has arrived
-        self.queue = deque()  # what was sent from here and has not arrived: (bytes, size)
+        self.queue = deque()  # sent but not yet arrived: (arrival time, data, is_hello)
         self.queued_bytes = 0
         self.arrive_s = 0.0
         self.silent_since_s = None
-        self.waiting = False  # an arrival is under way
+        self.waiting = False  # an arrival event is scheduled
 
 
 class Connection:
-    """Two ends. `swallows`: it is half-open, and nobody knows."""
+    """A pair of ends. `swallows` means half-open, unknown to both sides."""
 
     __slots__ = ("ends", "is_over", "swallows")
 
@@ -72,7 +71,7 @@ class Connection:
 
 
 class SimulatedLinks:
-    """One process's links; what the engine knows as `Links`."""
+    """One process's peer transport; replaces `Links`."""
 
     def __init__(self, network, process, engine, hello):
         self.network = network
@@ -83,9 +82,9 @@ class SimulatedLinks:
         self.dialled = frozenset()
         self.ends = {}
         self.calling = set()
-        """Peers that are called until there is a connection."""
+        """Peers that are redialed until connected."""
         self.lost = {}
-        """Why peers are gone, as the engine has yet to hear."""
+        """Disconnect reasons not yet reported to the engine, by peer."""
         self.running = False
 
     def startService(self):  # noqa: N802  Twisted's name
@@ -93,7 +92,7 @@ class SimulatedLinks:
         self.follow(self.peers, self.dialled)
 
     def follow(self, peers, dialled):
-        """Have links with these, by name and address, and with nobody else; call some of them."""
+        """Set the peers (name to address), disconnect others, and dial those in `dialled`."""
         name = self.process.name
         before, self.peers = self.peers, {p: peers[p] for p in sorted(peers) if p != name}
         self.dialled = frozenset(dialled) & self.peers.keys()
@@ -129,7 +128,7 @@ class SimulatedLinks:
 
 
 class Network:
-    """All links, and what is wrong with them."""
+    """All connections and the active network faults."""
 
     def __init__(self, world, nodes, checks, *, latency_s, bytes_a_second=0):
         self._world = world
@@ -137,17 +136,17 @@ class Network:
         self._checks = checks
         self.latency_s = latency_s
         self.bytes_a_second = bytes_a_second
-        """What each way carries; 0: messages take no longer for their size."""
+        """Bandwidth in each direction; 0 means unlimited."""
         self.slow = {}
-        """By (from, to): how many seconds a message takes beyond its latency, at most."""
+        """Maximum extra delay in seconds, by (from, to)."""
         self.blocked = {}
-        """By (from, to): how many partitions hold this direction."""
+        """Number of partitions that block each direction, by (from, to)."""
         self.connections = []
         self.sent = 0
         self.trap = None
-        """(name, count): stop that node's process at its n-th message from now."""
+        """(name, count, action): run the action at that node's n-th send from now."""
 
-    # --- What is wrong with it --------------------------------------------------------------------
+    # --- Faults -----------------------------------------------------------------------------------
 
     def block(self, pairs):
         for pair in pairs:
@@ -162,23 +161,24 @@ class Network:
         self.look()
 
     def half_open(self, one, two):
-        """Let what connects these two swallow everything from now on."""
+        """Make the connection between two nodes silently discard all data."""
         for connection in self.connections:
             if one in connection.ends and two in connection.ends:
                 connection.swallows = True
         self.look()
 
     def reset(self, one, two):
-        """Break what connects these two; both ends hear of it at once."""
+        """Reset the connection between two nodes; both ends see it at once."""
         for connection in list(self.connections):
             if one in connection.ends and two in connection.ends:
                 for end in list(connection.ends.values()):
                     self._drop(end, "connection reset", tell=True)
 
     def process_died(self, process, *, power):
-        """Forget a process's ends. Only a system that still runs tells the other side.
+        """Drop a dead process's connections.
 
-        It also sends what the process had handed to it, unless it ends the connection abruptly.
+        Unless power was lost, the kernel notifies the peers, and usually flushes buffered data
+        first.
         """
         for end in list(process.links.ends.values()) if process.links is not None else ():
             other = end.connection.other(end)
@@ -197,7 +197,7 @@ class Network:
         self.look()
 
     def look(self):
-        """Note from when on each end hears nothing; have what was held go on."""
+        """Start or clear each end's idle timeout, and resume unblocked traffic."""
         for connection in self.connections:
             for end in connection.ends.values():
                 if not self._has(end):
@@ -231,7 +231,7 @@ class Network:
     # --- Connections --------------------------------------------------------------------------------
 
     def dial(self, process, peer, failures):
-        """Have this process call a peer soon, later after each failure."""
+        """Schedule a connection attempt with exponential backoff and jitter."""
         longest_s = min(DIAL_MOST_S, DIAL_FIRST_S * 2.0 ** min(failures - 1, 10))
         delay_s = longest_s * (1.0 - self._world.chance.random() / 2.0)
         self._world.at(
@@ -277,7 +277,7 @@ class Network:
             self._put(end, encode_hello(end.process.links.hello()), is_hello=True)
 
     def _has(self, end):
-        """Tell whether the process at this end still has it."""
+        """Return whether the process is alive and still uses this end."""
         process = end.process
         return (
             process.alive
@@ -286,7 +286,7 @@ class Network:
         )
 
     def close(self, end, why, *, tell):
-        """Close from this end. The other one hears of it, if the way there is open."""
+        """Close this end, and notify the peer if that direction is not blocked."""
         if not self._has(end):
             return
         other = end.connection.other(end)
@@ -294,7 +294,7 @@ class Network:
         self._tell(end, other)
 
     def _tell(self, end, other):
-        """Let the other end hear that this one closed, behind what is under way to it."""
+        """Notify the other end of the close, after the data in flight."""
         if end.connection.swallows or not self._has(other):
             return
         if (end.name, other.name) in self.blocked:
@@ -308,7 +308,7 @@ class Network:
             self._drop(end, "the peer closed the connection", tell=True)
 
     def _drop(self, end, why, *, tell):
-        """Take an end from its process, which hears of it in a turn of its own."""
+        """Remove an end from its process, and schedule the disconnect notification."""
         if not self._has(end):
             return
         process = end.process
@@ -325,7 +325,7 @@ class Network:
             self.dial(process, end.peer, 1)
 
     def _gone(self, process, peer):
-        """Have the engine hear of it, unless it did before it heard that the peer is back."""
+        """Report a disconnect to the engine, unless a reconnect has already reported it."""
         why = process.links.lost.pop(peer, None)
         if why is not None:
             process.engine.peer_disconnected(peer, why)
@@ -333,7 +333,7 @@ class Network:
     # --- Messages -----------------------------------------------------------------------------------
 
     def send(self, end, message):
-        """Take a message, or not; it arrives later, or never."""
+        """Queue a message and return whether it was accepted; it may still be lost."""
         process = end.process
         if not process.alive:
             return False
@@ -361,7 +361,7 @@ class Network:
         if not self._has(other):
             there = self._nodes.get(end.peer)
             if there is not None and there.process is not None and way not in self.blocked:
-                # A system that is up, and knows nothing of this connection, says so.
+                # A running host resets a connection that it does not know.
                 self._world.at(left_s + self.latency_s, self._closed, end, owner=end.process)
             return
         chance = self._world.chance
@@ -382,7 +382,7 @@ class Network:
             self._world.at(arrive_s, self._arrive, end, other)
 
     def _show_life(self, end, other, begins_s, arrive_s):
-        """Have both ends see that a large message is on its way, as ``crowd/raft/link.py`` does."""
+        """Signal liveness to both ends during a long transfer, as `crowd.raft.link` does."""
         at_s = begins_s + LIVES_S
         while at_s < arrive_s:
             for one in (end, other):
@@ -394,14 +394,14 @@ class Network:
             end.process.engine.peer_lives(end.peer)
 
     def _go_on(self, end):
-        """Let what a partition held be on its way again."""
+        """Resume delivery of the data queued during a partition."""
         if end.queue and not end.waiting and not end.connection.swallows:
             end.waiting = True
             arrive_s = max(self._world.now + self.latency_s, end.queue[0][0])
             self._world.at(arrive_s, self._arrive, end, end.connection.other(end))
 
     def _arrive(self, end, other):
-        """Let all that was due until now arrive, if the way is still open."""
+        """Deliver all data that is due, unless the direction is blocked."""
         end.waiting = False
         queue, now_s = end.queue, self._world.now
         if (

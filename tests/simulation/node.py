@@ -1,8 +1,7 @@
-"""A simulated node: a machine with its disk, and how the crowd process on it ends.
+"""A simulated machine: its disk, and the ways its crowd process can end.
 
-Decides how a process ends: by itself (I8), killed, without power, or at a trap within its turn;
-and what its disk is known to hold. Leaves when that happens to ``faults``, and how a process is
-put together to ``process``.
+A process can exit by itself (I8), be killed, lose power, or hit a crash point in the middle of an
+event. `tests.simulation.faults` triggers these, and `tests.simulation.process` builds the process.
 """
 
 from __future__ import annotations
@@ -18,16 +17,16 @@ from tests.simulation.world import ProcessEndedError
 
 YEAR_US = 366 * 86_400 * 10**6
 GIVEN_UP = b"\xee\xee"
-"""What is written in place of what could not be read, before it is mended."""
+"""Filler written over unreadable bytes until they are repaired."""
 RESTART_S = (0.2, 1.0)
-"""When a supervisor starts an ended process again."""
+"""Range of the supervisor's restart delay."""
 
 
 class Node:
-    """A machine: its disk, its clocks, and the process on it, if one runs."""
+    """A machine with a disk, a wall clock and at most one crowd process."""
 
     def __init__(self, cluster, name, peers):
-        """`peers` are the members of the node's file, itself among them, with addresses."""
+        """`peers` maps the configured members, including this node, to addresses."""
         self.cluster = cluster
         self.peers = peers
         self.world = cluster.world
@@ -37,14 +36,14 @@ class Node:
         self.durable = DurableLog()
         self.journal_id = None
         self.retired = []
-        """The disks that this node had before: (journal id, durable log)."""
+        """This node's previous disks, as (journal id, durable log)."""
         self.disk_s = cluster.plan.disk_s
         self.letters_s = None
-        """How long the letters' thread takes for a job, if not as long as others."""
+        """Job duration range of the letter store's thread, if different from `disk_s`."""
         self.hangs = False
-        """Whether no job of its disk ends."""
+        """Whether disk jobs are stalled."""
         self.garbles = False
-        """Whether what its disk's thread reports next is nothing that can be used."""
+        """Whether the I/O thread's next result is invalid."""
         self.wall_offset_us = 0
         if cluster.plan.are_apart:
             wall = random.Random(f"{cluster.plan.seed} {name} wall")
@@ -52,26 +51,26 @@ class Node:
         self.process = None
         self.is_off = False
         self.is_gone = False
-        """Its machine was taken away for good."""
+        """Whether the machine was permanently removed."""
         self.refusal = None
-        """Why its process does not start, until an operator has set its directory aside."""
+        """The error that prevents startup until an operator replaces the data directory."""
         self.is_impaired = False
-        """Its disk was replaced or damaged, and it is not a whole member again yet."""
+        """Whether the disk was replaced or damaged and the node has not fully recovered."""
         self.flipped = None
-        """What bit rot changed and is not mended: (path, place, the byte that was there)."""
+        """The unrepaired bit flip, as (path, offset, original byte)."""
         self.spoiled = None
-        """The block that could not be read, and may not be mended: (path, place, what was there)."""
+        """The unreadable block, until repaired, as (path, offset, original bytes)."""
         self.has_rotten_letters = False
         self.has_lost_tail = False
-        """Bit rot met the last batch, which a start cannot tell from a torn write."""
+        """Whether the last batch is corrupt, which recovery cannot tell from a torn write."""
         self.starts = 0
         self._starting = None
         self.commit_trap = None
 
-    # --- Up and down ------------------------------------------------------------------------------
+    # --- Process lifecycle ------------------------------------------------------------------------
 
     def start_in(self, delay_s):
-        """Have the process started then, unless one runs by then."""
+        """Schedule a start, replacing any start that is already scheduled."""
         if self._starting is not None and self._starting.active():
             self._starting.cancel()
         self._starting = self.world.after(delay_s, self.start)
@@ -88,16 +87,16 @@ class Node:
         self.cluster.network.look()
 
     def opened(self, journal):
-        """Take note of what a journal that was just opened holds."""
+        """Check and record the contents of a newly opened journal."""
         self.journal_id = journal.journal_id
         if journal.durable_index == 0:
-            return  # it begins anew behind a snapshot; that is the next write
+            return  # its next write resets it to a snapshot
         self.cluster.checks.recovered(self, journal)
         self.durable.read(journal)
         self.has_lost_tail = False
 
     def kill(self, *, power):
-        """End the process at once: the job under way is cut short; perhaps the power goes."""
+        """Kill the process, interrupting its disk jobs; optionally cut the power."""
         process = self.process
         if process is not None:
             for writer in (process.writer, process.background):
@@ -109,7 +108,7 @@ class Node:
             self._lose_power()
 
     def trapped(self, *, unwind=True):
-        """End the process at a step of its file system that a trap was set for."""
+        """Kill the process because a file system crash point fired."""
         trap, self.system.sprung = self.system.sprung, None
         self.died(self.process, f"at a {trap.kind or 'step'}", power=trap.power)
         self.start_in(self._pause_s())
@@ -117,7 +116,7 @@ class Node:
             raise ProcessEndedError
 
     def commit_passed(self, process):
-        """Spring the trap that waits for the commit index to move, if there is one."""
+        """Count a commit toward the commit crash point, if set, and crash when it is due."""
         if self.commit_trap is not None:
             count, power = self.commit_trap
             self.commit_trap = (count - 1, power) if count > 1 else None
@@ -127,13 +126,13 @@ class Node:
                 raise ProcessEndedError
 
     def send_passed(self, process, *, power):
-        """End the process right after a message was sent."""
+        """Kill the process right after it sent a message."""
         self.died(process, "at a send", power=power)
         self.start_in(self._pause_s())
         raise ProcessEndedError
 
     def died(self, process, how, *, power):
-        """Clear up after a process that ended, whatever way."""
+        """Clean up after a process has ended for any reason."""
         if not process.alive:
             return
         if process.journal is not None:
@@ -154,13 +153,13 @@ class Node:
         self.system.crash(self.chance)
 
     def ended(self, process, error):
-        """Take the end that a process gave itself: a supervisor, or an operator, sees to it."""
+        """Handle a fatal exit: schedule a restart, or wait for the operator."""
         self.cluster.checks.ended(process, error)
         self.died(process, f"{type(error).__name__}: {error}", power=False)
         if isinstance(error, DamagedError | DirectoryError):
             self.refusal = error
             if process.journal is not None:
-                self.refusal = None  # it ran: the next start says whether it may
+                self.refusal = None  # it had started, so let the next start decide
         if self.refusal is None:
             self.start_in(self._pause_s())
 
@@ -170,12 +169,12 @@ class Node:
     # --- The disk ---------------------------------------------------------------------------------
 
     def disk_failed(self, kind):
-        """A write or sync failed for good: the process must end very soon (I8)."""
+        """Report a permanent write or fsync failure; the process must exit soon (I8)."""
         self.world.trace(f"{self.name} disk fails: {kind}")
         self.cluster.checks.disk_failed(self.process, kind)
 
     def replace_disk(self):
-        """Put an empty directory in place of the node's; its process is down."""
+        """Replace the data directory with an empty one. The process must be down."""
         assert self.process is None
         self.retired.append((self.journal_id, self.durable))
         self.system, self.durable = SimulatedFileSystem(), DurableLog()
@@ -183,13 +182,13 @@ class Node:
         self.refusal = None
         self.flipped, self.has_lost_tail, self.has_rotten_letters = None, False, False
         self.spoiled = None
-        if self.peers:  # who sets a machine up anew gives it the members of today
+        if self.peers:  # a reinstalled node is configured with the current members
             self.peers = self.cluster.addresses()
         self.is_impaired = True
         self.world.trace(f"{self.name} has an empty directory")
 
     def begin_from(self, system, durable):
-        """Put what the disk held some time ago in its place; the process is down."""
+        """Replace the disk with an earlier copy. The process must be down."""
         assert self.process is None
         self.retired.append((self.journal_id, self.durable))
         self.system, self.durable = system, durable
@@ -197,8 +196,8 @@ class Node:
         self.world.trace(f"{self.name} has what it had before: entries up to {durable.last}")
 
     def flip(self, path, place, bit):
-        """Let a stored bit be another; one at a time, so that `is_mended` knows."""
-        if not self.is_mended or path not in self.system.inodes:  # it was just renamed
+        """Flip a stored bit, unless earlier damage is unrepaired: `is_mended` tracks one."""
+        if not self.is_mended or path not in self.system.inodes:  # just renamed
             return
         content = self.system.inodes[path].disk
         self.flipped = (path, place, content[place] if place < len(content) else None)
@@ -207,8 +206,8 @@ class Node:
         self.world.trace(f"{self.name} flipped bit {bit} of byte {place} of {path}")
 
     def spoil(self, path, place):
-        """Have the block at this place be unreadable until it is written whole."""
-        if not self.is_mended or path not in self.system.inodes:  # it was just renamed
+        """Make the block at this offset unreadable until it is fully rewritten."""
+        if not self.is_mended or path not in self.system.inodes:  # just renamed
             return
         start = place - place % sectors.BLOCK_BYTES
         content = self.system.inodes[path].disk[start : start + sectors.BLOCK_BYTES]
@@ -218,7 +217,7 @@ class Node:
         self.world.trace(f"{self.name} cannot read byte {place} of {path}")
 
     def _is_whole(self):
-        """Tell whether a block that could not be read can be, with nothing in it that was given up."""
+        """Return whether the bad block is readable again and contains no filler."""
         path, start, before = self.spoiled
         inode = self.system.inodes.get(path)
         if inode is None:
@@ -227,7 +226,7 @@ class Node:
         return not inode.bad and content.count(GIVEN_UP) <= before.count(GIVEN_UP)
 
     def rot_letters(self, number):
-        """Let a stored letter's bytes be others, or with None the whole table be none."""
+        """Corrupt one letter's payload, or the whole table if `number` is None."""
         system = self.system
         if number is None:
             system.letters_damaged = True
@@ -241,7 +240,7 @@ class Node:
 
     @property
     def has_good_letters(self):
-        """Whether every letter of its ledger is on its disk, whole."""
+        """Whether every letter in the node's ledger is intact on its disk."""
         process = self.process
         if process is None or self.system.letters_damaged or not process.engine.letters.whole:
             return False
@@ -254,7 +253,7 @@ class Node:
 
     @property
     def is_mended(self):
-        """Whether what bit rot changed is as it was, or gone."""
+        """Whether all injected corruption has been repaired or deleted."""
         if self.has_rotten_letters:
             if not self.has_good_letters:
                 return False
@@ -273,7 +272,7 @@ class Node:
         return True
 
     def holds(self, journal_id, index, term):
-        """Tell whether a disk of this node, with this journal, holds (or held) an entry."""
+        """Return whether this node's current or former disk with this journal has an entry."""
         disks = [*self.retired, (self.journal_id, self.durable)]
         return any(
             known == journal_id and durable.terms.get(index) == term for known, durable in disks

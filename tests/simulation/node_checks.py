@@ -1,7 +1,4 @@
-"""What must hold of a node: its bounds, its end, and that it answers (I7, I8).
-
-Decides whether what is seen is allowed, as ``checks`` says.
-"""
+"""Node invariants: memory limits (I7), fail-stop behavior (I8) and liveness."""
 
 from __future__ import annotations
 
@@ -21,15 +18,15 @@ from tests.simulation.disk import Garbled
 
 HEARS_LATE_S = 0.3
 APPENDED_MAX = 256
-"""A few for each node and for each `within_s` that nothing was committed."""
+"""Allows a few proposals per node for each `within_s` without a commit."""
 SERVED_WITHIN_S = 5.0
-"""A leader makes way within 1.5 s, an election takes up to 1.5 s, and so does asking again."""
+"""Stepping down, the election and the retry each take up to 1.5 s."""
 ENDS_WITHIN_S = 0.1
-"""A process whose disk failed has heard of it by then: the thread's result is one event away."""
+"""Time for a process to see a disk failure; the thread's result is only one event away."""
 
 
 class Bounded(Check):
-    """I7: what a node holds in memory does not grow with what it has not delivered."""
+    """I7: a node's memory use does not grow with its backlog."""
 
     def looked(self, process):
         engine = process.engine
@@ -45,13 +42,13 @@ class Bounded(Check):
         }
         for lane in process.dispatcher._lanes.values():
             plan = lane.plan
-            flying = sum(place > 0 for place in plan._in_flight)  # and not letters
-            window = backlog.WINDOW + len(plan.holding)  # those that are dead stand in lines, too
+            flying = sum(place > 0 for place in plan._in_flight)  # excludes letters
+            window = backlog.WINDOW + len(plan.holding)  # dead messages are queued too
             held[f"positions of {lane.definition.name}"] = (
                 flying + plan.waiting + plan.in_line + len(plan.endings.delivered), window,
             )  # fmt: skip
         for consumer in engine.ledger.consumers.values():
-            # Between two settled ranges there is an unsettled message, or more.
+            # Any two settled ranges are separated by an unsettled message.
             name = consumer.definition.name
             held[f"settled ranges of {name}"] = (len(consumer.settled), consumer.backlog + 1)
         for what, (count, bound) in held.items():
@@ -59,14 +56,14 @@ class Bounded(Check):
                 self.fail(f"{process.name} holds {count} {what}; at most {bound}")
 
     def batch(self, batch):
-        """A batch has no more messages than it may; this run's bound is in ``sizes``."""
+        """Check the batch size limit, which `tests.simulation.sizes` may have lowered."""
         count = len(batch.messages)
         if count > proposer.BATCH_MESSAGES_MAX:
             self.fail(f"an entry has {count} messages; at most {proposer.BATCH_MESSAGES_MAX}")
 
 
 class FailedSyncIsTheEnd(Check):
-    """I8: after a failed write or sync the process ends; what was safe before is still there."""
+    """I8: a failed write or fsync ends the process, and earlier durable data survives."""
 
     def disk_failed(self, process, kind):
         self.world.after(ENDS_WITHIN_S, self._must_be_over, process, kind)
@@ -80,7 +77,7 @@ class FailedSyncIsTheEnd(Check):
         self.fail(f"{process.name} goes on after a failed {kind}")
 
     def recovered(self, node, journal):
-        """A journal that is opened holds what was durable, and perhaps the write under way."""
+        """Check that a journal recovers the durable entries, plus at most one partial write."""
         durable = node.durable
         if not node.system.is_synced():
             self.fail(f"{node.name}'s journal opens with what is not on the disk yet")
@@ -107,7 +104,7 @@ class FailedSyncIsTheEnd(Check):
 
 
 class EveryCallerHears(Check):
-    """A request that a process took is answered in time, as long as the process runs."""
+    """A running process responds in time to every request that it received."""
 
     def taken(self, process, one):
         within_s = self.cluster.plan.within_s + HEARS_LATE_S
@@ -117,14 +114,14 @@ class EveryCallerHears(Check):
         if one not in process.requests or one.over:
             return
         if process.clock.look() - process.stopped_until_s < HEARS_LATE_S:
-            # It was stopped until now: its timers come late, in their order.
+            # It has just resumed from a pause, so its timers fire late, in order.
             process.clock.callLater(HEARS_LATE_S, self._must_have_heard, process, one, within_s)
             return
         self.fail(f"{process.name} took {one.token} and has not answered within {within_s:g} s")
 
 
 class ServedMeanwhile(Check):
-    """While a minority is ill, and nothing else is wrong, who posts at a healthy node is accepted."""
+    """Healthy nodes keep accepting messages while only a minority has stalled disks."""
 
     def __init__(self, checks):
         super().__init__(checks)
@@ -132,7 +129,7 @@ class ServedMeanwhile(Check):
 
     def taken(self, process, one):
         del one
-        is_judged = self.cluster.plan.profile == "ill" and self.truth.positions  # it is born
+        is_judged = self.cluster.plan.profile == "ill" and self.truth.positions  # bootstrapped
         if is_judged and not process.node.hangs:
             self._since_s = min(self._since_s, self.world.now)
 
@@ -148,7 +145,7 @@ class ServedMeanwhile(Check):
 
 
 class NobodyIsDeposed(Check):
-    """A leader is not deposed for a message that takes longer to send than an election."""
+    """A message that takes longer to send than an election does not depose the leader."""
 
     def led(self, process):
         if self.cluster.plan.profile == "thin" and self.truth.positions:
@@ -156,7 +153,7 @@ class NobodyIsDeposed(Check):
 
 
 class Liveness(Check):
-    """Once the faults end, the cluster comes back by itself, and everybody is served."""
+    """After the faults end, the cluster recovers and serves all producers and consumers."""
 
     def not_healed(self, words):
         self.fail(words)

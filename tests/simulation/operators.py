@@ -1,11 +1,11 @@
-"""Operators: what people ask of any node, about consumers and letters, while all else goes on.
+"""Simulated operators, who manage consumers and letters during and after the faults.
 
-Decides what each order of an operator's is, and what operators see to once the faults end: they
-have attempts go on, and replay or purge what would hold a consumer for good. Orders go through
-crowd's own rooms for operators, on the node that was asked; only a definition is handed to the
-log as it is, as what is small enough here no configuration's file may say.
+Requests go through crowd's real admin code on any node. Only definitions are proposed directly,
+because the configuration file does not allow limits this small. A request is lost if its node
+crashes before the commit, as in production.
 
-Whoever was asked may end before the log has the order. Then it is forgotten, as in life.
+After the faults end, operators resume consumers and replay or purge the letters that would block a
+consumer forever.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from tests.simulation import manners
 from tests.simulation.plans import FAULTS_S
 
 LATE_MAX = 3
-"""Consumers that come while the cluster runs."""
+"""Maximum number of consumers added during a run."""
 SOON_S = 0.03
-"""How soon an operator thinks better of it: before the log has what was asked, at times."""
+"""Delay before an operator reverses a request; sometimes shorter than its commit."""
 AGAIN_S = 0.5
-"""When an operator asks again for what was refused."""
+"""Delay before an operator retries a refused request."""
 RATES = ("20/s", "100/s", "1000/s")
 TEXTS = (None, None, "7", "13", "nowhere")
-"""Filters of replays: bodies are figures, mostly."""
+"""Text filters for replays. Bodies consist mostly of digits."""
 ENDINGS = ("replay", "purge", "leave")
 
 
 class Operators:
-    """Those who ask."""
+    """Issues operator requests to the cluster."""
 
     def __init__(self, cluster):
         self._cluster = cluster
@@ -40,7 +40,7 @@ class Operators:
         self._late = 0
 
     def carry_out(self, kind, fault, node):
-        """Ask a node for what a fault's kind names; False if it cannot be asked, or refuses."""
+        """Send the request named by `kind` to a node; return False if impossible or refused."""
         process = node.process
         if process is None or not process.accepting or process.engine.ledger.tag is None:
             return False
@@ -51,7 +51,7 @@ class Operators:
         return self._ask(process, ORDERS[kind], chance.choice(names), fault, chance)
 
     def _ask(self, process, order, *args):
-        """Have a process's rooms take an order, in a turn of its own."""
+        """Run an operator request as one event of the process."""
         result = []
 
         def turn():
@@ -62,13 +62,13 @@ class Operators:
                 result.append(False)
 
         process.turn(turn)
-        return result[0] if result else None  # it ended meanwhile
+        return result[0] if result else None  # None if the process died
 
     # --- Consumers --------------------------------------------------------------------------------
 
     def _pause(self, process, name, fault, chance):
         process.consumers.control(name, "pause")
-        for_s = fault.for_s if fault.power else SOON_S  # it was a mistake
+        for_s = fault.for_s if fault.power else SOON_S  # undone at once
         self._cluster.world.after(for_s, self._resume_somewhere, name)
 
     def _resume_somewhere(self, name):
@@ -96,7 +96,7 @@ class Operators:
         return self.define(process, definition)
 
     def define(self, process, definition):
-        """Ask as `crowd.admin.consumers.EngineConsumers.apply` does, once it has read a table."""
+        """Propose a definition as `crowd.admin.consumers.EngineConsumers.apply` does."""
         command = Define(process.name, NO_FILE, (), (definition,))
         process.operator_commands.ask(f"definition of {definition.name}", command)
 
@@ -116,7 +116,7 @@ class Operators:
     # --- Letters ----------------------------------------------------------------------------------
 
     def _letters(self, process):
-        """Return letters that may be replayed or purged; there must be some."""
+        """Return the numbers of the letters that can be replayed or purged."""
         letters = process.engine.ledger.letters
         return [number for number in letters if letters[number].state != "parked"]
 
@@ -147,7 +147,7 @@ class Operators:
         return None
 
     def _elsewhere_later(self, process, name, chance):
-        """Have what is on its way to one consumer go to another one."""
+        """Redirect the letters being replayed to a randomly chosen consumer."""
         if process.alive and process.accepting:
             self._ask(process, Operators._elsewhere, name, "replay", chance)
 
@@ -166,7 +166,7 @@ class Operators:
         return None
 
     def _erase(self, process, name, fault, chance):
-        """Erase some messages: the newest, whose fate is still open, or any, and one that is a letter."""
+        """Erase a few recent or random messages, and one that has a letter."""
         ledger = process.engine.ledger
         if not ledger.tip:
             return False
@@ -178,7 +178,7 @@ class Operators:
         return None
 
     def _erase_at(self, process, positions):
-        """Ask until it is taken: the log's format is raised only while all members are there."""
+        """Retry until accepted: raising the log format needs all members connected."""
         try:
             process.operator_commands.ask(f"erasure of {positions}", Erase(positions))
         except ChangeRefusedError:
@@ -193,7 +193,7 @@ class Operators:
     # --- Replays ----------------------------------------------------------------------------------
 
     def _replay_period(self, process, name, fault, chance):
-        """Have a consumer get a stretch of the log once more, with a rate, and at times as it is cancelled."""
+        """Start a rate-limited replay of a range of the log, and sometimes cancel it."""
         ledger = process.engine.ledger
         name = ledger.consumers[ledger.consumer_id(name)].replay_of or name
         since = chance.randint(ledger.beginning + 1, ledger.tip + 1)
@@ -205,7 +205,7 @@ class Operators:
         self._begin_replay(process, wanted, chance if fault.power else None)
 
     def _begin_replay(self, process, wanted, chance):
-        """Ask until it is taken, as `_erase_at` does."""
+        """Retry until accepted, as `_erase_at` does."""
         cluster = self._cluster
         try:
             name = process.replays.begin(wanted)["name"]
@@ -224,7 +224,7 @@ class Operators:
             self._ask(process, Operators._begin_replay, wanted, chance)
 
     def _cancel_somewhere(self, name, chance):
-        """Cancel a replay, if it is still there, and take it up again where it was."""
+        """Cancel a replay if it still exists, then restart it from where it stopped."""
         processes = self._cluster.processes()
 
         def cancel(operators, process):
@@ -234,10 +234,10 @@ class Operators:
         if processes:
             self._ask(self._chance.choice(processes), cancel)
 
-    # --- Once the faults end ----------------------------------------------------------------------
+    # --- Recovery phase ---------------------------------------------------------------------------
 
     def see_to_all(self):
-        """Have every consumer's messages move on: to be called again until they did."""
+        """Unblock every consumer. Call repeatedly until all backlogs have drained."""
         leader = self._cluster.leader
         if leader is None or leader.engine.ledger.tag is None:
             return

@@ -1,8 +1,7 @@
-"""What must hold of a consumer's pace: how many attempts, how fast, and when none at all.
+"""Invariants of concurrency limits, rate limits, Retry-After and the circuit breaker.
 
-Decides whether what is seen is allowed, as ``checks`` says. Rates and waits are counted here
-anew, from when attempts begin and what is answered; of a leader's own account it is taken whether
-the consumer is held, and held against the answers that must have moved it.
+Rates and waits are computed independently from attempts and responses. Only the breaker's state is
+read from the leader, and it is checked against the responses.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ from tests.simulation.front import ROUTE
 
 TOLERANCE_S = 0.001
 USUAL_MAX = 256
-"""Failures in a row that a consumer may need to be held that refused much before."""
+"""Maximum consecutive failures needed to open the breaker of a consumer that often rejects."""
 WINDOWS = 64
-"""Attempts back to which windows of a rate reach."""
+"""Number of recent attempts over which the rate limit is checked."""
 
 
 def is_delivered(answer):
@@ -27,20 +26,20 @@ def is_delivered(answer):
 
 
 def is_ours(answer):
-    """Tell whether an answer says nothing of the consumer."""
+    """Return whether an attempt failed on crowd's side, so it says nothing of the consumer."""
     return isinstance(answer, Failed) and answer.kind in {FailureKind.FENCED, FailureKind.STOPPED}
 
 
 def ends(definition, answer):
-    """Tell whether a definition names a status as the end of its message, which is as good as a delivery."""
+    """Return whether the status is in `answers.dead`; the breaker counts that as success."""
     return isinstance(answer, Answered) and str(answer.status) in definition.answers.dead
 
 
 def is_fronted(request):
-    """Return whether waiting clients may get this consumer's responses as their own.
+    """Return whether this consumer's responses may be passed through to waiting clients.
 
-    Their rejections are no failures, and may reach the breaker up to a second late. ``front_checks``
-    has the invariants of such consumers.
+    Their rejections are not failures, and may reach the breaker up to a second late.
+    `tests.simulation.front_checks` covers such consumers.
     """
     cluster = request.process.node.cluster
     return cluster.plan.front and not request.lane.is_replay and (
@@ -49,48 +48,49 @@ def is_fronted(request):
 
 
 class _Pace:
-    """What one lane did."""
+    """Observed history of one pipeline."""
 
     def __init__(self):
         self.flying = {}
-        """Requests under way, and when each began."""
+        """Start times of the requests in flight."""
         self.starts = deque(maxlen=WINDOWS)
         self.rate = None
         self.failed = {}
-        """The different messages that failed since the last delivery, and how often."""
+        """Failure counts since the last delivery, by position."""
         self.new = set()
-        """Those of them that count towards a hold, by the first one of a request, and ..."""
+        """First positions of the failed requests that count toward opening the breaker."""
         self.together = set()
-        """... all that were in such requests."""
+        """All positions in requests that failed since the last delivery."""
         self.strays = set()
-        """Messages that failed before a delivery: that they fail again need not hold the consumer."""
+        """Messages that failed before a delivery. Their further failures need not open the breaker.
+        """
         self.returns = 0
-        """Holds that ended: after each the consumer may be one that refuses twice as much."""
+        """How often the breaker has closed again. Each time may double its failure threshold."""
         self.asked = {}
-        """Until when messages are to wait, as they heard since the last delivery."""
+        """The Retry-After deadline of each message."""
         self.all_ask = True
-        """Whether each failure since the last delivery asked for a pause."""
+        """Whether every failure since the last delivery had a Retry-After."""
         self.asked_until_s = 0.0
         self.successes = None
-        """Deliveries since a hold ended; None before there was one."""
+        """Deliveries since the breaker closed, or None outside slow start."""
         self.pauses = 0
-        """Pauses of the present hold so far."""
+        """Number of pauses since the breaker opened."""
         self.paused_s = 0.0
-        """When the last one began."""
+        """When the latest pause began."""
         self.opened_s = 0.0
         """When the breaker opened."""
         self.is_unreachable = False
-        """Whether the last probe got no connection."""
+        """Whether the last probe failed to connect."""
         self.may_follow = False
         """Whether the last probe was the first of its round, so that a second may follow at once."""
         self.was_held = False
-        """Whether the lane before held the consumer, and nothing was delivered since."""
+        """Whether the previous pipeline's breaker was open, with no delivery since."""
 
 
 class PaceKept(Check):
-    """No more at once than `concurrency`, no more in any window than `rate`, none while asked to wait.
+    """Attempts respect `concurrency`, `rate` and Retry-After.
 
-    After an outage it begins with one at once, and each success allows one more.
+    After an outage concurrency starts at one, and each success adds one.
     """
 
     def __init__(self, checks):
@@ -165,7 +165,7 @@ class PaceKept(Check):
         if asked_s is not None:
             pace.asked[request.place] = self.world.now + min(asked_s, asked_most_s)
         if request.held and not request.lane.plan.hold.held:
-            pace.successes = int(any(map(is_delivered, answers)))  # of a batch one is enough
+            pace.successes = int(any(map(is_delivered, answers)))  # one per batch suffices
         elif pace.successes is not None and any(map(is_delivered, answers)):
             pace.successes += 1
             if pace.successes >= 2 * request.definition.concurrency:
@@ -173,20 +173,21 @@ class PaceKept(Check):
 
 
 class HoldsKept(Check):
-    """Different messages that fail in a row hold a consumer, and nothing less; a delivery ends it.
+    """The breaker opens only on consecutive failures of distinct messages; a delivery closes it.
 
-    With the default number twice as many may be needed each time that it was held before.
-    One is enough where the lane before held it, as this one knows from the log, or from that lane itself.
+    The default threshold may double each time the breaker has been open. One failure suffices if
+    the previous pipeline's breaker was open, which is known from the log or from that pipeline.
 
-    While the breaker is open, one probe of one message is in flight at a time. A round has two probes at
-    most, and follows a pause. Without a connection it has one, and the pause is a quarter of the outage.
+    While the breaker is open, at most one single-message probe is in flight. Each round follows a
+    pause and has at most two probes. If the consumer is unreachable, a round has one probe, and the
+    pause is a quarter of the outage so far.
     """
 
     def __init__(self, checks):
         super().__init__(checks)
         self._paces = {}
         self._held = {}
-        """Whether each consumer was held when a lane last heard of it."""
+        """Whether each consumer's breaker was open after its latest response."""
 
     def attempted(self, request):
         pace = self._paces.get(request.lane)
@@ -220,7 +221,7 @@ class HoldsKept(Check):
         return len({definition.breaker for _, definition in defined}) > 1
 
     def answering(self, request, answers):
-        """Note what the lane says before it hears of the answers."""
+        """Record the breaker's state before the pipeline processes the responses."""
         request.held = request.lane.plan.hold.held
 
     def heard(self, request, answers):
@@ -232,7 +233,7 @@ class HoldsKept(Check):
         held, name = lane.plan.hold.held, lane.definition.name
         self._held[request.consumer] = held
         if is_ours(answers[0]):
-            pace.may_follow = True  # the same probe is made again
+            pace.may_follow = True  # the same probe is repeated
             return
         if any(map(is_delivered, answers)) or any(ends(lane.definition, a) for a in answers):
             pace.strays |= pace.together.union(request.positions)

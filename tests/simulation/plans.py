@@ -1,8 +1,9 @@
-"""Plans: all that is decided of a run before it begins, drawn from its seed.
+"""Run plans: the parameters and fault schedule that a seed generates before the run.
 
-Plain values, so that a failing run can be shrunk by taking faults away. A fault whose condition
-does not hold when its time comes does nothing: the generator knows no leader yet. What each kind
-of fault does is in ``faults`` and ``operators``; how consumers are defined, in ``manners``.
+Plans are plain values, so a failing run can be shrunk by removing faults. The generator cannot know
+the cluster's state, so a fault whose precondition fails is skipped at run time. Faults are
+implemented in `tests.simulation.faults` and `tests.simulation.operators`, and consumer settings in
+`tests.simulation.manners`.
 """
 
 from __future__ import annotations
@@ -14,15 +15,15 @@ import msgspec
 from tests.simulation.manners import MANNERLY
 
 FAULTS_S = 11.0
-"""How long faults occur. Elections take about a second, so many follow one another."""
+"""Length of the fault phase; enough for many elections of about a second each."""
 BEGIN_S = 0.3
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """What happens when, where, for how long, and how much of it.
+    """One scheduled fault.
 
-    `node` is a name, or ``leader``: whoever leads then. `other` is a second node or the name
-    of a consumer. `count` is the n of an n-th step; `power`: the machine loses power, too.
+    `node` is a name, or ``leader`` for the leader at that time. `other` is a second node or a
+    consumer. `count` selects the n-th step for crash points. `power` adds a power cut.
     """
 
     at_s: float
@@ -36,10 +37,11 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 class KeyPlan(msgspec.Struct, frozen=True):
-    """How producers use idempotency keys, and how many are remembered for how long.
+    """Idempotency key usage and limits for a run.
 
-    Of the requests a `share` has keys or is a group; of those, `groups` are many messages. `bounds`
-    are a window in microseconds and a count; a node that starts again may have `later` ones.
+    `share` is the fraction of requests that are keyed or bulk, and `groups` the bulk fraction of
+    those. `bounds` is (window in microseconds, count limit). A restarted node switches to `later`,
+    if set.
     """
 
     share: float
@@ -49,7 +51,7 @@ class KeyPlan(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """All that is decided of a run before it begins."""
+    """The parameters and faults of one run."""
 
     seed: int
     profile: str
@@ -68,20 +70,22 @@ class Plan(msgspec.Struct, frozen=True):
     checkpoint_entries: int = 60
     window: int = 100_000
     mannerly: float = MANNERLY
-    """The share of consumers that have manners (``manners``)."""
+    """Fraction of consumers with randomized delivery settings (`tests.simulation.manners`)."""
     bent: str = ""
     keys: KeyPlan | None = None
-    """Without it nobody has a key."""
+    """None disables idempotency keys."""
     waits: bool = False
     """Whether producers wait for consumers."""
     bytes_a_second: int = 0
-    """What each way between two nodes carries, or 0."""
+    """Bandwidth of each direction between two nodes; 0 means unlimited."""
     are_apart: bool = False
     """Whether the nodes' wall clocks are up to a year off."""
     mixed: bool = False
-    """Whether nodes are of two versions (``versions``)."""
+    """Whether old and new versions are mixed (`tests.simulation.versions`)."""
     front: bool = False
-    """Whether clients get an API's own responses, and consumers may not be idempotent (``front``)."""
+    """Whether clients get the API's responses, and consumers may be non-idempotent
+    (`tests.simulation.front`).
+    """
 
 
 NETWORK = (
@@ -110,10 +114,12 @@ KINDS = (*NETWORK, *DISK, *NODES, *MEMBERS, *CONSUMERS, *OPERATORS)
 ADDED = (
     "hanging-disk", "garbled-report", "no-space", "bad-sector", "messages-erase", "consumer-stretches",
 )  # fmt: skip
-"""Drawn beside all others, in every fourth seed of `ADDED_TO`: what a seed drew before stays."""
+"""Extra faults for a quarter of the `ADDED_TO` seeds, drawn separately so that a seed's other
+faults stay the same.
+"""
 ADDED_TO = frozenset(("single", "few", "mixed", "disk", "storm"))
 HUNTED = ("split-change", "old-copy", "consumer-replay")
-"""Only hunts draw these: what they need hardly ever comes together by chance."""
+"""Drawn only by the targeted profiles in `HUNTS`, since their preconditions are rare."""
 FAMILIES = {
     "network": NETWORK,
     "disk": DISK,
@@ -195,14 +201,14 @@ FAMILIES = {
 ALONE = frozenset((*DISK, *NODES, *CONSUMERS, *OPERATORS)) - {
     "bit-rot", "tail-rot", "letters-rot", "pause-cut-off",
 }  # fmt: skip
-"""What can happen to a cluster of one."""
+"""The faults that apply to a single-node cluster."""
 
 PROFILES = (
     "quiet", "single", "few", "mixed", "network", "disk", "nodes", "members", "storm", "operators",
 )  # fmt: skip
 WEIGHTS = (1, 4, 5, 8, 4, 5, 6, 4, 4, 5)
 BENTS = ("letters", "orders", "trials", "straggling")
-"""Hunts that draw most consumers with one kind of manner, too."""
+"""Targeted profiles that also bias the consumers' settings."""
 HUNTS = (
     "copies",
     "clocks",
@@ -210,23 +216,23 @@ HUNTS = (
     "torn", "rotten", "deposed", "relapse", "backlog", "birth", "room", "woken", "snapshots",
     "rosters", "stretches", "keys", "erased", "replays", "waiting", "versions", "ill", "thin", "filled", *BENTS,
 )  # fmt: skip
-"""Profiles that no seed draws by itself: each looks for what a certain guard keeps away."""
+"""Targeted profiles, run only on request. Each exercises particular safeguards."""
 THIN = {
     "bytes_a_second": 40_000, "body_bytes": 60_000, "messages": 8, "within_s": 10.0,
     "patience_s": 12.0, "latency_s": 0.005,
 }  # fmt: skip
-"""A message takes up to one and a half seconds on each way: longer than an election."""
+"""Low bandwidth: a message takes up to 1.5 s per hop, longer than an election."""
 BIRTH_S = 1.5
 DAY_US = 86_400 * 10**6
 
 
 def make_plan(seed, *, profile=None, size=None):
-    """Return the plan that a seed stands for."""
+    """Return the plan for a seed."""
     chance = random.Random(f"{seed} plan")
     drawn = chance.choices(PROFILES, WEIGHTS)[0]
     profile = profile or drawn
     drawn_size = chance.choices((1, 3, 5), (2, 16, 3))[0]
-    size = size or (4 if drawn_size == 5 and seed % 2 else drawn_size)  # an even number, too
+    size = size or (4 if drawn_size == 5 and seed % 2 else drawn_size)  # cover even sizes
     names = names_of(size)
     kinds = [kind for kind in KINDS if size > 1 or kind in ALONE]
     count = 0
@@ -283,7 +289,7 @@ def make_plan(seed, *, profile=None, size=None):
 
 
 def _added(seed, profile, names):
-    """Return one to three faults of the added kinds, in every fourth seed."""
+    """Return one to three faults from `ADDED` for a quarter of the seeds."""
     chance = random.Random(f"{seed} added")
     if profile not in ADDED_TO or len(names) < 3 or chance.random() >= 0.25:
         return []
@@ -292,7 +298,7 @@ def _added(seed, profile, names):
 
 
 def _keys(seed, profile):
-    """Return how keys are used: in half of the seeds, and where a hunt is for them."""
+    """Return key settings for half of the seeds, and for profiles that target keys."""
     chance = random.Random(f"{seed} keys")
     is_hunted = profile in {"keys", "front"}
     is_other = profile in HUNTS and profile != "erased"
@@ -311,35 +317,35 @@ def _keys(seed, profile):
 
 
 def _waits(seed, profile):
-    """Return whether producers wait: in a quarter of the seeds, and where a hunt is for them."""
+    """Return whether producers wait: in a quarter of the seeds, and in ``waiting``."""
     if profile in HUNTS:
         return profile == "waiting"
     return random.Random(f"{seed} waits").random() < 0.25
 
 
 def _front(seed, profile):
-    """Return whether crowd stands in front of an API: in a sixth of the seeds, and in that hunt."""
+    """Return whether crowd fronts an API: in a sixth of the seeds, and in ``front``."""
     if profile in HUNTS:
         return profile == "front"
     return random.Random(f"{seed} front").random() < 1 / 6
 
 
 def _mixed(seed, profile):
-    """Return whether nodes are of two versions: in a fifth of the seeds, and where a hunt is for that."""
+    """Return whether versions are mixed: in a fifth of the seeds, and in ``versions``."""
     if profile in HUNTS:
         return profile == "versions"
     return random.Random(f"{seed} old nodes").random() < 0.2
 
 
 def _bounds(chance):
-    """Return for how long keys are remembered, in log time, and how many."""
+    """Return the idempotency window in log time, and the key count limit."""
     window_us = chance.choice((400_000, 2_000_000, 20_000_000, DAY_US, DAY_US))
     count_max = chance.choice((3, 16, 40, 160, 100_000)) if chance.random() > 0.05 else 0
     return window_us, count_max
 
 
 def _window(profile, chance):
-    """Return how far cursors run ahead of watermarks."""
+    """Return how far a consumer's cursor may run ahead of its watermark."""
     small, large = chance.randrange(10, 60), 100_000
     if profile in {"straggling", "waiting"}:
         return small
@@ -351,7 +357,7 @@ def names_of(size):
 
 
 def _moments(chance, count):
-    """Return when faults occur: spread evenly, or a few at a time and then quiet."""
+    """Return fault times, either uniformly distributed or in bursts."""
     if chance.random() < 0.6:
         return [chance.uniform(BEGIN_S, FAULTS_S) for _ in range(count)]
     centres = [chance.uniform(BEGIN_S, FAULTS_S - 2.0) for _ in range(1 + count // 6)]

@@ -1,11 +1,11 @@
-"""What producers post under idempotency keys: single messages, groups and events, drawn from the seed.
+"""Generator of keyed requests: single messages, bulk requests and CloudEvents.
 
-Decides what a request is, which keys it has, and who shows them where: a key is its route's and its
-credential's. Some requests come under the key of another one, and some keys are another scope's
-in the same words. Leaves when and where they are posted to ``producers``.
+A key is scoped to its route and credential. Some requests reuse another request's key, and some use
+the same key text in another scope. `tests.simulation.producers` sends them through crowd's real
+admission checks.
 
-A route's door is crowd's own. What tells a try from the next one stands in a header field: all
-tries are one request, as a request is its method, its target and its body.
+The attempt's token goes in a header, so that retries have the same method, target and body and
+count as the same request.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from tests.simulation.manners import KEYS
 OPEN = ("/orders", "/leads")
 SHOP, EVENTS = "/shop", "/events"
 KEYED_ROUTES = (SHOP, EVENTS)
-"""Routes that are there where producers have keys; the first asks for a credential."""
+"""Routes added in runs with keys. The first requires a credential."""
 CREDENTIALS = ("till", "crawler")
 CLIENTS = ("", "ada", "bob", "session=cy", "session=di")
 """Clients of an API behind an open route. Cookies identify one only where the response is returned."""
 GROUP_MAX = 9
-"""Messages of a group: a batch is bounded by not many more (``sizes``)."""
+"""Maximum messages in a bulk request, just below the batch limit in `tests.simulation.sizes`."""
 REUSED = 0.12
-"""The share of keys that come with another request than they came with first."""
+"""Fraction of keys that are reused with a different request."""
 ELSEWHERE = 0.12
-"""The share of keys whose text another scope uses as well."""
+"""Fraction of keys whose text is also used in another scope."""
 EVENT_AGAIN = 0.3
 TRY = b"X-Try"
 
@@ -51,12 +51,12 @@ POLICIES = (
 
 
 def route_doors(wall_us, seconds):
-    """Return the doors of the keyed routes."""
+    """Return the admission checks of the keyed routes."""
     return RouteDoors({policy.path: Door(policy) for policy in POLICIES}, wall_us, seconds)
 
 
 class Named(msgspec.Struct, frozen=True):
-    """A key: of `count` messages from `place` on, known by `name`, for a request, or any."""
+    """A key that covers `count` messages from offset `place`. `request` None matches any."""
 
     place: int
     count: int
@@ -65,7 +65,7 @@ class Named(msgspec.Struct, frozen=True):
 
 
 class Posting(msgspec.Struct, frozen=True):
-    """A request, as it is each time it is posted. `bodies` are its messages'."""
+    """A request that is identical on every retry. `bodies` has one item per message."""
 
     path: str
     target: bytes
@@ -77,21 +77,21 @@ class Posting(msgspec.Struct, frozen=True):
 
 
 class Postings:
-    """Draws postings, one after the other."""
+    """Generates random requests."""
 
     def __init__(self, chance, groups, *, front=False):
-        """`groups` is the share of requests that are many messages."""
+        """`groups` is the fraction of bulk requests."""
         self._chance = chance
         self._groups = groups
         self._front = front
         self._known = []
-        """The scopes and keys that were drawn: (path, credential, text)."""
+        """The keys generated so far, as (path, credential, text)."""
         self._keyed = []
         """The requests that have a key."""
         self._events = 0
 
     def draw(self, number, host, body_bytes):
-        """Return the next one; `number` tells its content from all others'."""
+        """Return the next request; `number` makes its content unique."""
         chance = self._chance
         many = chance.random() < self._groups
         count = chance.randrange(1, GROUP_MAX + 1) if many else 1
@@ -130,7 +130,7 @@ class Postings:
         return posting
 
     def _key(self, number, path, credential, *, may_move):
-        """Return a key and whose it is: a new one, one that was used, or another's text."""
+        """Return (path, credential, text): a new key, a reused key, or a reused text."""
         chance, text = self._chance, f"key-{number}"
         drawn = chance.random()
         if self._known and drawn < REUSED + ELSEWHERE:
@@ -143,7 +143,7 @@ class Postings:
         return path, credential, text
 
     def _event(self, number, host, count, *, is_group):
-        """Return events, which are their own keys; some were posted before, by others."""
+        """Return a request of CloudEvents, which are their own keys; some are duplicates."""
         chance = self._chance
         names = []
         for _ in range(count):

@@ -1,12 +1,11 @@
-"""Producers, simulated: each posts one request, and again at another node until it is told 200.
+"""Simulated producers: each retries one request at random nodes until it gets a 200.
 
-Decides when a producer posts, where, how long it waits, and when it tries again. A request
-goes through crowd's real router and Klein handler; only the HTTP channel is left out.
+Requests go through crowd's real router and Klein handler; only the HTTP channel is omitted.
 
-Each try has a token of its own: a producer that heard nothing and posts again may be stored twice,
-and checks tell the two apart. It stands in the target or, where all tries are to be one request
-(``postings``), in a header field. Who has a key posts at two nodes at once, too, and again after it
-was told; it may hear that its key came with another request, and that is an end as 200 is.
+Each attempt has a unique token, because a retry after a lost response may be stored twice and the
+checks must tell the copies apart. The token is in the target, or in a header if retries must be
+identical (`tests.simulation.postings`). Keyed requests are also sent to two nodes at once, and
+repeated after a response. A refusal for key reuse is final, like a 200.
 """
 
 from __future__ import annotations
@@ -33,15 +32,15 @@ NO_ROOM = b"/problems/backlog-full"
 HOST = (b"Host", b"crowd.example")
 AGAIN_S = 0.1
 RACED = 0.5
-"""The share of keyed requests that are posted at two nodes at once."""
+"""Fraction of keyed requests that are posted to two nodes at once."""
 LATER_S = (0.0, 0.05, 0.5, 1.5, 4.0)
-"""How long after it was told, about, a producer posts again under its key."""
+"""Approximate delays before a producer repeats a keyed request that got a final response."""
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """What 200 says: each message's position, and the places of those that were known.
+    """A parsed 200 response: each message's position, and the offsets of duplicates.
 
-    The head says it, too: the first position, and whether all were known.
+    `first` and `all_replayed` come from the response headers.
     """
 
     positions: tuple[int, ...]
@@ -51,9 +50,9 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Try:
-    """One request. It is its own connection, as the router sees one.
+    """One attempt of a request. Also acts as the connection object for the router.
 
-    `goes_on`: if it fails, another one follows.
+    `goes_on` is whether a failure is retried.
     """
 
     client = b"192.0.2.7"
@@ -73,10 +72,10 @@ class Try:
         self.token = f"{post.number}.{number}"
         count = len(post.posting.bodies)
         self.tokens = [self.token] if count == 1 else [f"{self.token}/{n}" for n in range(count)]
-        """Each message's, as checks call them."""
+        """The token by which the checks identify each message."""
 
     def answered(self, request, wire):
-        """Take the answer from the node; it is heard a little later."""
+        """Take the node's response and deliver it to the producer after the latency."""
         del request
         process = self.process
         process.requests.pop(self, None)
@@ -89,7 +88,7 @@ class Try:
 
 
 def token_of(message):
-    """Return the token of the try that a message came with."""
+    """Return the token of the attempt that carried a message."""
     for name, value in message.headers:
         if name == TRY:
             return value.decode()
@@ -97,7 +96,7 @@ def token_of(message):
 
 
 def read_answer(one, wire):
-    """Return what a 200 says."""
+    """Parse a 200 response."""
     head, _, body = wire.partition(b"\r\n\r\n")
     start = head.index(ID) + len(ID)
     first, all_replayed = parse_message_id(head[start : start + 25].decode())[1], REPLAYED in head
@@ -121,9 +120,9 @@ class Post:
         self.posting = posting
         self.tries = 0
         self.acknowledged = None
-        """What it was told first with 200."""
+        """The first 200 response."""
         self.is_over = False
-        """It was told 200, or that its key came with another request."""
+        """Whether it got a 200 or a refusal for key reuse."""
         self.started_s = 0.0
 
     def begin(self):
@@ -138,7 +137,7 @@ class Post:
             self._post(goes_on=True)
 
     def repeat(self):
-        """Post once more, though it is over."""
+        """Post again after a final response."""
         if self.producers.world.now < START_S + FAULTS_S:
             self._post(goes_on=False)
 
@@ -162,7 +161,7 @@ class Post:
                 self.try_again()
 
     def refused(self, one):
-        """The connection was refused, or broke."""
+        """Handle a refused or broken connection."""
         if not one.over:
             one.over = True
             if one.goes_on:
@@ -170,7 +169,7 @@ class Post:
                 world.after(AGAIN_S * (0.5 + self.producers.chance.random()), self.try_again)
 
     def heard(self, one, wire):
-        """Take an answer, also one that came after patience had ended: it was given."""
+        """Handle a response, even after the timeout, since it must still be correct."""
         producers = self.producers
         status = int(wire[9:12])
         if status == 200:
@@ -193,20 +192,20 @@ class Post:
                 producers.world.after(wait_s, self.try_again)
 
     def _repeat_later(self):
-        """Have a keyed request posted again, now and then, as one does who forgot the answer."""
+        """Sometimes repeat a keyed request, like a producer that lost the response."""
         chance, world = self.producers.keyed_chance, self.producers.world
         while self.posting.keys and chance.random() < 0.4:
             world.after(chance.choice(LATER_S) * (0.5 + chance.random()), self.repeat)
 
 
 class Producers:
-    """All of them."""
+    """All simulated producers of a run."""
 
     def __init__(self, world, nodes, names, checks, chance, *, plan):
         self.world = world
         self.nodes = nodes
         self.names = names
-        """Returns where they may post."""
+        """Returns the names of the nodes that producers may use."""
         self.checks = checks
         self.chance = chance
         self.patience_s = plan.patience_s
@@ -215,16 +214,16 @@ class Producers:
         self.keyed_chance = random.Random(f"{plan.seed} keyed load")
         self.posts = []
         self.tries = {}
-        """By token, every try that ever left a producer."""
+        """Every attempt sent, by token."""
         self.sent = set()
-        """The tokens of all their messages."""
+        """The tokens of all messages sent."""
         self.acknowledged = 0
         self.waiting = {}
         self.longest_wait_s = 0.0
         self.last_told_s = world.now
 
     def plan(self, times, routes, body_bytes):
-        """Have a message posted at each of these times (seconds from now)."""
+        """Schedule a request at each of these times, in seconds from now."""
         postings = self.keys and Postings(self.keyed_chance, self.keys.groups, front=self._front)
         for delay_s in times:
             route = routes[self.chance.randrange(len(routes))]
@@ -244,13 +243,13 @@ class Producers:
         self.waiting[post.number] = post
 
     def told(self, post):
-        """Note how long nobody was told 200 while somebody waited for it."""
+        """Record a final response, and the longest period in which waiting producers got none."""
         self.waiting.pop(post.number, None)
         self.longest_wait_s = max(self.longest_wait_s, self.world.now - self.last_told_s)
         self.last_told_s = self.world.now
 
     def arrive(self, one, node):
-        """Reach a node: its system answers for a process that is not there."""
+        """Connect to a node. A running host without a process refuses the connection."""
         process = node.process
         if process is None or not process.alive or not process.accepting:
             if not node.is_off:
@@ -261,7 +260,7 @@ class Producers:
         self.world.at(self.world.now, self.take, one, owner=process)
 
     def take(self, one):
-        """Hand the request to the process's router. This is its turn."""
+        """Pass the request to the router, as an event of the process."""
         if one.over:
             one.process.requests.pop(one, None)
             return
@@ -278,7 +277,7 @@ class Producers:
         process.router.handle(Request(one, b"POST", uri, headers, fields, posting.body, 0, True))
 
     def process_died(self, process, *, power):
-        """Let the producers whose requests were there know, if a system is left to tell."""
+        """Reset the process's producer connections, unless the power was cut."""
         for one in list(process.requests):
             if not power:
                 self.world.after(LATENCY_S, one.post.refused, one)
@@ -287,7 +286,7 @@ class Producers:
 
 def _plain(number, route, size):
     """Return a request without a key; its tries differ in their targets."""
-    # Some bodies are no JSON, and some have no key.
+    # Some bodies are invalid JSON, and some have no ordering key.
     name, text = b"no" if number % 8 == 2 else b"key", b"%d " % number * (1 + size // 4)
     body = b'{"%b": %d, "text": "%b"}' % (name, number % KEYS, text)
     body = body[number % 13 == 5 :]

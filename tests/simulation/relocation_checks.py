@@ -1,6 +1,7 @@
 """Invariants of log cleaning: a released log still holds every pending message, unchanged.
 
-Which messages are pending comes from ``story``, and their bytes from the entry that accepted them.
+Pending messages come from `tests.simulation.story`, and their bytes from the entry that accepted
+them.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from tests.simulation.check import Check
 
 
 class PendingMessagesStayReadable(Check):
-    """I3: when entries are released, each message that is pending there has an exact copy in a later one."""
+    """I3: each pending message in released entries has an exact copy in a later entry."""
 
     def __init__(self, checks):
         super().__init__(checks)

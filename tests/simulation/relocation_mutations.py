@@ -1,4 +1,4 @@
-"""The guards of log cleaning, in the format of ``mutations``."""
+"""Mutations of log cleaning. See `tests.simulation.mutation` for the row format."""
 
 from __future__ import annotations
 

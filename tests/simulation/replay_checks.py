@@ -1,7 +1,6 @@
-"""What must hold of replays: a period, all of it that is meant and nothing else, as its consumer is defined now.
+"""Invariants of log replays: range, filter, destination and ordering.
 
-Decides whether what is seen is allowed, as ``checks`` says. That each message of a period ends, and that its
-requests say what they are, is checked with those of all consumers.
+The general checks already cover that each replayed message gets a result and is marked as a replay.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from tests.simulation.delivery_checks import key_of
 
 
 class PeriodsAreReplayed(Check):
-    """A replay is attempted with messages of its period alone, where its consumer is, and while there is one."""
+    """A replay sends only matching messages in its range, to its consumer's current URL."""
 
     _has_relocated = False
 
@@ -37,7 +36,10 @@ class PeriodsAreReplayed(Check):
             self.fail(f"{process.name} attempts {name} where its consumer is no more")
 
     def looked(self, process):
-        """What a replay has not had yet is in every log; once relocated, `PendingMessagesStayReadable` checks it."""
+        """Check that the log has each replay's pending messages.
+
+        After a relocation, `PendingMessagesStayReadable` checks this instead.
+        """
         if self._has_relocated:
             return
         story = self.truth.story

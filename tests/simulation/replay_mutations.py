@@ -1,4 +1,4 @@
-"""The guards of replays, as ``mutations`` has them."""
+"""Mutations of log replays. See `tests.simulation.mutation` for the row format."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Runs seeds, replays one, shrinks one that fails: ``tests/simulation/run --help``.
+"""Run simulation seeds, replay one, or shrink a failing one.
 
-Decides what is printed and the exit status: 0 if nothing was violated. A seed that violates
-an invariant is named with the command that replays it, to the byte of its trace.
+The exit status is 0 if no invariant was violated. Each violation is printed with the command that
+reproduces its trace exactly.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ COMMAND = "tests/simulation/run"
 
 
 def run_plan(plan, *, keep_trace=False, raise_errors=False):
-    """Run a plan; return its figures and, if it was kept, its trace."""
+    """Run a plan; return its statistics and its trace ("" unless `keep_trace`)."""
     cluster = Cluster(plan, keep_trace=keep_trace, raise_errors=raise_errors)
     return cluster.run(), cluster.world.trace_text if keep_trace else ""
 
 
 def run_seed(work):
-    """Run one seed, in whatever process; what goes wrong in the simulation is a failure, too."""
+    """Run one (seed, profile, size); report a crash of the simulation as a violation."""
     seed, profile, size = work
     plan = make_plan(seed, profile=profile, size=size)
     try:
         return run_plan(plan)[0]
-    except Exception as error:  # noqa: BLE001  it must not end the other seeds
+    except Exception as error:  # noqa: BLE001  must not abort the other seeds
         last = traceback.extract_tb(error.__traceback__)[-1]
         words = f"Crashed: {error!r} at {last.filename}:{last.lineno}"
         return Figures(seed=seed, profile=plan.profile, size=plan.size, violation=words)
 
 
 def run_seeds(seeds, *, jobs=1, profile=None, size=None):
-    """Yield the figures of seeds in their order, on so many processors."""
+    """Yield each seed's statistics in order, using `jobs` processes."""
     work = [(seed, profile, size) for seed in seeds]
     if jobs == 1:
         yield from map(run_seed, work)
@@ -52,7 +52,7 @@ def run_seeds(seeds, *, jobs=1, profile=None, size=None):
 
 
 def summary(figures, elapsed_s):
-    """Return what many runs came to, as one value."""
+    """Return the aggregated statistics of many runs."""
     kinds = Counter()
     for one in figures:
         kinds.update(one.faults)
@@ -85,7 +85,7 @@ def summary(figures, elapsed_s):
 
 
 def report(one, out=sys.stdout):
-    """Print a violation, and what replays it."""
+    """Print a violation and the command that reproduces it."""
     out.write(
         f"seed {one.seed} ({one.profile}, {one.size} nodes): {one.violation}\n"
         f"  trace sha256 {one.trace_sha256}; replay: {COMMAND} --seed {one.seed} --trace\n"
@@ -94,7 +94,7 @@ def report(one, out=sys.stdout):
 
 
 def shrink(plan):
-    """Return the plan with as few faults as still violate the same check, and their places."""
+    """Remove faults while the same check still fails; return the plan and kept indexes."""
     violation = run_plan(plan)[0].violation
     if violation is None:
         return None, []
@@ -180,7 +180,7 @@ def _many(options):
 
 
 def main(arguments=None):
-    """Run as a command; return the exit status."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__.partition("\n")[0])
     what = parser.add_mutually_exclusive_group(required=True)
     what.add_argument("--seeds", type=_span, metavar="FIRST:LAST", help="run these; LAST excluded")

@@ -1,8 +1,7 @@
-"""crowd's own sizes, made small, so that a short run meets their ends.
+"""Overrides that shrink crowd's limits, so that a short run reaches them.
 
-Decides how small. They are constants of crowd's modules, each with its reason there; here they
-are set before a run begins, to what its plan says, so that a run's course depends on nothing
-that an earlier one left.
+The limits are module constants. All are reset and then set from the plan before each run, so that
+no run depends on an earlier one.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ FRESH_MAX = 32
 ASKED_AT_ONCE = 3
 ROWS_AT_ONCE = 8
 REFUSED_S, MISPLACED_S, SACRIFICED_S = 0.4, 1.0, 1.5
-"""So that messages die within a run that are refused as long as others are taken."""
+"""Short enough that messages rejected while others succeed are dead-lettered within a run."""
 BLOCK_BYTES = 64
 BATCH_MESSAGES = 12
-"""So that groups meet the end of a batch."""
+"""Small enough that bulk requests reach the batch limit."""
 ROUTES_BEFORE = 9
-"""What an old node has room for, so that some ask for more."""
+"""An old node's route limit, low enough that some requests exceed it."""
 RELOCATING = 0.4
 """The share of runs in which the leader relocates pending messages whenever they pin the log."""
 RELOCATION_READ_BYTES = 600
@@ -56,7 +55,7 @@ _OWN = tuple(
 
 
 def use(plan):
-    """Have crowd's modules go by a plan's sizes."""
+    """Set crowd's module constants for a plan."""
     put_back()
     backlog.WINDOW = plan.window
     backlog.PARK_AT = plan.window // 2
@@ -83,6 +82,6 @@ def use(plan):
 
 
 def put_back():
-    """Have crowd's modules go by their own sizes."""
+    """Restore crowd's module constants."""
     for module, name, value in _OWN:
         setattr(module, name, value)

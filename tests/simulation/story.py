@@ -1,11 +1,10 @@
-"""The story: what the log's entries say became of each message, for each consumer.
+"""Reference model of the ledger: each message's result for each consumer.
 
-Decides, from the commands alone and in plain sets and dictionaries, what a ledger should say of
-consumers and letters: who takes what, what of it ended how, which letters there are and whom they
-wait for. It is not crowd's ledger and shares nothing with it, so that each can be held against
-the other; only what a ledger says of members and of its beginning is taken from it.
+Derives consumers, results and letters from the log's commands with plain sets and dictionaries. It
+is implemented independently of the ledger, so that the two can be compared. Membership and the
+log's beginning are read from the real ledger.
 
-Each entry is told once, when the first node applies it.
+Each entry is processed once, when the first node applies it.
 """
 
 from __future__ import annotations
@@ -39,13 +38,13 @@ NOBODY = 0
 
 
 def replay_of(definition):
-    """Return for whom a consumer is a replay, and through which position; nothing for one that is none."""
+    """Return a replay's consumer name and last position, or ("", 0) if it is not a replay."""
     told = {name: json.loads(text) for name, text in definition.options}
     return told.get("replay.of", ""), told.get("replay.through", 0)
 
 
 class Told:
-    """A consumer, as the log tells of it."""
+    """A consumer's state in the reference model."""
 
     def __init__(self, number, definition, after, since_s):
         self.id = number
@@ -53,24 +52,26 @@ class Told:
         self.definition = definition
         self.defined = [(since_s, definition)]
         self.after = after
-        """The last position before it began."""
+        """The consumer receives only positions after this one."""
         self.replay_of, self.through = replay_of(definition)
-        """For whom it is a replay, and its last position; nothing for others."""
+        """For a replay, its consumer's name and last position; otherwise "" and 0."""
         self.text = dict(definition.options).get("replay.text", '""').strip('"').encode()
-        """What is in the bodies of the messages that it is to have; nothing for all."""
+        """A replay's body filter; empty matches every message."""
         self.epochs = [(after, definition.routes)]
         self.fates = {}
-        """By position: ``delivered``, ``letter``, ``skipped`` by an operator, ``full``, ``rejected``, or ``not meant``."""
+        """Result by position: ``delivered``, ``letter``, ``skipped`` (by an operator), ``full``,
+        ``rejected``, or ``not meant`` (filtered out).
+        """
         self.own = 0
         self.skipped = 0
-        """How many of the fates are ``skipped`` or ``full``."""
+        """Number of ``skipped`` and ``full`` results."""
         self.backlog_bytes = 0
         self.paused = False
         self.gone = False
         self.remembered = None
 
     def takes(self, position, route):
-        """Tell whether a message is its own."""
+        """Return whether a message is in this consumer's range and routes."""
         if position <= self.after or (self.replay_of and position > self.through):
             return False
         routes = next(r for after, r in reversed(self.epochs) if after < position)
@@ -78,7 +79,7 @@ class Told:
 
 
 class Letter:
-    """A letter, as the log tells of it. `fate` is empty while it is there."""
+    """A letter in the reference model. `fate` is empty until it is removed."""
 
     def __init__(self, number, consumer, burial, index, log_time_us):
         self.number = number
@@ -95,27 +96,27 @@ class Letter:
 
 
 class Story:
-    """All of it. `listener` hears of what ends, with methods named after that."""
+    """The reference model. Reports changes by calling the event methods of `listener`."""
 
     def __init__(self, listener):
         self._listener = listener
         self.consumers = {}
-        """By id, those that were dismissed among them."""
+        """All consumers by id, including removed ones."""
         self.names = {}
-        """The ids of those that are there."""
+        """The ids of the current consumers, by name."""
         self.letters = {}
-        """By number, those that are there."""
+        """The current letters, by number."""
         self.last_letter = 0
         self.messages = []
-        """By position, from 1: (route's path, bytes)."""
+        """(route path, size in bytes) of each message, starting at position 1."""
         self.bodies = []
-        """The same messages' bodies."""
+        """The body of each message, starting at position 1."""
         self._paths = {}
         self._at = {}
         self._files = {}
         self._orders = set()
         self.erased = {}
-        """Erased positions, with the entry that did it."""
+        """The index of the erase entry, by erased position."""
         self.rejected = set()
 
     @property
@@ -126,7 +127,7 @@ class Story:
         return [self.consumers[number] for number in self.names.values()]
 
     def own(self, told):
-        """Yield a consumer's messages, rising."""
+        """Yield the positions of a consumer's messages in ascending order."""
         for position in range(told.after + 1, self.tip + 1):
             if told.takes(position, self.messages[position - 1][0]):
                 yield position
@@ -136,7 +137,7 @@ class Story:
         return self.letters.get(self._at.get((consumer, position)))
 
     def tell(self, index, value, ledger, now_s):
-        """Go on with an applied entry; `ledger` is one that has just applied it."""
+        """Apply an entry to the model; `ledger` has just applied the same entry."""
         if ledger.tag is None:
             return
         for name in list(self._files):
@@ -246,7 +247,7 @@ class Story:
                     self._end(told, position, "full")
 
     def _end(self, told, position, fate):
-        """Note that a message ended, if it is the consumer's and had not; return whether."""
+        """Record a result if the message is pending for the consumer; return whether it was."""
         if position in told.fates or not 0 < position <= self.tip:
             return False
         path, size = self.messages[position - 1]
@@ -258,7 +259,7 @@ class Story:
         return True
 
     def means(self, told, position):
-        """Tell whether a consumer is to have a message of its own: all of them, but for a filter's."""
+        """Return whether a message passes the consumer's replay filter, if it has one."""
         return told.text in self.bodies[position - 1]
 
     def _settle(self, index, value, ledger, now_s):

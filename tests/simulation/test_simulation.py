@@ -1,6 +1,6 @@
-"""The simulation in the test suite: a few seeds, its own promises, two guards taken out.
+"""A short simulation run, tests of the simulator itself, and a few mutations.
 
-The long run and the whole table of guards are commands: docs/internals/simulation.md.
+See docs/internals/simulation.md for long runs and the full mutation table.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ SEEDS = (range(6), pytest.param(range(6, 40), marks=pytest.mark.long))
 
 @pytest.fixture(autouse=True, scope="module")
 def own_sizes():
-    """Leave crowd's sizes to other tests as they were."""
+    """Restore crowd's constants and options for other tests."""
     yield
     sizes.put_back()
     versions.put_back()
 
 
 def trace_of(seed, hash_seed):
-    """Return a seed's trace, from a process of its own."""
+    """Run a seed in a new process and return its trace."""
     command = [sys.executable, "-m", "tests.simulation.run", "--seed", str(seed), "--trace"]
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
     ended = subprocess.run(
@@ -50,7 +50,7 @@ def trace_of(seed, hash_seed):
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=str)
 def test_nothing_is_violated(seeds):
-    """I1 to I5, I7 and I8 hold, and every cluster comes back, in the first seeds."""
+    """I1 to I5, I7 and I8 hold, and the cluster recovers, in the first seeds."""
     figures = list(run_seeds(seeds))
     found = summary(figures, 0.0)
     assert [(one.seed, one.violation) for one in figures if one.violation] == []
@@ -59,21 +59,21 @@ def test_nothing_is_violated(seeds):
 
 @pytest.mark.long
 def test_a_seed_is_the_same_in_any_process():
-    """Two processes with different hash seeds write the same trace, byte for byte."""
+    """Two processes with different hash seeds write identical traces."""
     one, other = trace_of(3, "0"), trace_of(3, "4711")
     assert one == other
     assert one.count(b"\n") > 20
 
 
 def test_a_seed_is_the_same_after_another_one():
-    """Nothing of a run is left to the next one in its process."""
+    """A run leaves no state behind in its process."""
     first = run_plan(make_plan(5))[0].trace_sha256
     run_plan(make_plan(6))
     assert run_plan(make_plan(5))[0].trace_sha256 == first
 
 
 def test_a_plan_is_made_before_the_run():
-    """A plan is plain values: without its faults it is a quiet run of the same load."""
+    """A plan survives JSON, and without its faults it runs the same load."""
     plan = make_plan(8, profile="storm", size=3)
     assert msgspec.json.decode(msgspec.json.encode(plan), type=type(plan)) == plan
     quiet = msgspec.structs.replace(plan, faults=())
@@ -84,7 +84,6 @@ def test_a_plan_is_made_before_the_run():
 
 
 def test_every_kind_of_fault_is_drawn():
-    """No kind is forgotten by the generator, and each can be carried out."""
     drawn = {fault.kind for seed in range(300) for fault in make_plan(seed).faults}
     assert drawn == {*KINDS, *ADDED}
     assert {make_plan(seed).profile for seed in range(300)} == set(PROFILES)
@@ -92,7 +91,7 @@ def test_every_kind_of_fault_is_drawn():
 
 @pytest.mark.long
 def test_keys_are_replayed_refused_and_forgotten():
-    """The hunt for keys meets what it is for: replays, refusals, the bound and the window."""
+    """The ``keys`` profile reaches deduplication, key reuse, eviction and expiry."""
     plans = [make_plan(seed, profile="keys") for seed in range(8)]
     figures = [run_plan(plan)[0] for plan in plans]
     assert [one.violation for one in figures] == [None] * len(plans)
@@ -102,7 +101,6 @@ def test_keys_are_replayed_refused_and_forgotten():
 
 @pytest.mark.long
 def test_producers_that_wait_are_told_of_every_end():
-    """The hunt for waits meets what it is for: deliveries, deaths, and what was ended otherwise."""
     told = {}
     for seed in range(8):
         cluster = Cluster(make_plan(seed, profile="waiting"))
@@ -125,7 +123,7 @@ def test_clients_in_front_of_an_api_meet_rejections_and_unrepeatable_requests():
 
 
 def test_old_and_new_nodes_are_one_cluster():
-    """Either kind leads; what only the new one knows is refused until all are new, and used then."""
+    """Both versions lead. A new option is refused until all nodes are upgraded."""
     leaders, refusals = set(), 0
     for seed in range(6):
         cluster = Cluster(make_plan(seed, profile="versions"))
@@ -138,7 +136,7 @@ def test_old_and_new_nodes_are_one_cluster():
 
 
 def test_a_request_is_the_same_each_time_and_its_try_is_not():
-    """What a producer posts again is the same to a digest; checks tell the tries apart."""
+    """The attempt token is not part of a generated request, and keys and texts repeat."""
     postings = Postings(random.Random(1), 0.5)
     drawn = [postings.draw(number, (b"Host", b"h"), 60) for number in range(200)]
     assert all(posting.target and TRY not in dict(posting.headers) for posting in drawn)
@@ -149,7 +147,7 @@ def test_a_request_is_the_same_each_time_and_its_try_is_not():
 
 
 def test_events_happen_in_order_and_wait_for_who_is_stopped():
-    """A stopped process's events happen late, at once, and in their order."""
+    """A paused process's events run in order as soon as it resumes."""
 
     class Process:
         alive = True
@@ -169,7 +167,6 @@ def test_events_happen_in_order_and_wait_for_who_is_stopped():
 
 
 def test_a_violation_ends_the_run_and_is_in_the_trace():
-    """What fails is named with its check, and so is the run."""
     cluster = Cluster(make_plan(1, profile="quiet"), keep_trace=True)
     cluster.world.after(2.0, cluster.world.fail, "Planted", "for this test")
     figures = cluster.run()
@@ -179,7 +176,7 @@ def test_a_violation_ends_the_run_and_is_in_the_trace():
 
 
 def test_every_mutation_names_a_text_that_is_there_once():
-    """A guard whose text changed is looked for anew, instead of being tried on nothing."""
+    """A mutation whose source text has changed must be updated, or it tests nothing."""
     assert main(["--list"]) == 0
     assert len({mutation.name for mutation in MUTATIONS}) == len(MUTATIONS)
 
@@ -192,7 +189,7 @@ def test_every_mutation_names_a_text_that_is_there_once():
     ],
 )
 def test_a_missing_guard_is_noticed(name, check):
-    """Two guards whose absence the first few seeds show; `mutate` tries them all."""
+    """The first few seeds detect these two mutations; `mutate` tries all of them."""
     (mutation,) = (mutation for mutation in MUTATIONS if mutation.name == name)
     seeds, words, _ = try_one(mutation, 1, frozenset())
     assert seeds is not None
@@ -200,6 +197,6 @@ def test_a_missing_guard_is_noticed(name, check):
 
 
 def test_a_missing_guard_that_has_a_test_is_noticed_by_it():
-    """One of those whose situation no profile makes common."""
+    """No profile reaches this situation often enough."""
     (mutation,) = (mutation for mutation in MUTATIONS if mutation.name == "reported after a skip")
     assert is_tested(mutation)

@@ -1,8 +1,7 @@
-"""What must hold of a message that fails: how long it waits, how often it is tried, and who knows.
+"""Retry invariants: backoff, attempt and age limits, and retry state across leaders.
 
-Decides whether what is seen is allowed, as ``checks`` says. Failures are counted here anew, from
-what is answered; of a leader's own account it is taken whether the consumer is held, and for how long
-it was attempted.
+Failures are counted independently from the responses. Only the breaker's state and the time for
+which the consumer has been attempted are read from the leader.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from tests.simulation.front import NOT_IDEMPOTENT
 from tests.simulation.pace_checks import ends, is_delivered, is_fronted
 
 TOLD_S = 1.2
-"""A leader tells what waits once a second; with the turns until then."""
+"""A leader replicates its retry state once a second; the rest is scheduling slack."""
 TOLERANCE_S = 0.001
 REFUSED = frozenset({400, 409, 410, 413, 415, 422})
 MISPLACED = frozenset({401, 403, 404, 405, 407, 421, *range(300, 400)})
 NOT_THERE = frozenset({408, 425, 429, 502, 503, 504})
-"""What a proxy says, or "not now": not the consumer's own word about the message."""
+"""Gateway errors and "try later" statuses, which are not a verdict on the message."""
 APPENDS_KEPT = 4096
 
 
 def _bound_of(retry):
-    """Return how many attempts a message has at most; infinitely many, if nothing says so."""
+    """Return the maximum number of attempts, or infinity if there is no limit."""
     bounds = [retry.attempts] if retry.attempts else []
     if retry.schedule_us:
         bounds.append(len(retry.schedule_us) + 1)
@@ -36,71 +35,75 @@ def _bound_of(retry):
 
 
 class _Trial:
-    """One message's failures at one consumer, since it began or became a letter."""
+    """One message's failures at one consumer, reset when it becomes a letter."""
 
     def __init__(self, began_s):
         self.began_s = began_s
-        """When the first attempt began that failed."""
+        """Start time of the first failed attempt."""
         self.aged_s = None
-        """What its lane said of the consumer's answering time then; None on another lane."""
+        """The pipeline's `aged_s` at that time; None once another pipeline has taken over."""
         self.total = 0
-        """How many ever counted, whoever knows of them."""
+        """Number of failures that may count, whether or not they were replicated."""
         self.delivered = None
-        """How many messages its lane had delivered when it failed last; None on another lane."""
+        """The pipeline's delivery count at the last failure; None after a takeover."""
         self.others = 0
-        """How often it failed after others were delivered since its failure before, at any lane."""
+        """Number of failures with another delivery since the previous one, on any pipeline."""
         self.told = False
-        """A producer that waited was given the last answer, which ends a message."""
+        """Whether a waiting producer got the last response, which finishes the message."""
         self.refused = False
-        """It was answered so that it may end, if others are taken."""
+        """Whether a response allows dead-lettering, provided that other messages succeed."""
         self.failed = []
-        """Each attempt that failed: (term, when)."""
+        """(term, time) of each failed attempt."""
         self.counted = []
-        """Those of them that count towards `retry.attempts`."""
+        """The failures that count toward `retry.attempts`."""
         self.spent = None
-        """Why and when it was tried for the last time, if so: (lane, when, why)."""
+        """Set once retries are exhausted: (pipeline, (term, time), reason)."""
         self.lane = None
         self.last_s = 0.0
         self.recalled = False
         self.shared = False
-        """It was in a request with others, which may be to blame."""
+        """Whether it failed in a batch, where another message may be the cause."""
 
 
 def _is_unbounded(retry):
-    """Tell whether nobody said how often, or for how long, a message is tried."""
+    """Return whether neither an attempt limit nor an age limit is configured."""
     return _bound_of(retry) == math.inf and retry.for_us == FOR_US
 
 
 class TrialsBounded(Check):
-    """A message is tried no oftener than its consumer says, whoever leads, and then it is dead.
+    """A message is dead-lettered when its retry limit is reached, even across leaders.
 
-    What is in the log is never forgotten: failures that a leader saw more than `TOLD_S` before an
-    entry that it appended and that was committed. So a leader's death may cost an attempt for
-    each failure of its last second, and resets nothing.
+    A failure counts as replicated if the leader saw it more than `TOLD_S` before appending an entry
+    that was committed. A leader crash may therefore add one attempt for each failure in its last
+    second, but never resets the count.
     """
 
     def __init__(self, checks):
         super().__init__(checks)
         self._trials = {}
         self._cut_off_s = {}
-        """When those began that were cut off in their first attempt, or that a leader delivered which could not tell."""
+        """Start times of first attempts that were aborted, or of messages whose delivery may not
+        have been committed.
+        """
         self._delivered = {}
-        """By lane: how many requests delivered something."""
+        """Number of requests that delivered a message, by pipeline."""
         self._began = {}
-        """The same when each request under way began."""
+        """The value of `_delivered` at the start of each request in flight."""
         self._asked_for = False
-        """Whether a producer waits for the answer that is heard now."""
+        """Whether a producer waits for the response being processed."""
         self._sacrifices = {}
-        """By lane: how many messages had been delivered when one was given up that stood before others."""
+        """By pipeline: its delivery count when it last dead-lettered a blocking message."""
         self._exempt = set()
-        """Consumers whose messages may die of one failure: ``front_checks`` covers them."""
+        """Consumers for which one failure may be final; `tests.simulation.front_checks` covers
+        them.
+        """
         self._unreachable = set()
-        """Lanes whose last attempt got no connection: a new message has the failed ones retried first."""
+        """Pipelines whose last attempt failed to connect. A new message triggers early retries."""
         self._appends = {}
         self._told_s = {}
-        """By term: until when the log knows what its leader saw."""
+        """By term: the time up to which the leader's observations are replicated."""
 
-    # --- What the log knows -----------------------------------------------------------------------
+    # --- Replicated state -------------------------------------------------------------------------
 
     def appended(self, process, index, term, command):
         if process.leads and term == process.term:
@@ -109,19 +112,19 @@ class TrialsBounded(Check):
                 del self._appends[next(iter(self._appends))]
 
     def reached(self, process, index):
-        """Take that an entry is committed: all that its leader told before it is, too."""
+        """Record a commit, which implies that the leader's earlier reports are committed."""
         term = self.truth.entries[index][0]
         at_s = self._appends.pop((index, term), None)
         if at_s is not None:
             self._told_s[term] = at_s - TOLD_S
 
     def _is_told(self, seen):
-        """Tell whether the log knows what was seen in a term at a time."""
+        """Return whether an observation, given as (term, time), has been replicated."""
         term, at_s = seen
         return at_s <= self._told_s.get(term, float("-inf"))
 
     def buried(self, letter, burial, older):
-        """Look whether it is due; a letter begins anew."""
+        """Check that dead-lettering was justified, and reset the message's retry state."""
         if older is None:
             key = letter.consumer, 0, letter.position
         else:
@@ -141,10 +144,10 @@ class TrialsBounded(Check):
             )
 
     def _told_by_others(self, letter, trial, told):
-        """Whatever a consumer answers to all alike: it is no reason for a message's death.
+        """Check that a response which every message gets does not dead-letter one.
 
-        Unless somebody named the status, or said how often or how long a message is tried. And one at the
-        head of a line may be given up, and no second one before something is delivered.
+        This does not apply if the status is in `answers.dead` or a retry limit is configured. With
+        ordering, one blocking message may be dead-lettered, but no second one before a delivery.
         """
         plain = all(
             _is_unbounded(definition.retry) and not definition.answers.dead
@@ -161,7 +164,7 @@ class TrialsBounded(Check):
         self._sacrifices[trial.lane] = delivered
 
     def _is_due(self, reason, trial, told):
-        """Tell whether a message may have died of this, by any definition of its consumer's."""
+        """Return whether any past definition of the consumer justifies this reason."""
         if reason == "attempts":
             bounds = [_bound_of(definition.retry) for _, definition in told.defined]
             return trial.total >= min(bounds)
@@ -175,10 +178,10 @@ class TrialsBounded(Check):
             for key in [key for key in self._trials if key[1] == letter.number]:
                 del self._trials[key]
 
-    # --- What is seen -----------------------------------------------------------------------------
+    # --- Observed attempts ------------------------------------------------------------------------
 
     def answering(self, request, answers):
-        """Note what the lane says before it hears of the answers, and whether a producer waits."""
+        """Record the breaker's state and waiting producers before the response is processed."""
         request.held = request.lane.plan.hold.held
         awaited = request.process.dispatcher.awaited
         self._asked_for = len(request.items) == 1 and awaited.asks(
@@ -202,7 +205,7 @@ class TrialsBounded(Check):
                 self._wait(request, naming, trial)
 
     def _number(self, request, naming, trial):
-        """Its number says how often it was tried: all that this lane or the log knows of."""
+        """Check that the attempt number covers all failures known to the pipeline or log."""
         is_same = trial.lane is request.lane
         known = sum(is_same or self._is_told(seen) for seen in trial.failed)
         if naming.attempt <= known and not self._has_changed(request):
@@ -213,10 +216,10 @@ class TrialsBounded(Check):
 
     def _spent(self, request, naming, trial):
         if trial.spent is None or request.letter or naming.position in request.lane.plan.aside:
-            return  # what waits for room among the letters is tried again now and then
+            return  # messages waiting for dead-letter capacity are still retried
         lane, seen, why = trial.spent
         if lane is not request.lane and self._buries_late(lane, naming.position):
-            return  # only who led then knew that it was dead
+            return  # only the previous leader knew that it was dead
         if lane is request.lane or self._is_told(seen):
             self.fail(
                 f"{request.process.name} attempts {naming.position} of {request.definition.name}, "
@@ -224,9 +227,10 @@ class TrialsBounded(Check):
             )
 
     def _buries_late(self, lane, position):
-        """Tell whether its letter found no room, waited for those before it, or was just proposed.
+        """Return whether the letter lacked capacity, was queued, or was proposed but uncommitted.
 
-        What was proposed stands behind all that the log took: it had waited for one of the others.
+        A proposed letter comes after all committed entries, so it had been queued behind one of
+        them.
         """
         endings = lane.plan.endings
         waits = any(dead.position == position for dead in endings.dead)
@@ -234,13 +238,13 @@ class TrialsBounded(Check):
         return position in lane.plan.aside or waits or endings.buries(position)
 
     def _wait(self, request, naming, trial):
-        """It waits as long as its consumer says, but that one sign of life calls all back."""
+        """Check the backoff delay. A consumer's recovery makes all messages due at once."""
         if request.held or trial.lane is not request.lane or trial.recalled or trial.shared:
             return
         if request.lane in self._unreachable:
             return
         if naming.position in request.lane.plan.aside:
-            return  # it waits for room among the letters
+            return  # waiting for dead-letter capacity
         definition = request.definition
         retry, counted = definition.retry, naming.attempt - 1
         if retry.schedule_us:
@@ -259,7 +263,7 @@ class TrialsBounded(Check):
         return len(self.truth.story.consumers[request.consumer].defined) > 1
 
     def heard(self, request, answers):
-        """Count what failed, as it stood when the lane heard of it."""
+        """Count failures, using the state at the time the pipeline got the response."""
         lane = request.lane
         began = self._began.pop(request, 0)
         if lane._closed or request.consumer in self._exempt:
@@ -270,14 +274,14 @@ class TrialsBounded(Check):
         for (_, naming), answer in zip(request.items, answers, strict=True):
             key = self._key(request, naming)
             if is_delivered(answer):
-                before = self._trials.pop(key, None)  # the log may know of that, and not of this
+                before = self._trials.pop(key, None)  # the log may lack this delivery
                 if before is not None:
                     self._cut_off_s.setdefault(key, before.began_s)
                 continue
             if not isinstance(answer, Answered) and answer.kind is FailureKind.FENCED:
                 continue
             if not isinstance(answer, Answered) and answer.kind is FailureKind.STOPPED:
-                self._cut_off_s.setdefault(key, request.started_s)  # it ages from then on
+                self._cut_off_s.setdefault(key, request.started_s)  # its age starts here
                 continue
             trial = self._trials.get(key)
             if trial is None:
@@ -285,12 +289,12 @@ class TrialsBounded(Check):
                 trial = self._trials[key] = _Trial(began_s)
                 if naming.attempt == 1:
                     trial.aged_s, trial.delivered = request.aged_s, began
-                # Else the log has failures from before a delivery of which it knows nothing.
+                # Otherwise the log has failures from before an uncommitted delivery.
             elif trial.lane is not lane:
                 trial.aged_s = None
-                # To a leader that was told nothing of it, this is its first attempt.
+                # A leader without replicated retry state treats this as the first attempt.
                 trial.delivered = began if naming.attempt == 1 else None
-                # What the log did not know when this lane began, it never learns.
+                # Failures that were not replicated before this pipeline started are lost.
                 trial.failed = list(filter(self._is_told, trial.failed))
                 trial.counted = list(filter(self._is_told, trial.counted))
             trial.lane, trial.last_s, trial.recalled = lane, now_s, False
@@ -309,7 +313,7 @@ class TrialsBounded(Check):
                     trial.recalled = True
 
     def _count(self, request, trial, answer, seen):
-        """Count a failure: towards what it may have died of, and what it must have died of."""
+        """Count a failure toward both permitted and required dead-lettering."""
         status = answer.status if isinstance(answer, Answered) else 0
         delivered = self._delivered.get(request.lane, 0)
         is_first = trial.delivered is None

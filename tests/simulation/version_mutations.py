@@ -1,4 +1,4 @@
-"""The guards that let old and new nodes be one cluster; see ``mutations``."""
+"""Mutations of mixed-version support. See `tests.simulation.mutation` for the row format."""
 
 from __future__ import annotations
 

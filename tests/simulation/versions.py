@@ -1,11 +1,11 @@
-"""Versions: clusters of old and new nodes. An old one is today's code, held to the first format.
+"""Mixed-version clusters. An old node is the current code limited to the first log format.
 
-Decides which process is of which version, and when somebody asks for what only the new one knows: an
-option made for this, added as any other. A node may come back as either version whenever it starts, until the
-log's format is raised; whoever runs an old one by then ends, and is started as a new one. Once the faults end
-all nodes are upgraded, and then the option must come to all.
+Operators request a test-only option that needs the new format. Until the format is raised, a node
+may restart as either version. After that, an old process exits and restarts as a new one. When the
+faults end all nodes are upgraded, and the option must take effect.
 
-What an old process must never meet is looked at here, by what its peers said to each process.
+This module also checks that an old process never receives anything that needs the new format, based
+on the formats that peers announce.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ OPTION = "simulated"
 USED = ((OPTION, "true"),)
 OLD = 0.5
 ASKED = 6
-"""How often somebody wants the option while faults occur."""
+"""Number of requests for a new-format feature during the fault phase."""
 
 
 def declare():
-    """Add the option, as a line in ``crowd/config/options`` would."""
+    """Register the test-only option, as `crowd.config.options` would."""
     if OPTION not in options.CONSUMER.known:
         options.CONSUMER.add(OPTION, kinds.FLAG, False, "", since=FORMAT)
 
 
 def put_back():
-    """Leave no option to other tests."""
+    """Unregister the option, so that other tests do not see it."""
     options.CONSUMER.known.pop(OPTION, None)
 
 
 class Versions:
-    """Which version each process of a cluster is of."""
+    """Assigns a version to each process, and checks compatibility."""
 
     def __init__(self, cluster):
         declare()
@@ -58,19 +58,19 @@ class Versions:
         self._chance = random.Random(f"{cluster.plan.seed} versions run")
         self.is_mixed = cluster.plan.mixed
         self.is_raised = False
-        """Whether any leader's log has had a later format: nobody goes back from then on."""
+        """Whether any leader has appended a format upgrade. No node is downgraded after that."""
         self.refusals = 0
         self._asked = 0
         self.leaders = set()
-        """Whether old ones led, and new ones."""
+        """The `is_old` values of the leaders seen so far."""
 
     def plan(self):
-        """Have somebody ask for the option now and then."""
+        """Schedule the requests for new-format features."""
         for _ in range(ASKED if self.is_mixed else 0):
             self._cluster.world.after(self._chance.uniform(1.0, FAULTS_S), self.ask)
 
     def take(self, process):
-        """Have a process that is being put together be of a version."""
+        """Assign a version to a process that is being built."""
         process.is_old = self.is_mixed and not self.is_raised and self._chance.random() < OLD
         process.told = {}
         process.behind_at = {}
@@ -91,7 +91,7 @@ class Versions:
             self._hold(process, engine)
 
     def _hold(self, process, engine):
-        """Have a process know the first format alone, and end on whatever is later."""
+        """Limit a process to the first format, and make it exit on a later one."""
         engine.formats.newest = FORMAT_AT_BIRTH
         apply, restore, on_offer = engine.apply, engine._restore, engine._on_offer
         take_message = engine._take_message
@@ -130,12 +130,12 @@ class Versions:
             raise NeedsNewerCrowdError(f"format {version}")
 
     def stamped(self, process, log_time_us):
-        """Note who is behind as a leader decides to append: a link may end before it is done."""
+        """Record outdated members at stamp time, since a link may drop before the append."""
         if behind := self._behind(process):
             process.behind_at[log_time_us] = behind
 
     def appended(self, process, command):
-        """Look at what a leader appends: nothing new while a member may not know it."""
+        """Check that a leader appends nothing new while a member may be outdated."""
         if command[:1] != b"\x00" or not process.leads:
             return
         self.leaders.add(process.is_old)
@@ -155,15 +155,15 @@ class Versions:
             )
 
     def _behind(self, process):
-        """Return the members that, as far as a process was told, do not know what is new."""
+        """Return the members that have not announced the newest format to this process."""
         names = process.engine.ledger.members.keys() | process.told.keys()
         told = process.told | {process.name: process.engine.formats.newest}
         return sorted(name for name in names if told.get(name, 0) < FORMAT)
 
-    # --- Who wants what is new --------------------------------------------------------------------
+    # --- Requests for new-format features ---------------------------------------------------------
 
     def ask(self):
-        """Have some new node be asked to define a consumer with the option."""
+        """Request the new option, or more routes, on a random upgraded node."""
         able = [
             process
             for process in self._cluster.processes()
@@ -197,7 +197,7 @@ class Versions:
                 self._cluster.world.fail("OldOnesAreNamed", f"not refused, and {behind} are behind")
 
     def _ask_for_routes(self, process):
-        """Ask for more routes; return whether an old node would have no room for them."""
+        """Request more routes; return whether they exceed an old node's limit."""
         ledger = process.engine.ledger
         path = f"/more-{self._asked}-"
         named = next(iter(ledger.routes.values())).definition
@@ -206,10 +206,10 @@ class Versions:
         process.operator_commands.ask(path, define)
         return ledger.together(define)[0] > ROUTES_BEFORE
 
-    # --- Once the faults end ------------------------------------------------------------------------
+    # --- Recovery phase ---------------------------------------------------------------------------
 
     def upgrade_all(self):
-        """Have old processes end; from now on each one that starts is new."""
+        """Kill the old processes; every later start uses the new version."""
         if self.is_mixed:
             self.is_mixed = False
             for node in self._cluster.present():
@@ -220,7 +220,7 @@ class Versions:
     _is_due = False
 
     def lacking(self):
-        """Return what is not as it must be once all are upgraded, in words; see to it that it will be."""
+        """Return "" once the option is in use; otherwise request it and return a description."""
         leader = self._cluster.leader
         if not self._is_due or leader is None or not leader.engine.ledger.consumers:
             return ""

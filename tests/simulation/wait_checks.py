@@ -1,7 +1,6 @@
-"""What must hold of what producers hear that wait for a consumer.
+"""Invariants of the results reported to producers that wait for a consumer.
 
-Decides whether what is told is so, as ``checks`` says: by what consumers' services answered, and by
-what the log's entries say (``story``).
+Results are checked against the consumers' responses and the log entries (`tests.simulation.story`).
 """
 
 from __future__ import annotations
@@ -11,20 +10,20 @@ from tests.simulation.delivery_checks import is_success
 
 
 class WaitsAreTrue(Check):
-    """I3: what is told of a message's end holds, whoever leads next.
+    """I3: a reported result stays true under every later leader.
 
-    It was delivered, and a service answered so; or it is dead, and the log has the letter; or the log
-    has that it ended, or that it is not the consumer's.
+    ``delivered`` requires a successful response and ``dead`` a committed letter. ``settled``
+    requires a committed result, or a message that is not routed to the consumer.
     """
 
     def __init__(self, checks):
         super().__init__(checks)
         self._answered = {}
-        """By position, the names of the consumers that answered 2xx."""
+        """The names of the consumers that responded with success, by position."""
         self._dead = set()
         self._rejected = set()
         self.counts = {}
-        """How many were told each end."""
+        """Number of reports, by result."""
 
     def answering(self, request, answers):
         for (_, naming), answer in zip(request.items, answers, strict=True):

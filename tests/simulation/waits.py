@@ -1,8 +1,8 @@
-"""Producers that wait, simulated: once a node has told them 200, they ask it how the message ended.
+"""Simulated producers that wait for a delivery result after their 200.
 
-Decides for which consumer each waits, and who goes before he is told. Leaves what is told to crowd's
-own waits, over the simulated links, and whether it is so to ``wait_checks``. Only runs with ``front`` mark
-messages; in the others every producer asks like one that retries with a key.
+They use crowd's real wait logic over the simulated network, and `tests.simulation.wait_checks`
+verifies the results. Only ``front`` runs mark messages; in other runs each producer waits like one
+that retries with an idempotency key.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from tests.simulation import front
 WITHIN_S = 3.0
 GONE_S = 0.2
 GONE_EVERY = 7
-"""Of so many that wait, one goes after so long."""
+"""One waiter in `GONE_EVERY` disconnects after `GONE_S`."""
 AGAIN_S = 0.15
 AGAIN_EVERY = 3
-"""And of so many, one asks again and again while it waits."""
+"""One waiter in `AGAIN_EVERY` repeats its query every `AGAIN_S`."""
 
 
 class Waits:
-    """One process's."""
+    """The waiting producers of one process."""
 
     def __init__(self, process, engine, dispatcher):
         self._process = process
@@ -29,7 +29,7 @@ class Waits:
         self._waits = EngineWaits(process.clock, engine, dispatcher.awaited)
 
     def marking(self):
-        """Return what marks the messages of the route whose clients get the API's response."""
+        """Return the marker for messages whose clients get the API's response."""
         return front.Marking(self._waits, self._process.clock)
 
     def wait(self, positions, path):
@@ -65,5 +65,5 @@ class Waits:
             self._process.node.cluster.checks.waited(self._process, consumer, position, ending)
 
     def close(self):
-        """End all of them: the node stops."""
+        """End all waits, because the node is stopping."""
         self._waits.close()

@@ -1,16 +1,14 @@
-"""The simulated world's time: one heap of events, one trace, one source of chance.
+"""Deterministic event loop of the simulation: time, randomness and the trace.
 
-Decides what happens next, and nothing of what it means. An event belongs to the world or to
-a process. A process's events happen only while it lives; while it is stopped (SIGSTOP) they
-wait, and then happen at once, late, in their order.
+An event belongs to the world or to a process. A dead process's events are dropped. A paused
+(SIGSTOP) process's events run in order when it resumes.
 
-Time is in seconds from an arbitrary start, as a monotonic clock's. Each process sees it
-through its own `ProcessClock`: a little time passes with every look at it, as on a real
-machine, so that work bounded by time is cut into slices here too; and a process that is
-stopped in the middle of a turn sees time jump.
+Time is monotonic, in seconds from an arbitrary start. Each process has a `ProcessClock` that
+advances slightly with every read, so time-limited work is sliced as on a real machine. A process
+paused in the middle of an event sees time jump.
 
-One seed decides everything: no other clock, no other chance, no order of a hash table is
-used, so the trace of a seed is the same to the byte in any process.
+Nothing depends on real clocks, unseeded randomness or hash order, so a seed produces an identical
+trace in any process.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from heapq import heappop, heappush
 START_S = 1000.0
 WALL_AT_START_US = 1_700_000_000_000_000
 LOOK_S = 20e-6
-"""What passes between two looks at the clock: about what an applied entry takes."""
+"""Time added by each clock read; about the cost of applying one entry."""
 
 
 class ViolationError(AssertionError):
@@ -35,11 +33,11 @@ class ViolationError(AssertionError):
 
 
 class ProcessEndedError(BaseException):
-    """A simulated process ended within its turn. Nothing of crowd's may catch it."""
+    """Unwinds the stack of a process that died during an event. crowd must not catch it."""
 
 
 class Event:
-    """A call to come; Twisted's IDelayedCall as far as crowd uses it."""
+    """A scheduled call; the subset of Twisted's IDelayedCall that crowd uses."""
 
     __slots__ = ("args", "call", "owner", "state", "time_s")
 
@@ -48,7 +46,7 @@ class Event:
         self.owner = owner
         self.call = call
         self.args = args
-        self.state = 0  # 0: to come, 1: made, 2: called off
+        self.state = 0  # 0: pending, 1: called, 2: cancelled
 
     def active(self):
         return self.state == 0
@@ -63,14 +61,14 @@ class Event:
 
 
 class World:
-    """Time, chance and trace. `run` makes events happen."""
+    """Event queue, random generators and trace of one run."""
 
     def __init__(self, seed, *, keep_trace=False):
         self.now = START_S
         self.chance = random.Random(f"{seed} world")
         self.guard_chance = random.Random(f"{seed} guard")
         self.current = None
-        """The process whose turn it is, if any."""
+        """The process whose event is running, if any."""
         self.violation = None
         self.events = 0
         self._heap = []
@@ -82,12 +80,12 @@ class World:
     # --- Time -----------------------------------------------------------------------------------
 
     def seconds(self):
-        """Return the time as who runs now sees it; this is what pysyncobj is given."""
+        """Return the time as the running process sees it. pysyncobj uses this clock."""
         current = self.current
         return self.now if current is None else current.clock.seconds()
 
     def at(self, time_s, call, *args, owner=None):
-        """Make a call at this time; those of the same time in the order of asking."""
+        """Schedule a call. Calls with the same time run in the order they were scheduled."""
         event = Event(time_s, owner, call, args)
         self._count += 1
         heappush(self._heap, (time_s, time_s, self._count, event))
@@ -97,7 +95,7 @@ class World:
         return self.at(self.now + delay_s, call, *args, owner=owner)
 
     def run(self, until_s):
-        """Let time pass. Ends early at a violation."""
+        """Run events until `until_s` or the first violation."""
         heap = self._heap
         while heap and self.violation is None:
             time_s, due_s, count, event = heap[0]
@@ -113,7 +111,7 @@ class World:
                 event.call(*event.args)
             elif owner.alive:
                 if owner.stopped_until_s > time_s:
-                    # It keeps its place among those that wait.
+                    # `due_s` and `count` keep the postponed events in order.
                     heappush(heap, (owner.stopped_until_s, due_s, count, event))
                     continue
                 self.now = time_s
@@ -123,10 +121,10 @@ class World:
         if self.violation is None:
             self.now = max(self.now, until_s)
 
-    # --- What is seen of it ---------------------------------------------------------------------
+    # --- Trace ------------------------------------------------------------------------------------
 
     def trace(self, line):
-        """Note what happened. The digest of all lines is what two runs must agree in."""
+        """Append a line to the trace, whose digest must be equal in two runs of a seed."""
         text = f"{self.now - START_S:.6f} {line}\n"
         self._lines.append(text)
         if len(self._lines) >= 4096 and not self._keep:
@@ -147,14 +145,14 @@ class World:
         return whole.hexdigest()
 
     def fail(self, check, words):
-        """Note a violation, the first one, which ends the run."""
+        """Record the first violation, which ends the run."""
         if self.violation is None:
             self.violation = ViolationError(check, words)
             self.trace(f"VIOLATION {check}: {words}")
 
 
 class ProcessClock:
-    """Time and calls to come, as one process has them; Twisted's reactor as far as it is used."""
+    """One process's clock and timers; the subset of Twisted's reactor that crowd uses."""
 
     __slots__ = ("_process", "_seen_s", "_world")
 
@@ -164,21 +162,21 @@ class ProcessClock:
         self._seen_s = world.now
 
     def seconds(self):
-        """Return the time; it never goes back, and a little passes with each look."""
+        """Return the monotonic time, and advance it by `LOOK_S`."""
         now_s = self._world.now
         seen_s = self._seen_s
-        if self._world.current is not self._process:  # who watches takes no time
+        if self._world.current is not self._process:  # reads by observers take no time
             return max(seen_s, now_s)
         seen_s = max(seen_s, now_s) + LOOK_S
         self._seen_s = seen_s
         return seen_s
 
     def look(self):
-        """Return the time without any passing: when what the process does now is done."""
+        """Return the process's current time without advancing it."""
         return max(self._world.now, self._seen_s)
 
     def jump(self, to_s):
-        """Be stopped here until then."""
+        """Advance to `to_s`, as if the process had been paused."""
         self._seen_s = max(self._seen_s, to_s)
 
     def callLater(self, delay, call, *args):  # noqa: N802  Twisted's name

@@ -1,4 +1,4 @@
-"""What `tests.bench.answers` rests on: the README's words, the API's answers, and why work was done again."""
+"""Assumptions of `tests.bench.answers`: README example, API responses and causes of duplicates."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def fastapi(orders):
 
 @pytest.mark.parametrize("framework", [flask, fastapi])
 def test_an_order_is_answered_as_it_says(framework, tmp_path):
-    """Both frameworks answer alike, and what they did is written down."""
+    """Both frameworks respond identically and log the work that they did."""
     log = tmp_path / "log"
     post = framework(api.Orders(log))
 
@@ -52,7 +52,7 @@ def test_an_order_is_answered_as_it_says(framework, tmp_path):
 
 
 def test_an_expired_token_is_renewed_later(tmp_path):
-    """The ten minutes begin with an order's first attempt."""
+    """The ten minutes start at an order's first attempt."""
     orders = api.Orders(tmp_path / "log")
     order = {"number": 0, "answer": "401 for ten minutes"}
     assert [orders.answer(order, at_s).status for at_s in (50, 649, 650)] == [401, 401, 201]
@@ -61,13 +61,14 @@ def test_an_expired_token_is_renewed_later(tmp_path):
 @pytest.mark.parametrize(
     ("why", "spans", "ids"),
     [
-        ("kill", [(99.9, 100.2), (101, 101.1)], "aa"),  # under way when the leader died
-        ("kill", [(99.7, 99.8), (101, 101.1)], "aa"),  # the leader had told nobody
+        ("kill", [(99.9, 100.2), (101, 101.1)], "aa"),  # in flight when the leader died
+        ("kill", [(99.7, 99.8), (101, 101.1)], "aa"),  # result not yet replicated
         ("timeout", [(50, 70), (66, 66.1)], "aa"),
         ("other", [(99.9, 100.2), (101, 101.1)], "ab"),  # stored twice
-        ("other", [(90, 90.1), (101, 101.1)], "aa"),  # long known to the next leader
-        ("other", [(99.7, 99.8), (99.9, 99.95)], "aa"),  # by one and the same leader
-        ("other", [(99.9, 100.2), (101, 101.1), (102, 102.1)], "aaa"),  # the second time for no reason
+        ("other", [(90, 90.1), (101, 101.1)], "aa"),  # result replicated long before
+        ("other", [(99.7, 99.8), (99.9, 99.95)], "aa"),  # both by the same leader
+        # second repeat is unexplained
+        ("other", [(99.9, 100.2), (101, 101.1), (102, 102.1)], "aaa"),
     ],
 )  # fmt: skip
 def test_why_work_was_done_again(why, spans, ids):

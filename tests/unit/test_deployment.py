@@ -1,4 +1,4 @@
-"""The files in `cluster/` that start nodes elsewhere are what systemd, Compose and Kubernetes take."""
+"""The deployment files in `cluster/` are valid for systemd, Compose and Kubernetes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def run(*command, **options):
 
 
 def compose():
-    """Return the command that reads a Compose file, which needs no engine for it, or None."""
+    """Return the Compose command, or None if it is not installed. No Docker daemon is needed."""
     for command in (["docker-compose"], ["docker", "compose"]):
         if shutil.which(command[0]):
             found = subprocess.run([*command, "version"], capture_output=True, check=False)
@@ -34,7 +34,7 @@ def compose():
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="found no systemd-analyze")
 def test_systemd_takes_the_unit(tmp_path):
-    """As it would be installed, but for the place."""
+    """Only the path of the executable differs from the unit as it is installed."""
     unit = (ROOT / "cluster/systemd/crowd.service").read_text()
     program = Path(sys.executable).with_name("twistd")
     assert "/opt/crowd/bin/twistd" in unit
@@ -59,7 +59,7 @@ def test_kubernetes_takes_its_manifests():
 
 @pytest.mark.parametrize(("host", "node"), [("crowd-0", "a"), ("crowd-2", "c")])
 def test_a_container_makes_its_own_file_of_the_one_that_all_share(tmp_path, host, node):
-    """`member` hands it to twistd, in whose place a script says what it was given."""
+    """`member` passes the file to twistd, replaced here by a script that prints its arguments."""
     program = tmp_path / "twistd"
     program.write_text('#!/bin/sh\necho twistd "$@"\n')
     program.chmod(0o755)

@@ -1,4 +1,4 @@
-"""docs/guarantees.md, and the page of the same name for those who change crowd, say what the code says."""
+"""docs/guarantees.md and docs/internals/guarantees.md match the code."""
 
 import re
 from pathlib import Path
@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/guarantees.md").read_text("utf-8")
 INVARIANTS = (ROOT / "docs/internals/guarantees.md").read_text("utf-8")
 
-DEFAULTS = {  # a key, its default, and how the page says it
+DEFAULTS = {  # key: (default, its spelling on the page)
     "consumer.backlog": ("5 GiB", "5 GiB"),
     "consumer.backlog_messages": (20_000_000, "20 million"),
     "consumer.concurrency": (32, "32"),
@@ -40,7 +40,7 @@ def test_defaults_are_those_of_the_keys():
 
 @pytest.mark.parametrize("problem", PROBLEMS, ids=lambda problem: problem.name)
 def test_each_refusal_has_its_row(problem):
-    is_refusal = problem.status == 503 and problem is not NOT_HERE  # that one is for operators
+    is_refusal = problem.status == 503 and problem is not NOT_HERE  # only operators see NOT_HERE
     assert (f"\n| `{problem.name}` | " in PAGE) == is_refusal
 
 

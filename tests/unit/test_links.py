@@ -1,4 +1,4 @@
-"""Every relative link, every `#heading`, and every page that code names leads somewhere."""
+"""Every relative link, `#heading` anchor and documentation page named in code exists."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 MADE = {"build", "dist", "crowd-data"}
 BLOCK = re.compile(r"^( *)```.*?^\1```", re.MULTILINE | re.DOTALL)
-LINK = re.compile(r"\]\(([^)\s#:]*)(?:#([^)\s]*))?\)")  # with a colon it leads elsewhere
+LINK = re.compile(r"\]\(([^)\s#:]*)(?:#([^)\s]*))?\)")  # a colon marks an external link
 PAGE = re.compile(r"(?<![\w/.-])docs/[\w/.-]+\.md")
 
 
@@ -23,7 +23,7 @@ def files(*endings):
 
 @cache
 def headings(page):
-    """Return what links call a page's headings: as code hosts do, and so does docs/site/conf.py."""
+    """Return a page's heading anchors, as code hosts and docs/site/conf.py generate them."""
     found = Counter()
     for line in re.findall(r"^#+ +(.+)", BLOCK.sub("", page.read_text("utf-8")), re.MULTILINE):
         title = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", line).strip().lower()

@@ -1,4 +1,4 @@
-"""A log line is one JSON object with named fields, whatever the event holds."""
+"""Each log event is written as one JSON object with named fields."""
 
 import io
 import json
@@ -31,7 +31,7 @@ def test_a_failure_carries_its_traceback():
 
 
 def test_a_level_holds_back_what_is_below_it(monkeypatch):
-    """Of all loggers of the process, and of Twisted's older ones."""
+    """The level applies to every logger in the process, including Twisted's legacy loggers."""
     out = io.StringIO()
     publisher = LogPublisher(json_lines(out))
     monkeypatch.setattr("crowd.logs.globalLogPublisher", publisher)

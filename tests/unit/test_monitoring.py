@@ -1,4 +1,4 @@
-"""What `cluster/monitoring` asks of Prometheus is what nodes tell it, and each alert is explained."""
+"""`cluster/monitoring` uses only metrics that nodes export, and each alert is documented."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SEVERITIES = dict.fromkeys(URGENT, "page") | dict.fromkeys(SOON, "ticket") | ONL
 
 
 def asked(text):
-    """Return the metrics that are named in expressions, a histogram's without the end of its name."""
+    """Return the metric names used in `text`, without histogram suffixes."""
     return set(re.findall(r"\b(crowd_\w+?)(?:_bucket|_count|_sum)?\b(?!:)", text))
 
 

@@ -1,4 +1,4 @@
-"""One word stands for one thing (docs/internals/glossary.md)."""
+"""Each class name has one meaning (docs/internals/glossary.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `pip install` brings: everything that crowd imports, and nothing that it does not."""
+"""Package metadata: declared dependencies, installed packages and data files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def metadata(monkeypatch):
-    """Catch what setup.py tells setuptools."""
+    """Return the arguments that setup.py passes to setuptools."""
     told = {}
     monkeypatch.setattr(setuptools, "setup", told.update)
     monkeypatch.chdir(ROOT)
@@ -50,7 +50,7 @@ def imported():
 
 
 def test_every_import_is_required(metadata):
-    """Or belongs to an extra, and is imported where it is needed and not with its module."""
+    """An optional dependency may be declared in an extra instead."""
     distributions = packages_distributions()
     extras = {
         normal(re.match(r"[A-Za-z0-9._-]+", one)[0])
@@ -80,7 +80,7 @@ def test_version_and_commands(metadata):
 
 
 def test_the_lock_has_what_the_package_asks_for(metadata):
-    """Each package in a version that the package's own range allows, and what builds it."""
+    """Each pin is within the declared range, and the build's setuptools version matches too."""
     lines = (ROOT / "requirements.lock").read_text("utf-8").splitlines()
     pins = [Requirement(line) for line in lines if not line.startswith("#")]
     pinned = {normal(pin.name): str(pin.specifier).removeprefix("==") for pin in pins}
@@ -93,7 +93,7 @@ def test_the_lock_has_what_the_package_asks_for(metadata):
 
 
 def test_who_lacks_an_extra_is_told_what_to_install(metadata):
-    """By its own name: on the package index another project is called crowd."""
+    """The hint names the dependency itself, because `crowd` on PyPI is an unrelated project."""
     (extra,) = metadata["extras_require"]["schema"]
     for place in ("crowd/config/schema.py", "docs/post.md", "docs/reference/configuration.md"):
         assert f"pip install '{extra}'" in (ROOT / place).read_text("utf-8")

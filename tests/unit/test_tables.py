@@ -1,4 +1,4 @@
-"""The pages about commands and metrics say what the code says."""
+"""The command and metric reference pages match the code."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests import tables
 
 @pytest.mark.parametrize("name", tables.PAGES)
 def test_the_tables_are_what_the_code_says(name):
-    """`python -m tests.tables` writes them anew."""
+    """Regenerate the tables with `python -m tests.tables`."""
     page = (tables.REFERENCE / name).read_text("utf-8")
     assert page == tables.PAGES[name](page)
 

@@ -1,4 +1,4 @@
-"""An admin port in memory: requests in, answers out."""
+"""Helpers that send HTTP requests to an in-memory admin port."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ JSON = "Content-Type: application/json"
 
 
 class Nobody:
-    """Carries out nothing, for pages that ask for nothing."""
+    """Stub for dependencies that the endpoint under test does not use."""
 
     def __init__(self, *_):
         self.erase = self.show = self.send = self.verified = self.history = None
 
 
 def asking(site):
-    """Return a function that asks `site` for a path; it returns status, fields and body."""
+    """Return a function that sends a request to `site` and returns status, headers and body."""
     site.reactor = Clock()
 
     def run(
@@ -48,7 +48,7 @@ def asking(site):
 
 
 def problem(answered):
-    """Return a problem's status, the last part of its type, and its detail."""
+    """Return a problem response's status, the last segment of its type, and its detail."""
     status, fields, body = answered
     assert fields[b"content-type"] == b"application/problem+json"
     document = json.loads(body)

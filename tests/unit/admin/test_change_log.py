@@ -1,4 +1,4 @@
-"""The log's lines about who changes something over the admin port."""
+"""Audit logging of changes made through the admin port."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ANA = "Crowd-Operator: ana@ops1"
 
 @pytest.fixture
 def said(monkeypatch):
-    """Return what the log of an admin port says to one request."""
+    """Return a function that sends one admin request and returns its audit log lines."""
     now_s = [0.0]
     monkeypatch.setattr(site, "ChangeLog", lambda: ChangeLog(lambda: now_s[0]))
     ask = asking(site.admin_site(View(), operators(Changes()), TOKEN))

@@ -1,4 +1,4 @@
-"""`/api/consumers`: consumers shown and changed over the admin port, in memory."""
+"""`/api/consumers`: listing and changing consumers through an in-memory admin port."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.admin.port import JSON, SHOWN, TOKEN, Nobody, asking, problem
 
 
 class Consumers:
-    """Notes what is asked for; knows `audit`, which has 12 messages left."""
+    """Fake that records requests. Its only consumer, `audit`, has a backlog of 12 messages."""
 
     def __init__(self):
         self.asked = []
@@ -83,7 +83,7 @@ def test_consumers_are_shown_to_whoever_asks(ask):
 
 
 def test_who_shows_no_token_sees_no_path(ask, consumers):
-    """People put tokens into addresses. A wrong token is as good as none: it was never asked for here."""
+    """URLs may contain secrets. This endpoint needs no token, so a wrong one counts as absent."""
     whole = {
         "name": "hook",
         "url": "https://hooks.example:8443/T0/hush",

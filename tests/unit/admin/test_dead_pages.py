@@ -1,4 +1,4 @@
-"""`/api/dead`: letters listed, shown, replayed and purged over the admin port, in memory."""
+"""`/api/dead`: listing, showing, replaying and purging letters through an in-memory admin port."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MESSAGE = Message(
 
 
 class Letters:
-    """Notes what is asked for; knows letter 7, and letter 8 without its bytes."""
+    """Fake that records requests. It has letter 7, and letter 8 without its payload."""
 
     def __init__(self):
         self.asked = []
@@ -253,7 +253,7 @@ def test_orders_are_shown_and_stopped(ask, letters):
     ],
 )  # fmt: skip
 def test_without_the_token_nothing_is_read_or_changed(ask, letters, path, method):
-    """A letter holds what a producer sent: reading needs the token, too."""
+    """Letters contain producer data, so reads also require the token."""
     body = b'{"letters": [7]}' if method == "POST" else b""
     assert problem(ask(path, method, fields=(JSON,), body=body))[:2] == (401, "no-token")
     foreign = (SHOWN, JSON, "Origin: null")

@@ -1,4 +1,4 @@
-"""What three members in one process say of deliveries: the leader's word, or plainly none."""
+"""Queries to the leader for delivery progress, in an in-process cluster of three members."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MESSAGE = stored(b"a lead")
 
 
 class Member:
-    """One member's dispatcher, and what it says of deliveries. Its consumer answers nothing."""
+    """One member's dispatcher and leader queries. Its consumer never responds."""
 
     def __init__(self, cluster, name):
         engine = cluster.engines[name]
@@ -45,7 +45,7 @@ def cluster():
 
 
 def look(cluster, name, seconds=0.1):
-    """Return what a node says of its one consumer, as somebody sees it who looks."""
+    """Refresh and return the delivery progress that a node reports for its only consumer."""
     heard = []
     deliveries = cluster.members[name].deliveries
     deliveries.heard().addCallback(lambda _: heard.extend(deliveries.progress()))
@@ -76,7 +76,7 @@ def test_every_node_says_what_the_leader_knows(cluster):
 
 
 def test_a_majority_that_lost_its_data_is_not_waited_for(cluster):
-    """No leader can be chosen any more, and no waiting helps."""
+    """No leader can be elected again, so waiting would not help."""
     survivor, *others = cluster.names
     cluster.crash(*cluster.names)
     cluster.wipe(others[0])
@@ -143,7 +143,7 @@ def test_a_node_that_never_heard_a_leader_says_why(cluster):
 
 
 def test_an_older_leader_is_not_asked_what_it_does_not_know(cluster):
-    """Such a message would end its link."""
+    """An unknown message type would make the older leader close the connection."""
     cluster.fill(1, MESSAGE).run(0.2)
     follower, leader = cluster.followers[0], cluster.leader
     cluster.engines[follower].formats.heard(leader, 1)
@@ -190,7 +190,7 @@ def test_i7_questions_are_bounded(cluster):
     assert {found["told_by"] for found in told[1:]} == {cluster.leader}
 
 
-# --- One message ----------------------------------------------------------------------------------
+# --- Explaining one message -----------------------------------------------------------------------
 
 
 def test_a_follower_explains_a_message_in_the_leaders_words(cluster):

@@ -1,4 +1,4 @@
-"""`/api/find`: who may ask, what a query means, and an answer that goes on."""
+"""`/api/find`: authentication, query parsing and streamed responses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ID = "0123abcd-0000000000000007"
 
 
 class Finder:
-    """Finds nothing by itself: a test says what is to be said."""
+    """Fake search whose output is supplied by the test."""
 
     ids = MessageIds("0123abcd")
 
@@ -72,7 +72,7 @@ def ask(site):
 
 
 def connect(site, path):
-    """Ask, and return the channel and its transport while the answer goes on."""
+    """Send a request and return the channel and transport while the response is still open."""
     site.reactor = Clock()
     transport = StringTransport(hostAddress=IPv4Address("TCP", "127.0.0.1", 2106))
     channel = site.buildProtocol(IPv4Address("TCP", "127.0.0.1", 1))

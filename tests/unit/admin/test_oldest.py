@@ -1,4 +1,4 @@
-"""For how long the oldest message of each consumer has waited, as each node finds it out."""
+"""Age of each consumer's oldest pending message, computed locally on each node."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SECOND = 1_000_000
 
 
 class Engine:
-    """A ledger with consumers, and a journal that has the time of each entry."""
+    """Fake engine with a real ledger and a journal that returns each entry's timestamp."""
 
     def __init__(self, *names):
         self.ledger, self.times, self.read, self.told = Ledger(), {}, [], []
@@ -103,7 +103,7 @@ def test_a_look_reads_no_more_than_its_bound_and_the_next_ones_read_the_rest(cou
     engine = Engine(*(f"c{n}" for n in range(count)))
     for number in range(1, count + 1):
         engine.accept(number)
-    for consumer in range(2, count + 1):  # each waits for an entry of its own
+    for consumer in range(2, count + 1):  # each consumer is at a different entry
         engine.apply(Settle(consumer, ((1, consumer - 1),)))
     oldest = Oldest(engine)
     for look in range(1, 4):

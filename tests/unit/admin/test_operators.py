@@ -1,4 +1,4 @@
-"""Operators' changes on their way to the log: a real ledger, and a node that notes what it is asked for."""
+"""Proposal of operator commands, with a real ledger and a fake node that records proposals."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def definition(name, **keys):
 
 
 class Node:
-    """A ledger, and what is wanted of it; `commit` applies what is wanted, as a log would."""
+    """Fake node with a real ledger. `commit` applies its pending proposals in place of Raft."""
 
     def __init__(self, *consumers, born=True):
         self.ledger = Ledger()
@@ -85,7 +85,7 @@ class Node:
         self.apply(Accept(SessionId(4), self.entries, 1, (RouteId(1),) * count, (b"m",) * count))
 
     def bury(self, number, consumer=1, state="dead", reason="answer", log_time_us=0):
-        """Have the next message be a letter of this number."""
+        """Accept a message and turn it into a letter, which must get this number."""
         self.accept(1)
         burial = Burial(self.ledger.tip, state, reason, 422, "no", 1, 1, 2, b"m")
         self.apply(Bury(ConsumerId(consumer), (burial,)), log_time_us)
@@ -95,7 +95,7 @@ class Node:
         self.wanted[name] = (done, make)
 
     def commit(self):
-        """Offer what is wanted and apply it, unless it is done."""
+        """Apply each pending proposal that has not yet taken effect."""
         for name, (done, make) in list(self.wanted.items()):
             if not done(self.ledger):
                 once = make()
@@ -106,7 +106,7 @@ class Node:
 
 
 def consumers_of(operator_commands):
-    """Return the consumers of a node whose file has /leads."""
+    """Return the consumer operations of a node whose configuration file has the route /leads."""
     return EngineConsumers(operator_commands, "a", list, lambda: ["/leads"])
 
 
@@ -168,14 +168,14 @@ def test_a_node_that_starts_with_its_file_does_not_undo_what_was_applied(node, c
 
 
 def test_what_holds_already_is_asked_all_the_same(node, consumers):
-    """Another order may be under way, and the one given last counts."""
+    """Another command may be in flight, and the last one issued must win."""
     consumers.apply({"name": "first", "url": "http://h"})
     node.commit()
     assert (len(node.offered), node.wanted) == (1, {})
 
 
 def test_a_consumer_that_was_added_and_removed_does_not_come_back(node, consumers):
-    """Though it was offered twice before the log had it, and once more when it was gone again."""
+    """The add command is proposed twice, and its second copy is applied after the removal."""
     consumers.apply({"name": "second", "url": "http://h"})
     ((added, make),) = node.wanted.values()
     node.apply(make())
@@ -191,7 +191,6 @@ def test_a_consumer_that_was_added_and_removed_does_not_come_back(node, consumer
 
 
 def test_of_two_orders_the_later_one_holds_though_the_earlier_one_comes_twice(node, consumers):
-    """Paused and resumed again: a second copy of the first order does not stop it."""
     consumers.control("first", "pause")
     pause = node.wanted["control of first"][1]()
     node.apply(pause)
@@ -203,7 +202,7 @@ def test_of_two_orders_the_later_one_holds_though_the_earlier_one_comes_twice(no
 
 
 def test_an_order_holds_though_the_one_before_it_is_not_in_the_log_yet(node, consumers):
-    """Resumed at once: the ledger does not show the pause yet, and that is not the end of it."""
+    """The ledger does not show the pause yet, which must not count as the resume being done."""
     consumers.control("first", "pause")
     pause = node.wanted["control of first"][1]()
     consumers.control("first", "resume")
@@ -232,7 +231,7 @@ def test_a_table_with_a_problem_asks_nothing(node, consumers, table, words):
 
 @pytest.mark.parametrize("version", [1, 2])
 def test_there_are_so_many_consumers_at_most(clock, version):
-    """The log's format says how many; here an old member keeps the first one, or nothing does."""
+    """In format 1 the error names the older member that prevents a format upgrade."""
     most = bounds(version)[1]
     node = Node()
     node.apply(RaiseFormat(version))
@@ -347,13 +346,14 @@ def test_what_no_leader_takes_is_not_asked_for(node, clock):
 
 
 OLD = 3
-"""The consumer `old`, which is gone."""
+"""ID of the removed consumer `old`."""
 
 
 class Desk:
-    """Letters of `first`, `second` and `old`, orders, and the log between them.
+    """Test setup with letters of the consumers `first`, `second` and `old`, and letter jobs.
 
-    `letters` say whose each one is, or more about it. `turn` lets the log apply what is wanted.
+    Each item of `letters` is a consumer ID or a dict of keyword arguments for the letter. `turn`
+    applies the pending proposals and advances the clock.
     """
 
     def __init__(self, clock, *letters):
@@ -466,7 +466,7 @@ def test_letters_are_replayed_to_their_own_consumers(clock):
 
 
 def test_a_selection_means_dead_letters_that_are_there_when_it_begins(clock):
-    """So it ends, even if what it replays dies again at once."""
+    """This guarantees that the job ends even if replayed letters fail again immediately."""
     desk = Desk(clock, 1, PARKED, 1)
     desk.letters.replay(Selection(consumer="first"), to="second", rate=None)
     desk.node.bury(4)
@@ -568,7 +568,7 @@ def test_orders_have_a_bound_and_old_ones_are_forgotten(clock):
 
 
 def test_orders_are_worked_through_by_a_real_ledger(clock):
-    """Buried, listed, replayed elsewhere, purged; and a removed consumer's letters are its own."""
+    """Covers listing, replay to another consumer, purge, and letters of a removed consumer."""
     node = Node("first", "second")
     node.accept(9)
     burials = tuple(

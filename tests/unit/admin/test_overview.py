@@ -1,4 +1,4 @@
-"""The whole cluster as any of three members in one process sees it."""
+"""The cluster overview on each of three in-process members."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def cluster():
 
 
 def look(cluster, name, seconds=1.1):
-    """Return what a node shows to somebody who looked before."""
+    """Return a node's overview after two refreshes."""
     for _ in range(2):
         cluster.overviews[name].heard()
         cluster.run(seconds)
@@ -90,7 +90,7 @@ def test_how_long_a_node_has_been_away_does_not_depend_on_who_looks(cluster):
 
 
 def test_a_node_that_was_removed_speaks_of_itself_alone(cluster):
-    """The others go on: it only hears nothing of them."""
+    """The other nodes keep running, but the removed node receives nothing from them."""
     one, other = cluster.followers
     cluster.expel(other, cluster.leader).run(3)
     found = look(cluster, other)
@@ -101,7 +101,7 @@ def test_a_node_that_was_removed_speaks_of_itself_alone(cluster):
 
 
 def test_a_node_that_does_not_know_the_question_is_shown_without_its_word(cluster):
-    """As the one of the version before, which answers about a message."""
+    """The previous version interprets the status query as a query about a message."""
     one, other = cluster.followers
     cluster.members[other].deliveries.own_word = lambda: b'{"state": "unknown"}'
     found = look(cluster, one)

@@ -1,4 +1,4 @@
-"""`/api/replays`: which messages a period means, what is refused, and what is told; in memory, with a real log."""
+"""`/api/replays`: message selection, validation and warnings, in memory with a real log."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OTHER = msgspec.structs.replace(LEADS, path="/other")
 
 @pytest.fixture
 def cluster():
-    """A node whose consumer is done with twelve messages, four in each of three seconds, and waits for one more."""
+    """Return a single-node cluster with 12 settled messages, four per second, and one pending."""
     cluster = Cluster(1).start()
     cluster.run_until(lambda: cluster.leader and cluster.engines["a"].ledger.consumers)
     for _ in range(3):
@@ -51,7 +51,7 @@ def accepted_us(replays, position):
 
 
 def test_a_period_is_all_that_was_accepted_in_it(replays):
-    """From a time on, and before another; the message that is still to come is left to the live stream."""
+    """`since` is inclusive and `until` exclusive. The pending message is left to live delivery."""
     fifth, ninth = (plain_time(accepted_us(replays, position)) for position in (5, 9))
     ids = replays._engine.ledger.ids.of
     for since, until, messages in (
@@ -102,7 +102,7 @@ def test_a_filter_stays_with_a_replay_and_with_what_takes_it_up_again(replays, c
 
 
 class Searches:
-    """Says what a search would, of messages of all routes and times."""
+    """Fake search that returns the given positions regardless of route and time filters."""
 
     def __init__(self, *positions, end="all"):
         self.end = {"looked": {"end": end, "unread": 0}}

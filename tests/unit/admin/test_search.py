@@ -1,4 +1,4 @@
-"""Searches through a log in a file and a ledger in memory; the other process is a call to come."""
+"""Message search over a log file and an in-memory ledger, with a simulated child process."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ TAKES_S = 0.001
 
 
 class World:
-    """A cluster's log, as a file of records, and who looks through it."""
+    """Test setup: a cluster's log, written as a file of records, and the searches over it."""
 
     def __init__(self, path, *consumers):
         self.path = path
         self.cluster = Cluster(*consumers)
         self.cluster.clock.advance(10)
         self.clock, self.ledger = self.cluster.clock, self.cluster.ledger
-        self.ledger._rows._chunk_rows = 1  # a row is let go once its entry is
+        self.ledger._rows._chunk_rows = 1  # drop each row together with its entry
         self.first_index = 2
         self.unsynced_entries = 0
         self.journal = self
@@ -66,7 +66,7 @@ class World:
         starts, data = array("I"), b"ahead"
         for each in range(index, last_index + 1):
             starts.append(len(data))
-            # An entry's time is its index, in seconds.
+            # An entry's timestamp in seconds equals its index.
             entry = REGULAR + stamp(each * 1_000_000) + encode_command(self.cluster.log[each])
             data += encode_record(SALT, (entry, each, 1))
             if len(starts) == 3:
@@ -77,7 +77,7 @@ class World:
     def message(self, index, offset):
         return self.cluster.log[index].messages[offset]
 
-    # --- The other process ------------------------------------------------------------------------
+    # --- Simulated child process ------------------------------------------------------------------
 
     def start(self, link):
         self.processes += 1
@@ -93,14 +93,14 @@ class World:
         link.makeConnection(SimpleNamespace(write=write))
         return lambda: setattr(self, "processes", self.processes - 1)
 
-    # --- Who asks ---------------------------------------------------------------------------------
+    # --- Client -----------------------------------------------------------------------------------
 
     def begin(self, limit=1000, within_s=60, **wanted):
         lines = []
         return self.searches.begin(Wanted(**wanted), limit, within_s, lines.append), lines
 
     def find(self, **wanted):
-        """Return the positions that are found, and the last line."""
+        """Run a search and return the matching positions and the final summary."""
         _, lines = self.begin(**wanted)
         for _ in range(10_000):
             if lines and lines[-1] is None:
@@ -190,7 +190,7 @@ def test_letters_are_found_once_whether_or_not_the_log_has_them(world):
 
 @pytest.mark.parametrize("steps_before_compaction", range(8))
 def test_a_letter_is_found_whenever_compaction_removes_its_entry(world, steps_before_compaction):
-    """The ledger still knows the position: it forgets in chunks, later than the log."""
+    """The ledger still has the position, because it drops rows in chunks, after the log does."""
     for k in range(12):
         world.cluster.accept(b"x%d" % k)
     _, lines = world.begin()

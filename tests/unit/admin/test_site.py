@@ -1,4 +1,4 @@
-"""The admin pages, through Klein and Twisted's server, in memory."""
+"""The admin HTTP endpoints, served in memory by Klein and Twisted."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.admin.port import JSON, SHOWN, TOKEN, Nobody, asking, problem
 
 
 class View:
-    """A node whose state a test sets."""
+    """Fake node status that tests can modify."""
 
     def __init__(self) -> None:
         self.parts = [("quorum", True, "a leads term 3"), ("journal", True, "durable to 9")]
@@ -37,7 +37,7 @@ class View:
 
 
 class Changes:
-    """Notes what is asked for; knows the members a and b."""
+    """Fake that records membership changes. The members are a and b."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, ...]] = []
@@ -81,7 +81,6 @@ def ask(view, changes):
 
 
 def test_every_page_has_its_entry(view, changes, ask):
-    """With the methods that it takes."""
     text = (Path(__file__).parents[3] / "docs/internals/admin-api.md").read_text("utf-8")
     entries = dict(re.findall(r"^\| `(/[^`]*)` \| ([A-Z, ]+) \| ", text, re.MULTILINE))
     found = {}
@@ -180,13 +179,13 @@ def test_what_is_shown_cannot_be_changed(ask, method):
     assert fields[b"allow"] == b"get, head"
 
 
-# --- Changes of members ---------------------------------------------------------------------------
+# --- Membership changes ---------------------------------------------------------------------------
 
 ENROLLMENT = b'{"name": "d", "address": "127.0.0.1:2135"}'
 
 
 def test_a_member_is_added(ask, changes):
-    """202: it is asked for, and that it is done shows in /api/status."""
+    """202 means only that the change was requested. /api/status shows when it is applied."""
     status, fields, body = ask("/api/members", "POST", fields=(SHOWN, JSON), body=ENROLLMENT)
     assert status == 202
     assert fields[b"content-type"].startswith(b"application/json")
@@ -223,7 +222,7 @@ def test_without_the_token_nothing_is_asked(ask, changes, fields):
 
 
 def test_a_node_without_a_token_takes_none(view, changes):
-    """An empty token is no token that an empty header shows."""
+    """An empty bearer token must not match a node's empty token."""
     site = admin_site(view, operators(changes), "")
     site.reactor = Clock()
     channel = site.buildProtocol(IPv4Address("TCP", "127.0.0.1", 1))
@@ -243,7 +242,7 @@ def test_a_page_from_elsewhere_changes_nothing_whatever_it_shows(ask, changes, o
     fields = (SHOWN, f"Origin: {origin}")
     assert problem(ask("/api/members/b", "DELETE", fields=fields))[:2] == (403, "foreign-origin")
     assert changes.asked == []
-    for own in ("http://127.0.0.1:2106", "https://127.0.0.1:2106"):  # by a proxy that ends TLS
+    for own in ("http://127.0.0.1:2106", "https://127.0.0.1:2106"):  # https: TLS-terminating proxy
         assert ask("/api/members/b", "DELETE", fields=(SHOWN, f"Origin: {own}"))[0] == 202
 
 
@@ -255,7 +254,7 @@ def test_a_name_that_resolves_to_loopback_changes_nothing(ask, changes):
 
 
 def test_a_node_answers_by_the_name_that_its_peers_know(view, changes):
-    """On Debian a machine's own name leads to loopback."""
+    """On Debian the machine's own host name resolves to loopback."""
     ask = asking(admin_site(view, operators(changes), TOKEN, name="A.example"))
     assert ask("/livez", host="a.example:2106")[0] == 200
     assert ask("/livez", host="b.example:2106")[0] == 421
@@ -263,7 +262,7 @@ def test_a_node_answers_by_the_name_that_its_peers_know(view, changes):
 
 @pytest.mark.parametrize("kind", ["text/plain", "application/x-www-form-urlencoded", ""])
 def test_a_body_must_say_that_it_is_json(ask, changes, kind):
-    """What a form of another page can send without asking is none."""
+    """These are the content types that a cross-origin form can send without a preflight."""
     fields = (SHOWN, f"Content-Type: {kind}")
     answered = ask("/api/members", "POST", fields=fields, body=ENROLLMENT)
     assert problem(answered)[:2] == (415, "not-json")
@@ -308,7 +307,7 @@ def test_what_the_cluster_cannot_do_is_a_conflict(ask):
 
 
 def test_a_body_has_a_bound(ask, changes):
-    """Announced or in chunks: 413 before it is read, and the connection ends."""
+    """The limit applies to Content-Length and chunked bodies, and the connection is closed."""
     fields = (SHOWN, JSON)
     large = b" " * REQUEST_BYTES_MAX + ENROLLMENT
     assert problem(ask("/api/members", "POST", fields=fields, body=large))[0] == 413
@@ -358,7 +357,7 @@ def test_unknown_pages(ask):
 
 
 def test_a_web_page_cannot_reach_loopback_by_a_name_of_its_own(ask):
-    """DNS rebinding: on loopback, Host is an address or this machine's name."""
+    """On loopback, Host must be an IP address or a name of this machine."""
     assert ask("/api/status", host="evil.example:2106")[0] == 421
     assert ask("/api/status", host="evil.example:2106", address="::ffff:127.0.0.1")[0] == 421
     for host in ("localhost:2106", "LOCALHOST", "[::1]:2106", "127.0.0.1"):

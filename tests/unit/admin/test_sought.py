@@ -1,4 +1,4 @@
-"""What is found among stored messages: as a person types it, however a producer spelt it."""
+"""Search criteria match stored messages regardless of how the producer encoded the text."""
 
 from __future__ import annotations
 

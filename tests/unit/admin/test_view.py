@@ -1,4 +1,4 @@
-"""What an operator is told of a node, and which changes of members are refused at once."""
+"""Node status, readiness and metrics, and local validation of membership changes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ ID = {name: name.encode() * 16 for name in "abcde"}
 
 
 class Engine:
-    """A member's state without the rest of it: a real ledger, and who is connected."""
+    """Fake engine with a real ledger and a set of connected members."""
 
     def __init__(self, *names, there="abcde", address="{}:2105"):
         self.ledger = Ledger()
@@ -115,7 +115,7 @@ class Engine:
 
 
 class Way:
-    """An ingress that takes requests."""
+    """Fake ingress that is accepting requests."""
 
     draining = False
     connections = 1
@@ -152,7 +152,7 @@ def lines(engine):
     return {part: (well, words) for part, well, words in view(engine).readiness()}
 
 
-# --- The log's format ---------------------------------------------------------------------------
+# --- Log format -----------------------------------------------------------------------------------
 
 
 def test_the_newest_format_is_asked_for_while_all_members_know_it():
@@ -176,7 +176,7 @@ def test_the_newest_format_is_asked_for_while_all_members_know_it():
         EngineMembers(Engine()).raise_format()
 
 
-# --- Changes of members ---------------------------------------------------------------------------
+# --- Membership changes ---------------------------------------------------------------------------
 
 
 def test_a_change_that_can_be_is_asked_for():
@@ -205,7 +205,7 @@ def test_there_are_at_most_32_members():
 
 
 def test_a_roster_that_no_node_could_remember_is_refused():
-    """Every node keeps the members in a record of a fixed size; the log must not outgrow it."""
+    """Each node stores the members in a fixed-size record, which the log must not outgrow."""
     engine = Engine("a")
     for number in range(18):
         engine.enroll(f"{number}" * 30, f"{number}" + "h" * 240 + ":2105")
@@ -230,7 +230,7 @@ def test_the_last_voter_stays():
 
 
 def test_a_change_that_would_leave_no_majority_is_refused():
-    """With c down, a and c could accept nothing; but c itself may leave."""
+    """With c down, removing b would leave a and c without a quorum. Removing c is allowed."""
     engine = Engine("a", "b", "c", there="ab")
     with pytest.raises(ChangeRefusedError, match="found 1 of the 2 voters that would be left"):
         EngineMembers(engine).expel("b")
@@ -254,7 +254,7 @@ def test_a_node_on_its_own_and_an_unborn_cluster_have_no_members_to_change():
         EngineMembers(unborn).expel("a")
 
 
-# --- What is shown --------------------------------------------------------------------------------
+# --- Readiness and metrics ------------------------------------------------------------------------
 
 
 def test_a_learner_is_not_ready_and_damage_is_told_without_that():
@@ -287,7 +287,7 @@ def test_a_member_that_is_well_says_so():
 
 
 def test_a_node_is_ready_once_the_log_has_its_routes():
-    """It would answer 503 before. One that the log cannot have yet leaves the others to serve."""
+    """Until then it would return 503. One missing route does not block the other routes."""
     engine = Engine("a")
     shown = view(engine)
     shown.own_routes = lambda: ("/leads", "/new")
@@ -354,7 +354,7 @@ def test_a_disk_that_is_full_or_hangs_makes_a_node_unready(full, hangs, well, wo
 
 
 def test_a_disk_with_too_little_free_space_makes_a_node_unready():
-    """The others take messages, and a balancer is to find them."""
+    """The load balancer should send producers to the nodes that still accept messages."""
     engine = Engine("a", "b")
     engine.room.is_short = True
     well, words = lines(engine)["journal"]

@@ -1,4 +1,4 @@
-"""`/api/why`: who sees what of a message, and how one that is not there is told."""
+"""`/api/why`: redaction without the token, and errors for messages that do not exist."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MESSAGE = {
 
 
 class Explanations:
-    """Tells what a test says."""
+    """Fake that returns the explanation set by the test."""
 
     def __init__(self):
         self.asked, self.answer = [], succeed(MESSAGE)
@@ -68,7 +68,6 @@ def test_what_is_not_there_is_told_with_what_to_do(ask, known, state, told):
 
 
 def test_the_leaders_answer_is_waited_for():
-    """By the pages that show deliveries, too."""
 
     class Consumers:
         def describe(self):
@@ -89,5 +88,5 @@ def test_the_leaders_answer_is_waited_for():
     )
     asked = asking(admin_site(Nobody(), operators, TOKEN))
     with pytest.raises(IndexError):
-        asked("/api/consumers")  # there is no answer to read yet
+        asked("/api/consumers")  # no response has been written yet
     assert json.loads(asked("/api/consumers")[2]) == {"consumers": []}

@@ -1,4 +1,4 @@
-"""Consumers that are RabbitMQ's queues and exchanges, as a file says it."""
+"""Configuration of consumers that publish to RabbitMQ queues and exchanges."""
 
 from __future__ import annotations
 

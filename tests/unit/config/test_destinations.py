@@ -1,4 +1,4 @@
-"""Consumers that are no HTTP services: which keys they have, and what a file is told of the others."""
+"""Configuration of non-HTTP consumers: supported keys, and errors for unsupported ones."""
 
 from __future__ import annotations
 

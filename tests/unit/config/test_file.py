@@ -1,4 +1,4 @@
-"""Configuration: what a file means, and every problem of a bad one at once."""
+"""Parsing of configuration files, and reporting of all errors in one pass."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def test_an_upstream_that_is_no_url_is_named():
 
 
 def test_six_mistakes_are_reported_at_once():
-    """A person with six mistakes in a file needs one look, not six starts."""
+    """An operator should not need six restarts to find six mistakes."""
     found = problems(
         """
         [node]
@@ -435,7 +435,7 @@ def test_a_secret_in_place_of_its_reference_is_in_no_problem(table, written):
     ],
 )
 def test_of_a_wrong_address_only_the_host_is_repeated(text, shown):
-    """People put tokens into addresses, and problems go into the log."""
+    """URLs may contain secrets, and configuration errors are logged."""
     for head in ("[[consumer]]\n", "[[consumer]]\nname = 'a'\n", "[consumer]\nname = 'a'\n"):
         found = " ".join(problems(head + text))
         assert "hush" not in found
@@ -448,7 +448,6 @@ def test_a_batch_has_no_host_of_its_own():
 
 
 def test_a_consumers_path_is_not_its_name():
-    """Nor in a problem of a table that has none."""
     assert "hush" not in " ".join(problems("[[consumer]]\npath = '/hush'"))
 
 
@@ -469,7 +468,7 @@ def test_a_peer_port_left_out_is_the_one_that_peers_dial():
 
 
 def test_the_hash_is_over_routes_and_consumers_alone():
-    """Nodes of a cluster have different [node] tables and must still agree."""
+    """The nodes of a cluster have different [node] tables, but their hashes must match."""
     base = from_text(WHOLE, "a.toml").file_hash
     assert from_text(WHOLE.replace('name = "a"', 'name = "b"'), "b.toml").file_hash == base
     assert from_text(WHOLE.replace("concurrency = 8", "concurrency = 9"), "c").file_hash != base
@@ -479,7 +478,7 @@ def test_the_hash_is_over_routes_and_consumers_alone():
 
 
 def test_the_hash_is_over_policies_too():
-    """Nodes that ask for different things differ; a route that asks nothing has no policy."""
+    """Different admission rules give different hashes. A route without rules has no policy."""
     base = from_text(ROUTE, "a.toml")
     assert base.policies == ()
     assert from_text(ROUTE + "require = 'any'", "a").file_hash == base.file_hash
@@ -502,7 +501,7 @@ def test_the_hash_is_over_policies_too():
     ],
 )
 def test_a_schema_that_is_none_is_told_with_its_file(tmp_path, schema, found):
-    """At the start, and by `crowd check`; nothing is fetched to find out."""
+    """Checked at startup and by `crowd check`. Remote references are never fetched."""
     (tmp_path / "lead.json").write_bytes(schema)
     with pytest.raises(ConfigurationError) as caught:
         from_text(ROUTE + "content.schema = 'lead.json'", "node.toml", tmp_path)
@@ -512,7 +511,7 @@ def test_a_schema_that_is_none_is_told_with_its_file(tmp_path, schema, found):
 
 
 def test_a_schemas_text_is_part_of_what_nodes_compare(tmp_path):
-    """Its file may differ between nodes, and change without the node's own."""
+    """The schema file can differ between nodes, or change while the node's file does not."""
     text, file = ROUTE + "content.schema = 'lead.json'", tmp_path / "lead.json"
     hashes = set()
     for schema in ('{"type": "object"}', '{"type": "array"}'):
@@ -554,7 +553,7 @@ def test_a_providers_form_may_have_fields_of_other_names():
 
 
 def test_a_route_that_lets_producers_wait_stands_open():
-    """It has a policy, and nothing is asked of a request; nodes that differ in it say so."""
+    """The wait is part of the file hash, so nodes that differ in it are detected."""
     made = [from_text(f"[[route]]\npath = '/a'\n{wait}", "a") for wait in ("", "wait = '30 s'")]
     assert [[each.wait_s for each in one.policies] for one in made] == [[], [30.0]]
     assert made[1].policies[0].asks_nothing
@@ -573,7 +572,7 @@ def test_a_route_that_takes_many_messages_has_a_policy_for_it():
 
 
 def test_a_schedule_takes_the_place_of_growing_waits():
-    """The patient one is the Standard Webhooks specification's example."""
+    """The "patient" schedule is the example from the Standard Webhooks specification."""
     (patient,) = from_text(CONSUMER + "retry.schedule = 'patient'", "a").consumers
     assert sum(patient.retry.schedule_us) == (75 * 3600 + 35 * 60 + 5) * 10**6
     (own,) = from_text(CONSUMER + "retry.schedule = ['5 s', '1 h']", "a").consumers
@@ -641,7 +640,7 @@ def test_what_comes_before_http_on_a_port():
 
 
 def test_workers_share_what_can_be_shared():
-    """A TLS endpoint of Twisted's keeps its certificate in the process that made it."""
+    """A Twisted TLS endpoint keeps its certificate in the process that created it."""
     assert from_text("", "a").node.workers == 0
     node = from_text("node.workers = 4\nnode.http = ['tcp:1', 'unix:/run/x']", "a").node
     assert (node.workers, node.http) == (4, ("tcp:1", "unix:/run/x"))
@@ -679,7 +678,7 @@ def test_an_upstream_that_answers_is_waited_for():
     ["", API, API + SEARCH, SEARCH, SEARCH + "routes = ['/b']\n" + API, SEARCH + SEARCH.replace("sea", "re")],
 )  # fmt: skip
 def test_who_answers_is_the_first_that_takes_the_route(consumers):
-    """One without any in the file, too: they may be defined by an operator."""
+    """A file without consumers is also valid, because an operator may define them later."""
     text = FRONT.format("[[route]]\npath = '/b'\n" + consumers)
     assert from_text(text, "a").policies[0].answer == "upstream"
 
@@ -702,7 +701,7 @@ def test_who_answers_has_to_be_clear(consumers, found):
 
 
 def test_what_does_not_answer_as_the_upstream_is_compared_as_ever():
-    """Nodes of 0.1.0 beside newer ones have equal files where nobody uses what is new."""
+    """In a mixed cluster, 0.1.0 and newer nodes must agree on files that use no new setting."""
     text = "[[route]]\npath = '/a'\nwait = '30 s'\n[[route]]\npath = '/b'\nrate.limit = '5/s'\n"
     assert from_text(text, "a").file_hash.hex() == (
         "341b63ac352ce6fd2fd478ff6d8746cff5ef8000a0aa4d64aa9e5a7360478bac"
@@ -711,7 +710,7 @@ def test_what_does_not_answer_as_the_upstream_is_compared_as_ever():
 
 @pytest.mark.parametrize(("what", "most"), [("route", 8_192), ("consumer", 1_024)])
 def test_a_file_has_at_most_what_a_cluster_has_room_for(what, most):
-    """`crowd check`, the start and SIGHUP all say so."""
+    """The limits apply to `crowd check`, startup and reload on SIGHUP."""
     line = {
         "route": "[[route]]\npath = '/{}'\n",
         "consumer": "[[consumer]]\nname = 'c{}'\nurl = 'http://a'\n",

@@ -1,4 +1,4 @@
-"""A consumer that is a topic of Kafka, as a file has it."""
+"""Configuration of consumers that publish to a Kafka topic."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Options that the log's first format has no field for: one line each, and nothing where none is used."""
+"""Extension options, which have no field in log format 1 and are encoded only when used."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ answers.dead = ["409"]
 [consumer.batch]
 form = "ndjson"
 """
-"""A file of the time before there were options."""
+"""A configuration file that uses no extension options."""
 
 
 @pytest.fixture
 def declare():
-    """Declare options as a developer does, for one test, in which there are no others."""
+    """Yield a function that declares an option, with all real options removed for this test."""
     places = (options.CONSUMER, options.ROUTE, options.DOOR, options.NODE, options.LIMITS)
     before = [dict(where.known) for where in places]
     for where in places:
@@ -83,7 +83,7 @@ def problems(text):
 
 
 def test_a_cluster_that_uses_none_writes_what_the_first_version_wrote(declare):
-    """Commands, a file's hash, the ledger's digest and checkpoints: these are what it made of the same file."""
+    """The expected hashes are those that the first version produced from the same file."""
     declare(options.CONSUMER, "keep_host", kinds.FLAG, False)
     for text in (TEXT, TEXT.replace("rate =", "keep_host = false\nrate =")):
         define = file_of(text)
@@ -146,14 +146,14 @@ def test_an_option_of_this_node_alone_is_a_line_too_and_never_in_the_log(declare
 
 
 def test_options_in_the_log_say_since_when():
-    """A cluster whose members do not know them all refuses them by it."""
+    """A cluster uses `since` to reject options that some member does not support."""
     known = [*options.CONSUMER.known.values(), *options.ROUTE.known.values()]
     assert known
     assert {option.name for option in known if not 2 <= option.since <= FORMAT} == set()
 
 
 def test_operators_see_the_options_that_are_used(declare):
-    """And no others: a command of the first version compares what it sees with what it asked for."""
+    """The first version's CLI compares the definition it reads back with the one it sent."""
     declare(options.CONSUMER, "answers.done", kinds.STATUSES, [])
     (audit,) = file_of(TEXT).consumers
     assert "options" not in plain(audit)
@@ -174,7 +174,7 @@ def test_problems_are_told_as_of_any_key(declare, tmp_path):
     assert problem == "a: consumer[audit].login.name: found an unknown key; expected one of user"
     (problem,) = problems(TEXT.replace('answers.dead = ["409"]', "login = 1"))
     assert problem == "a: consumer[audit].login: found 1; expected a table"
-    quotes = "'" + '"' * 3_000 + "'"  # twice as long in the log
+    quotes = "'" + '"' * 3_000 + "'"  # escaping doubles its length in the log
     (problem,) = problems(TEXT.replace('answers.dead = ["409"]', f"login.user = {quotes}"))
     assert problem.endswith("not empty, of at most 4096 characters as JSON")
     file = tmp_path / "a.toml"
@@ -185,7 +185,7 @@ def test_problems_are_told_as_of_any_key(declare, tmp_path):
 
 
 def test_what_a_newer_crowd_declared_is_told_and_harms_nobody(declare):
-    """Its consumer is held, in plain words, on a node that cannot know what it asks for."""
+    """A node that does not support an option suspends delivery to that consumer and says why."""
     done = declare(options.CONSUMER, "answers.done", kinds.STATUSES, [])
     (audit,) = file_of(TEXT).consumers
     options.CONSUMER.check(audit)

@@ -1,4 +1,4 @@
-"""Consumers that are tables of PostgreSQL, as a file says it."""
+"""Configuration of consumers that write to a PostgreSQL table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reference of the configuration says what the code says."""
+"""The configuration reference matches the code."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests import reference
 
 
 def test_the_page_is_what_the_keys_say_of_themselves():
-    """`python -m tests.reference` writes it anew."""
+    """Regenerate the page with `python -m tests.reference`."""
     page = reference.PAGE.read_text("utf-8")
     assert page == reference.written(page)
 

@@ -1,4 +1,4 @@
-"""Configurations, schemas and secrets are read as people's editors save them."""
+"""Configurations, schemas and secrets are read in the encodings that common editors use."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CONFIGURATION = "# Müller\r\n[[route]]\r\npath = '/a'\r\n"
 
 @pytest.mark.parametrize("coding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_configuration_may_have_a_mark_in_front(tmp_path, coding):
-    """Windows' Notepad writes one, and its PowerShell UTF-16."""
+    """On Windows, Notepad writes a byte order mark and PowerShell writes UTF-16."""
     file = tmp_path / "node.toml"
     file.write_bytes(CONFIGURATION.encode(coding))
     assert load_file(file).routes[0].path == "/a"
@@ -46,7 +46,7 @@ def test_lines_end_alike():
 
 
 def test_paths_may_be_typed_as_they_read():
-    """A consumer is asked for the escaped one; a route's rule is matched against paths without escapes."""
+    """Consumer paths are sent percent-encoded. Route rules are matched against decoded paths."""
     text = "[[route]]\npath = '/%s'\n[[consumer]]\nname = 'c'\nurl = 'http://127.0.0.1:80'\npath = '/Müller 1'\n"
     for typed in ("Müller", "M%C3%BCller"):
         configuration = from_text(text.replace("%s", typed, 1), "node.toml")

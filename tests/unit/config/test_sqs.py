@@ -1,4 +1,4 @@
-"""A consumer whose url begins with sqs: what `crowd check` finds in it."""
+"""Validation of consumers with an `sqs://` URL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A text in bodies, looked for a piece at a time: the same as `crowd find` finds in one go."""
+"""Incremental text search in message bodies, which must agree with `crowd find`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def stored(body, *headers):
 
 
 def run(search):
-    """Return what a search comes to, and how much it looked through at once."""
+    """Run a search to completion and return its result and the bytes scanned in each step."""
     steps = []
     while True:
         try:
@@ -61,7 +61,7 @@ def test_it_is_found_wherever_the_pieces_end_and_however_it_is_spelt(text, aroun
     st.sampled_from([gzip.compress, zlib.compress, bytes, lambda body: gzip.compress(body)[:-3]]),
 )
 def test_it_is_what_find_finds(body, text, named, compress):
-    """Whole coded bodies are looked into, and any other one is taken as it came."""
+    """Valid compressed bodies are searched decoded. Any other body is searched as received."""
     for message in (stored(body), stored(compress(body), (b"content-encoding", named))):
         found = Sought(Wanted(text=text)).look(message) is not None
         assert has(text, message) == found
@@ -79,7 +79,7 @@ def test_what_cannot_be_decoded_has_what_its_bytes_have():
 
 
 def test_a_large_body_is_looked_through_in_pieces():
-    """So whoever looks can leave off: 16 MiB take too long for one turn of the reactor."""
+    """The caller must be able to yield, because 16 MiB takes too long for one reactor turn."""
     whole = b"x" * (3 << 20) + b"anna"
     for message in (stored(whole), stored(gzip.compress(whole), GZIP)):
         is_there, steps = run(BodyText("anna").search(message))

@@ -1,4 +1,4 @@
-"""CBOR within bounds: what comes from a stranger is a plain value or one error."""
+"""Restricted CBOR: untrusted input decodes to a plain value or raises `MalformedError`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_the_head_of_an_array_is_cbors(length):
 @settings(max_examples=500)
 @given(st.binary(max_size=40))
 def test_arbitrary_bytes_are_a_value_or_the_one_error(data):
-    """No tag is ever decoded, so what comes out is made of plain types."""
+    """Tags are never decoded, so the result contains only plain types."""
     try:
         value = unpack(data)
     except MalformedError:
@@ -96,17 +96,17 @@ def test_no_tag_is_decoded(tag, content):
 @pytest.mark.parametrize(
     "text",
     [
-        "9f01ff",  # an array without a length
-        "5f4100ff",  # a byte string in pieces
-        "7f6161ff",  # a text in pieces
-        "bf6161 01ff",  # a map without a length
-        "a0",  # a map
-        "a16101",  # a map with something in it
-        "8181a0",  # a map deep within
-        "a2616101616102",  # one key twice
+        "9f01ff",  # indefinite-length array
+        "5f4100ff",  # indefinite-length byte string
+        "7f6161ff",  # indefinite-length text
+        "bf6161 01ff",  # indefinite-length map
+        "a0",  # empty map
+        "a16101",  # non-empty map
+        "8181a0",  # nested map
+        "a2616101616102",  # duplicate key
         "62ffff",  # text that is not UTF-8
         "1c",  # a reserved length
-        "ff",  # a break outside anything
+        "ff",  # break code outside an indefinite-length item
         "",
     ],
 )
@@ -120,7 +120,7 @@ def test_what_crowd_does_not_speak_is_refused(text):
     st.lists(st.binary(max_size=12) | VALUE.map(pack) | st.just(b"\x81" * 30), max_size=6), VALUE
 )
 def test_nothing_is_left_of_what_was_decoded_before(befores, value):
-    """A decoder that is used again says what a new one says, also after it refused something."""
+    """A reused decoder behaves like a new one, even after an error."""
     for before in befores:
         with contextlib.suppress(MalformedError):
             unpack(before)

@@ -1,4 +1,4 @@
-"""Commands keep their meaning through their bytes, and nothing else passes for one."""
+"""Commands round-trip through their encoding, and invalid encodings are rejected."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def accepts(draw):
 
 
 def rising(values):
-    """Return a strategy of such values as a rising tuple, at least one."""
+    """Return a strategy for non-empty, strictly increasing tuples of `values`."""
     return st.sets(values, min_size=1, max_size=5).map(lambda found: tuple(sorted(found)))
 
 
@@ -197,7 +197,7 @@ def test_a_command_survives_its_bytes(command):
 
 @given(COMMAND, st.data())
 def test_a_damaged_command_is_refused_or_is_another_one_in_its_own_form(command, data):
-    """Whatever a bit flip or a cut makes of a command, the ledger sees no half of it."""
+    """A bit flip or truncation must never give the ledger a partially decoded command."""
     good = encode_command(command)
     place = data.draw(st.integers(0, len(good) - 1))
     damaged = data.draw(
@@ -268,7 +268,7 @@ def test_a_kind_of_a_newer_crowd_says_so(kind):
         [3, 5, 7, 6, [1, 2], [b""]],
         [3, 5, 7, 6, [1], [b"", b""]],
         [3, 5, 7, 6, [0], [b""]],
-        [3, 5, 7, 6, [1], ["YQ=="]],  # text where bytes belong, though it is base64
+        [3, 5, 7, 6, [1], ["YQ=="]],  # base64 text instead of bytes
         [3, 5, 7, 6, [1] * (MESSAGES_MAX + 1), [b""] * (MESSAGES_MAX + 1)],
         [4, 1, []],
         [4, 1, [[0, 1]]],
@@ -354,7 +354,7 @@ def test_a_consumer_that_begins_nowhere_is_no_command(text):
 
 
 def test_a_command_has_one_byte_form():
-    """The same values with an integer written longer are refused: equal is equal bytes."""
+    """Overlong integers are rejected, so equal commands always have equal bytes."""
     good = encode_command(RaiseFormat(1))
     assert good == b"\x82\x08\x01"
     for longer in (b"\x82\x08\x18\x01", b"\x98\x02\x08\x01", b"\x82\x18\x08\x01"):

@@ -1,4 +1,4 @@
-"""A message comes out of the log as it went in, and its id never changes."""
+"""Messages round-trip through the log encoding, and their IDs are stable."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_glance_sees_what_decoding_does(message):
 
 @given(MESSAGE | st.builds(msgspec.structs.replace, MESSAGE, body=st.binary(max_size=400)))
 def test_a_message_is_what_cbor_says_it_is(message):
-    """It is joined by hand: its bytes are those of an encoder that knows no more than CBOR."""
+    """The encoding is assembled by hand, so it is compared with the library's output."""
     flat = [part for field in message.headers for part in field]
     assert encode_message(message) == pack(
         [
@@ -77,7 +77,7 @@ def test_a_message_is_what_cbor_says_it_is(message):
     ),
 )
 def test_a_stem_encodes_each_message_as_it_would_be_encoded_alone(message, bodies):
-    """Byte for byte: what came in one request cannot be told from what came alone."""
+    """A message from a bulk request is stored exactly like one that was sent alone."""
     alone = [encode_message(msgspec.structs.replace(message, body=body)) for body in bodies]
     stem = MessageStem(message)
     assert stem.encode(bodies) == alone

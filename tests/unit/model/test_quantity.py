@@ -1,4 +1,4 @@
-"""Sizes, durations and rates: what is written is what is meant."""
+"""Parsing of sizes, durations, rates and times."""
 
 from __future__ import annotations
 
@@ -76,13 +76,13 @@ def test_what_is_no_duration_is_refused(text):
 
 @pytest.mark.parametrize("text", ["512 K", "512K", "1 M", "1,5 MB"])
 def test_a_size_that_means_two_things_is_refused(text):
-    """K is 1000 bytes to disks, and 1024 to memory."""
+    """K means 1000 bytes for disks but 1024 for memory."""
     with pytest.raises(ValueError, match="a number and one of B, kB, KiB"):
         size_bytes(text)
 
 
 def test_the_log_has_one_form_of_rates_and_times():
-    """Whatever was typed: versions that know fewer forms read it, too."""
+    """Older versions, which accept fewer spellings, must be able to read the log."""
     assert plain_rate("200 per second") == "200/s"
     assert plain_rate("36 / h") == "36 / h"
     assert plain_time(time_us("2026-11-24T13:00:00+01:00")) == "2026-11-24T12:00:00Z"
@@ -97,7 +97,7 @@ def test_what_is_no_rate_is_refused(text):
 
 @given(st.integers(0, 253_402_300_799_999_999))
 def test_times_are_those_of_the_calendar(since_us):
-    """From 1970 to the end of 9999."""
+    """Covers 1970 through 9999."""
     time = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=since_us)
     assert time_us(f"{time:%Y-%m-%dT%H:%M:%S.%fZ}") == since_us
     assert time_us(f"{time:%Y-%m-%dT%H:%M:%SZ}") == since_us // 10**6 * 10**6

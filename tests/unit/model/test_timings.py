@@ -1,4 +1,4 @@
-"""Times are counted where Prometheus expects them."""
+"""The duration histogram uses Prometheus bucket semantics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ``/readyz`` and the log say where files differ, or the cluster goes by another word than they."""
+"""Reporting of configuration drift between nodes' files, and between a file and the ledger."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ url = "http://127.0.0.1:8080"
 
 
 def read(history, text, nodes="abc"):
-    """Have the log hear the nodes' file; return what that means."""
+    """Apply `text` to the ledger as each node's file and return the parsed configuration."""
     found = from_text(text, "f")
     for node in nodes:
         file = Define(node, found.file_hash, found.routes, found.consumers, found.idempotency)
@@ -45,7 +45,7 @@ def test_a_file_that_the_log_does_not_have_yet_is_another_one():
 
 
 def test_a_consumer_that_was_removed_or_changed_since_is_named():
-    """The file would not bring it back, however often it is read again."""
+    """Reloading the unchanged file would not undo the operator's change."""
     history = History()
     own = read(history, FILE)
     history.apply(Define("a", NO_FILE, (), from_text(FILE + "concurrency = 1", "f").consumers))
@@ -59,7 +59,7 @@ def test_a_consumer_that_was_removed_or_changed_since_is_named():
 
 
 def test_a_consumer_that_no_file_names_any_more_is_told_of():
-    """Who gives one another name has two, and each message comes twice."""
+    """Renaming a consumer creates a second one, so each message is delivered twice."""
     history = History()
     read(history, FILE)
     own = read(history, FILE.replace("api", "shop"))

@@ -1,4 +1,4 @@
-"""In which words a consumer that is held, or whose messages wait for long, is told of."""
+"""Alert text for consumers with an open circuit breaker or an old backlog."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The last hours' counts: young nodes have fine ones, old ones reach far, and memory has a bound."""
+"""Traffic history: fine-grained on a new node, hours long on an old one, and limited in size."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from crowd.node.history import EVERY_MOST_S, POINTS_MAX, SAMPLES_MAX, History
 
 
 class Node:
-    """A ledger that takes ten messages a second, of which one consumer gets nine."""
+    """Fake ledger that accepts ten messages per second, of which the consumer settles nine."""
 
     def __init__(self):
         self.second = 0

@@ -1,4 +1,4 @@
-"""What a node says when it does not start: what was found, and what to do."""
+"""Startup error messages name the problem and the remedy."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.raft.journal.fakes import ManualWriter
 
 
 def start(directory):
-    """Open what a node opens; return its last words."""
+    """Open a node's storage, which must fail, and return the fatal error message."""
     try:
         open_journal(
             directory, cluster="c", node="a", filesystem=DiskFileSystem(), writer=ManualWriter()
@@ -32,7 +32,7 @@ def test_a_damaged_log_is_said_to_be_one_for_repair(tmp_path):
 
 @pytest.mark.parametrize("name", ["lock", "memory", "letters.sqlite"])
 def test_a_file_of_another_user_s_is_said_how_to_give_back(tmp_path, monkeypatch, name):
-    """A service's node was started once as root."""
+    """This happens after a service's node has been started once as root."""
     opened = os.open
 
     def refuse(path, *arguments, **options):

@@ -1,4 +1,4 @@
-"""What a killed node left keeps nobody from starting."""
+"""Stale PID files and sockets left by a killed node do not prevent a restart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one URL is told of troubles, and by whom."""
+"""Notifications to the `[notify]` URL: which conditions are sent, when, and by which node."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WALL_US = 1_700_000_000_000_000
 
 
 class Lane:
-    """A consumer's lane, as far as notices look at it."""
+    """Fake consumer pipeline with only the attributes that the notifier reads."""
 
     def __init__(self, name):
         self.consumer, self.definition, self.is_replay = 1, SimpleNamespace(name=name), False
@@ -39,7 +39,7 @@ class Lane:
 
 
 class Node:
-    """A node that leads, with one consumer, and the URL's side of its notices."""
+    """Fake leader with one consumer. It also acts as the receiver of the notifications."""
 
     def __init__(self, *, held_before=False):
         self.clock, self.asked = Clock(), []
@@ -78,7 +78,7 @@ class Node:
         self.clock.pump([0.5] * int(2 * seconds))
 
     def answer(self, status=200):
-        """Answer what was asked last; return it."""
+        """Respond to the latest notification and return its body and delivery metadata."""
         notice, naming, answered = self.asked[-1]
         answered.callback(Answered(status))
         return notice, naming
@@ -113,9 +113,9 @@ def test_a_consumer_that_is_held_and_is_back():
 
 
 def test_a_new_leader_tells_the_end_of_what_the_one_before_it_told():
-    """But not before it knows: until something is delivered the consumer may still be down."""
+    """It waits for a successful delivery, because until then the consumer may still be down."""
     node = Node(held_before=True)
-    node.ledger.remembered = lambda _: None  # what it finds itself is in the log a moment later
+    node.ledger.remembered = lambda _: None  # only the state at election time may count
     node.pass_s(60)
     assert node.asked == []
     node.lane.counts.delivered = 1

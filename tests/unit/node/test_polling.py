@@ -1,4 +1,4 @@
-"""What is ready is called as Twisted's own reactor calls it, but for the context of its log."""
+"""The patched epoll reactor dispatches events like Twisted's, but without the log context."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from crowd.node.polling import call_directly
 
 
 class Reader:
-    """A socket's end that the reactor watches; `calls` are what came of it."""
+    """One end of a socket pair, watched by the reactor. Its callbacks are recorded in `calls`."""
 
     def __init__(self, calls, answer=None):
         self.near, self.far = socket.socketpair()

@@ -1,4 +1,4 @@
-"""SIGHUP: a file is read again, and what of it can be used is."""
+"""Configuration reload on SIGHUP."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ url = "http://h2"
 
 
 class Reactor:
-    """Notes what is to be called in its thread."""
+    """Fake reactor that records `callFromThread` calls."""
 
     def __init__(self):
         self.calls = []
@@ -46,7 +46,7 @@ class Reactor:
 
 
 class Node:
-    """Uses configurations, or refuses them."""
+    """Fake node that records the configurations it applies, or raises `refusal`."""
 
     def __init__(self, file):
         self.reactor = Reactor()
@@ -60,7 +60,7 @@ class Node:
         self.used.append(configuration)
 
     def look(self):
-        """Return what is logged when the file is read again: level and words."""
+        """Reload the file and return the level and text of each log event."""
         with capturedLogs() as events:
             self.reload.look()
         return [(event["log_level"].name, event["log_format"].format(**event)) for event in events]
@@ -89,7 +89,7 @@ def test_a_consumer_that_is_new_is_used_and_told(node, file):
 
 
 def test_where_a_known_consumer_was_to_begin_is_no_news(node, file):
-    """Nobody waits in vain for the messages from before."""
+    """Otherwise the operator would wait for earlier messages that are never delivered."""
     file.write_text(FILE + 'from = "beginning"')
     (line,) = node.look()
     assert "first is changed; `from` counts only for who is new to the cluster" in line[1]
@@ -125,7 +125,7 @@ def test_a_policy_that_is_changed_is_used_and_told(node, file):
 
 
 def test_secrets_are_read_again_though_the_file_is_the_same(file):
-    """They stand in files of their own: SIGHUP has them hold at once."""
+    """Secrets are stored in separate files, and SIGHUP must apply their changes immediately."""
     file.write_text(
         FILE.replace(
             "[[consumer]]", 'signature = {form = "github", secrets = ["env:A"]}\n[[consumer]]'
@@ -148,7 +148,7 @@ def test_a_consumer_that_is_left_out_stays_and_that_is_told(node, file):
 
 
 def test_what_a_node_is_built_of_takes_a_restart(node, file):
-    """It is told each time, and what else is changed is used all the same."""
+    """The warning is repeated on each reload, and the other changes are still applied."""
     changed = FILE.replace('"data"', '"other"\nhttp = ["tcp:1"]') + MORE
     file.write_text(changed + '[limits]\nbacklog = "3 GiB"\nacknowledge_within = "9 s"\n')
     lines = node.look()
@@ -232,7 +232,7 @@ def test_the_signal_asks_the_reactor_for_one_turn(node, file):
         os.kill(os.getpid(), signal.SIGHUP)
         assert len(node.reactor.calls) == 1
         node.reload.stop()
-        os.kill(os.getpid(), signal.SIGHUP)  # while the node ends, which goes on
+        os.kill(os.getpid(), signal.SIGHUP)  # must not disturb the shutdown
         assert len(node.reactor.calls) == 1
     finally:
         signal.signal(signal.SIGHUP, before)
@@ -255,7 +255,7 @@ def test_a_signal_before_the_file_was_read_does_not_end_the_node(monkeypatch):
 
 
 def test_a_file_is_read_elsewhere_and_one_time_after_the_other(file):
-    """Until it was read and made use of nothing changes, and a second signal waits."""
+    """Nothing changes until the read completes, and a second reload waits for the first."""
     node, calls = Node(file), []
 
     def away(call, *arguments):
@@ -276,7 +276,7 @@ def test_a_file_is_read_elsewhere_and_one_time_after_the_other(file):
 
 
 def test_a_route_that_opens_is_told(file):
-    """An emptied file is a valid one, and takes everything from everybody."""
+    """An empty file is valid and accepts any request from any client."""
     key = "[[route.key]]\nname = 'x'\nsha256 = ['" + "a" * 64 + "']\n"
     file.write_text(FILE.replace("[[consumer]]", key + "[[consumer]]", 1))
     node = Node(file)

@@ -1,4 +1,4 @@
-"""systemd hears how a node is, by its own protocol."""
+"""Readiness, status and watchdog notifications to systemd (the sd_notify protocol)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ALONE = [("quorum", False, "no leader"), ("journal", True, "entries 1 to 2")]
 
 
 class Supervisor:
-    """A socket as systemd has one, and all that was said to it."""
+    """Fake systemd notification socket that collects the datagrams it receives."""
 
     def __init__(self, address):
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -39,7 +39,7 @@ class Supervisor:
 
 @pytest.fixture(params=["file", "abstract"])
 def place(request, tmp_path):
-    """Return the socket's address, and what the environment says it is."""
+    """Return the socket's bind address and the corresponding NOTIFY_SOCKET value."""
     name = f"{tmp_path}/notify"
     return (name, name) if request.param == "file" else ("\0" + name, "@" + name)
 
@@ -106,7 +106,7 @@ def test_a_node_is_up_before_it_is_ready_lives_and_ends(supervisor, place):
 
 
 def test_the_log_says_when_messages_are_refused_and_when_that_is_over():
-    """Once for each reason: how long it has been so, say, changes at each look."""
+    """Log once per set of reasons, because details such as durations change at every check."""
     clock, parts = Clock(), [WELL]
     announcements = Announcements(clock, Systemd({}, 7), lambda: parts[-1], tuple, list)
     lonely = [("quorum", False, "no leader for 9 s")]

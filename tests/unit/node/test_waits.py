@@ -1,4 +1,4 @@
-"""Waits on three members in one process: who is asked, what comes back, and when a wait ends."""
+"""Waiting for a consumer's response, in an in-process cluster of three members."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_the_leader_and_a_follower_hear_the_same(cluster):
 
 
 def test_a_follower_that_asks_when_it_is_over_hears_it_too(cluster):
-    """The leader applies before a follower does, and may have its consumer's answer by then."""
+    """The leader may already have the consumer's response when the follower applies the entry."""
     cluster.fill(1)
     end(cluster, 1)
     told = wait(cluster, cluster.followers[0], 1)
@@ -63,7 +63,7 @@ def test_a_follower_that_asks_when_it_is_over_hears_it_too(cluster):
 
 
 def test_a_long_answer_goes_to_those_that_take_it(cluster):
-    """0.1.0 would end its link."""
+    """A 0.1.0 node would close the peer connection on receiving it."""
     cluster.fill(1)
     end(cluster, 1, long := Ending("delivered", 200, (), bytes(ANSWER_BYTES_BEFORE + 1)))
     new, old = cluster.followers
@@ -146,7 +146,7 @@ def test_a_consumer_that_is_none_is_not_waited_for(cluster):
 
 @pytest.mark.parametrize("leads", [True, False])
 def test_who_waits_for_another_consumer_hears_nothing_of_this_one(cluster, leads):
-    """A key may come again once another consumer is the first of the file."""
+    """An idempotency key may be reused after another consumer has become first in the file."""
     second = msgspec.structs.replace(REST_API, name="second")
     cluster.engines[cluster.leader].propose(Define("a", b"g" * 32, (LEADS,), (REST_API, second)))
     cluster.run(0.1)
@@ -161,7 +161,7 @@ def test_who_waits_for_another_consumer_hears_nothing_of_this_one(cluster, leads
 
 @pytest.mark.parametrize("leads", [True, False])
 def test_a_producer_that_is_gone_gives_its_place_back(cluster, leads):
-    """At once, on its node and on the leader; the others that wait for the same go on."""
+    """Slots are freed at once, on its node and the leader. Other waits for the message remain."""
     cluster.fill(1)
     name = cluster.leader if leads else cluster.followers[0]
     waits, awaited = cluster.waits[name], cluster.awaited[cluster.leader]
@@ -198,7 +198,10 @@ def test_wait_continues_with_the_next_leader(cluster):
     [(Settle(FIRST, ((1, 1),)), ("delivered", 502)), (Reject(FIRST, (1,), False), ("rejected", 0))],
 )
 def test_client_whose_response_is_lost_learns_the_outcome(cluster, outcome, expected, fails_over):
-    """From the next leader, or from its own node's ledger when the wait ends. It never gets crowd's 200."""
+    """The outcome comes from the next leader, or from the local ledger when the wait ends.
+
+    The client never gets crowd's own 200.
+    """
     cluster.fill(1)
     leader = cluster.engines[cluster.leader]
     leader.propose(RaiseFormat(3))

@@ -1,4 +1,4 @@
-"""https to an admin port behind a proxy, and what says who asks."""
+"""HTTPS to an admin port behind a proxy, and the headers that identify the operator."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from crowd.tools.admin_connection import credentials, operator
 
 @pytest.fixture
 def proxy(tmp_path):
-    """What ends TLS for a node, with a certificate that no system knows; ``authority`` signed it."""
+    """Yield a fake TLS proxy whose certificate is signed by the private CA in ``authority``."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
@@ -86,7 +86,7 @@ def test_a_file_without_an_authority_is_told(content, tmp_path, capsys):
     ],
 )  # fmt: skip
 def test_a_token_that_can_be_read_on_its_way_is_told_once(address, is_told, capsys):
-    """Nothing is sent here."""
+    """Only the headers are built. No request is sent."""
     for _ in range(2):
         assert credentials(address, "x")["Authorization"] == "Bearer x"
     warning = f"warning: the token goes to {address} unencrypted; expected https there\n"

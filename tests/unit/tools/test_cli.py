@@ -1,4 +1,4 @@
-"""The `crowd` command: exit statuses, and words that a person can act on."""
+"""The `crowd` command: exit statuses and actionable error messages."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_check_warns_of_what_other_frameworks_write_for_a_part_of_a_path(
 
 
 def test_check_warns_of_a_key_that_another_one_makes_idle(tmp_path, capsys):
-    """Programs read it as well."""
+    """The warning also appears in the JSON output."""
     file = tmp_path / "node.toml"
     file.write_text('[[route]]\npath = "/a"\ncontent.body = "2 MiB"\n')
     words = "route[/a].content.body has no effect, as limits.body is smaller"
@@ -119,7 +119,7 @@ def test_an_admin_address_that_is_none_is_told(command, admin, capsys):
 
 
 def verbs_of(command):
-    """Return a command's own verbs, or the command, by what is typed for them."""
+    """Return a command's subparsers by name, or the command itself under "" if it has none."""
     (subparsers,) = [
         action for action in command._actions if isinstance(action, argparse._SubParsersAction)
     ] or [None]
@@ -127,7 +127,7 @@ def verbs_of(command):
 
 
 def test_every_command_and_option_is_in_the_reference():
-    """In the command's section, or in those about what all commands have."""
+    """An option may be in its command's section or in the sections on shared options."""
     text = (ROOT / "docs/reference/commands.md").read_text("utf-8")
     common, _ = text.split("\n## `twistd crowd`")
     for name, command in verbs_of(parser()).items():
@@ -156,7 +156,6 @@ def test_every_command_and_verb_has_help_with_an_example(name):
     [["--nodes", "10"], ["--port", "65535"], ["--cluster", "Bad Name"], ["--upstream", "nonsense"]],
 )
 def test_init_of_what_cannot_be_writes_nothing(wrong, tmp_path, capsys):
-    """And ends as it does for any wrong argument."""
     assert main(["init", str(tmp_path / "new"), *wrong]) == 2
     assert "expected" in capsys.readouterr().err
     assert not (tmp_path / "new").exists()

@@ -1,4 +1,4 @@
-"""What a shell gets to complete a line, as its own script asks for it."""
+"""Shell completion, invoked the way that the completion scripts invoke it."""
 
 from __future__ import annotations
 

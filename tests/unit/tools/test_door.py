@@ -1,4 +1,4 @@
-"""Which nodes a command asks, and with which token: by its options, the environment, or what stands here."""
+"""Discovery of admin ports and tokens from options, the environment and the current directory."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def tokens(doors):
 
 
 def test_a_single_node_is_found_by_its_file_in_the_current_folder():
-    """Other projects' files are none."""
+    """TOML files of other projects are ignored."""
     Path("leads.toml").write_text(NODE.format(port=2306), "utf-8")
     Path("pyproject.toml").write_text('[project]\nname = "x"\n', "utf-8")
     Path("broken.toml").write_text("[node", "utf-8")

@@ -1,4 +1,4 @@
-"""`crowd find`: times as people type them, and what a node's lines become."""
+"""`crowd find`: parsing of times and formatting of results."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LOOKED = {
 
 @pytest.fixture
 def here(monkeypatch):
-    """A machine an hour ahead of UTC."""
+    """Set the local time zone to UTC+1."""
     monkeypatch.setenv("TZ", "CET-1")
     time.tzset()
     yield
@@ -65,7 +65,7 @@ def test_what_is_no_time_is_refused(here, typed):
 
 @pytest.fixture
 def port():
-    """An admin port that answers with a test's status and lines."""
+    """Yield a fake admin port that responds with the status and lines set by the test."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):

@@ -1,4 +1,4 @@
-"""`crowd init` writes a cluster that its nodes can be started from."""
+"""`crowd init` writes valid configurations and certificates for a cluster."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_three_nodes_agree_about_each_other(tmp_path):
 def test_a_day_is_retained_where_the_disk_has_room_for_it_and_the_backlog(
     tmp_path, free_gib, retained_h
 ):
-    """The backlog may take 20 GiB. A table of limits is still the user's to add."""
+    """The backlog may need 20 GiB. The user must still be able to append a [limits] table."""
     files = write_cluster(tmp_path / "new", ClusterPlan(), free_bytes=free_gib << 30)
     for file in files:
         file.write_text(file.read_text("utf-8") + '[limits]\nbody = "2 MiB"\n', "utf-8")
@@ -108,14 +108,14 @@ def test_a_file_of_ones_own_goes_beneath_names_and_ports(tmp_path):
 
 @pytest.fixture
 def cluster(tmp_path):
-    """A directory with a cluster of three, and a consumer and a limit of its own."""
+    """Return the directory of a three-node cluster with a consumer and a custom limit."""
     extra = {"limits": {"body": "2 MiB"}, "consumer": [{"name": "crm", "url": "http://crm/"}]}
     write_cluster(tmp_path, ClusterPlan(cluster="leads", extra=extra))
     return tmp_path
 
 
 def test_a_node_added_later_knows_all_and_is_configured_as_they_are(cluster):
-    """Its file has the others' addresses and routes; theirs stay as they were."""
+    """The files of the existing nodes are not modified."""
     before = {path.name: path.read_bytes() for path in cluster.iterdir()}
     path = add_node(cluster, "d", "10.0.0.4", 2104)
     assert path == cluster / "d.toml"
@@ -133,7 +133,7 @@ def test_a_node_added_later_knows_all_and_is_configured_as_they_are(cluster):
 
 
 def test_a_node_added_later_proves_itself_to_the_others_authority(cluster):
-    """Its certificate, key and the cluster's authority are good together, as the node finds."""
+    """Its certificate and key pass the same check against the CA that a node runs."""
     add_node(cluster, "d", "127.0.0.1", 2134)
     for name in "ad":
         configuration = load_file(cluster / f"{name}.toml").cluster
@@ -148,7 +148,7 @@ def test_a_node_added_later_proves_itself_to_the_others_authority(cluster):
 
 
 def test_nodes_can_be_added_one_after_the_other(cluster):
-    """The second one knows the first."""
+    """The second new node lists the first as a peer."""
     add_node(cluster, "d", "127.0.0.1", 2134)
     e = load_file(add_node(cluster, "e", "::1", 2144))
     assert sorted(e.cluster.peers) == ["a", "b", "c", "d", "e"]
@@ -162,14 +162,14 @@ def test_nodes_can_be_added_one_after_the_other(cluster):
         ("D", "127.0.0.1", 2134, "node.name"),
         ("../d", "127.0.0.1", 2134, "node.name"),
         ("d", "a b", 2134, "cluster.peers"),
-        ("d", "127.0.0.1", 2114, "cluster.peers"),  # b's
+        ("d", "127.0.0.1", 2114, "cluster.peers"),  # node b's port
         ("d", "d.leads.crowd", 2134, "names under .crowd prove nodes"),
         ("d", "127.0.0.1", 0, "--port"),
         ("d", "127.0.0.1", 65_534, "--port"),
     ],
 )
 def test_a_node_that_cannot_be_is_not_added(cluster, name, host, port, problem):
-    """The problem is named, and nothing is written."""
+    """The error names the problem, and nothing is written."""
     before = sorted(cluster.iterdir())
     with pytest.raises((ValueError, CrowdError)) as raised:
         add_node(cluster, name, host, port)
@@ -179,7 +179,7 @@ def test_a_node_that_cannot_be_is_not_added(cluster, name, host, port, problem):
 
 @pytest.mark.parametrize("file", ["d.toml", "d.pem", "d.key"])
 def test_adding_a_node_overwrites_nothing(cluster, file):
-    """A file with one of its names is somebody's: a configuration is even read as a node's."""
+    """An existing .toml file fails even earlier, because it is read as a node's configuration."""
     (cluster / file).write_text("precious")
     with pytest.raises(CrowdError, match=f"{file}: found"):
         add_node(cluster, "d", "127.0.0.1", 2134)
@@ -189,7 +189,7 @@ def test_adding_a_node_overwrites_nothing(cluster, file):
 
 @pytest.mark.parametrize("file", ["authority.pem", "authority.key"])
 def test_without_its_authority_a_cluster_gets_no_node(cluster, file):
-    """The key is kept elsewhere, as it should be: the error says which file is wanted."""
+    """The CA key should be stored elsewhere, so the error must name the missing file."""
     (cluster / file).rename(cluster / "elsewhere")
     with pytest.raises(DirectoryError, match=rf"{file}: found No such file.*expected what"):
         add_node(cluster, "d", "127.0.0.1", 2134)
@@ -200,7 +200,7 @@ def test_without_its_authority_a_cluster_gets_no_node(cluster, file):
 
 
 def test_a_directory_without_one_cluster_gets_no_node(tmp_path, cluster):
-    """None, two of them, or a node on its own."""
+    """Covers no cluster, two clusters, and a single node without a [cluster] table."""
     with pytest.raises(DirectoryError, match=r"found no configuration; expected one cluster"):
         add_node(tmp_path / "none", "d", "127.0.0.1", 2134)
     text = (cluster / "c.toml").read_text()
@@ -213,7 +213,7 @@ def test_a_directory_without_one_cluster_gets_no_node(tmp_path, cluster):
 
 
 def test_a_node_is_added_on_the_command_line(cluster, capsys):
-    """`crowd init DIR --add NAME` prints the file's path; a second time it says why not."""
+    """`crowd init DIR --add NAME` prints the file's path, and fails when it is repeated."""
     arguments = ["init", str(cluster), "--add", "d", "--host", "10.0.0.4", "--port", "2104"]
     assert main(arguments) == 0
     assert capsys.readouterr().out == f"{cluster / 'd.toml'}\n"
@@ -225,7 +225,7 @@ def test_a_node_is_added_on_the_command_line(cluster, capsys):
 
 
 def test_a_node_that_is_added_gets_the_next_ports_of_its_host(tmp_path):
-    """On a host of its own it has those that every first node has."""
+    """On a new host it gets the default ports."""
     write_cluster(tmp_path, ClusterPlan())
     for name, host, peer in (("d", "127.0.0.1", 2135), ("e", "10.0.0.9", 2105)):
         assert main(["init", str(tmp_path), "--add", name, "--host", host]) == 0
@@ -262,7 +262,7 @@ def test_certificates_are_renewed_by_the_authority_that_is_there(tmp_path):
     }
     assert changed == {f"{name}.{kind}" for name in "abc" for kind in ("pem", "key")}
     assert (tmp_path / "a.key").stat().st_mode & 0o777 == 0o600
-    # Another authority comes before the old one while both are believed.
+    # During CA rotation both CAs are trusted, and the new one is listed first.
     authority = (tmp_path / "next/authority.pem").read_bytes() + before["authority.pem"]
     (tmp_path / "authority.pem").write_bytes(authority)
     with pytest.raises(DirectoryError, match="cannot sign a certificate for a"):

@@ -1,4 +1,4 @@
-"""`crowd key` makes a key that a node's file and a producer can use as they are."""
+"""`crowd key` prints an API key and the matching configuration table."""
 
 from __future__ import annotations
 

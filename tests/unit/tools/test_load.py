@@ -1,4 +1,4 @@
-"""`crowd load` measures what producers would see; its numbers are checked against a sink's."""
+"""`crowd load` measures what producers would see. Its counts are checked against a sink's."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from crowd.tools.tally import Answer, Tally, report_lines
 
 
 def run(plan_of, sink_plan, *, log=None, sink_log=None):
-    """Load a real sink, in one loop; `plan_of` makes the plan for the sink's target."""
+    """Run load against a real sink on one event loop. `plan_of(target)` returns the load plan."""
     loop = Loop()
     sink = Sink(loop, sink_plan, log=sink_log)
     load = Load(loop, plan_of(parse_target(f"http://127.0.0.1:{sink.port}/leads")), log=log)
@@ -42,7 +42,7 @@ def test_an_open_loop_sends_at_its_rate():
 
 
 def test_latency_counts_from_when_a_request_was_due():
-    """One connection to a consumer that takes 20 ms cannot do 100 a second: that must show."""
+    """One connection at 20 ms per request cannot sustain 100/s, and the latency must show it."""
     report, _ = run(
         lambda target: LoadPlan((target,), rate=100, seconds=0.2, connections=1),
         SinkPlan(delay_s=0.02),
@@ -77,7 +77,7 @@ def test_numbered_requests_are_found_again_at_the_sink(tmp_path):
 
 
 def test_a_node_that_is_down_fails_no_request():
-    """Requests go to the nodes that take connections; the other is tried again."""
+    """Requests go to the nodes that accept connections, while the other node is retried."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         dead = taken.getsockname()[1]
     target = parse_target(f"http://127.0.0.1:{dead}/leads")
@@ -89,7 +89,7 @@ def test_a_node_that_is_down_fails_no_request():
 
 
 def test_where_nobody_listens_nothing_is_waited_for():
-    """And the reason is told."""
+    """The report includes the connection error."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         dead = taken.getsockname()[1]
     target = parse_target(f"http://127.0.0.1:{dead}/leads")
@@ -135,7 +135,7 @@ def test_a_connection_that_breaks_fails_what_was_in_flight():
 
 
 def test_a_connection_that_is_kept_open_carries_the_next_request():
-    """Producers keep theirs; a connection for each request would measure connecting."""
+    """Producers reuse connections. One connection per request would measure connection setup."""
     loop = Loop()
     listener = socket.create_server(("127.0.0.1", 0))
     target = parse_target(f"http://127.0.0.1:{listener.getsockname()[1]}/")

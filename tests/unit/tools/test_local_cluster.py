@@ -1,4 +1,4 @@
-"""Local clusters: started once, found again, stopped exactly, and never another's process."""
+"""Starting, rediscovering and stopping local clusters without signalling unrelated processes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from crowd.tools.status import gather
 
 
 def test_a_process_id_taken_by_another_program_is_not_the_nodes(tmp_path):
-    """After a reboot the file's number may be anyone's: it must never be signalled."""
+    """After a reboot, the PID in the file may belong to any process."""
     write_cluster(tmp_path, ClusterPlan(nodes=1))
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as other:
         (tmp_path / "a.pid").write_text(str(other.pid))

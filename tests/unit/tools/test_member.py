@@ -1,4 +1,4 @@
-"""`crowd member`: who belongs to a cluster, asked of nodes over real sockets."""
+"""`crowd member`, run against fake admin ports over real sockets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TOKEN = "5e" * 32
 
 
 class Node:
-    """One admin port: a status that a test sets, and what was asked of it."""
+    """Fake admin port that serves a status set by the test and records change requests."""
 
     def __init__(self, name, role, ledger):
         self.asked = []
@@ -109,7 +109,7 @@ def doors(nodes, token_file):
 
 
 class Time:
-    """A clock that goes on when somebody sleeps."""
+    """Fake clock that advances on `sleep`."""
 
     def __init__(self):
         self.now_s = 0.0
@@ -159,7 +159,7 @@ def test_a_follower_tells_of_itself_and_of_what_the_others_say(nodes, ledger):
 
 
 def test_a_member_is_added_and_waited_for_until_it_votes(nodes, doors, ledger):
-    """The leader is asked; that the new member is a learner at first is told once."""
+    """The request goes to the leader, and the learner stage is reported once."""
     looks = iter(range(100))
 
     def look():
@@ -191,7 +191,7 @@ def test_one_that_does_not_vote_in_time_is_no_success(doors, ledger):
 
 
 def test_the_one_that_leaves_is_not_asked(nodes, doors, ledger):
-    """It would not hear that it has left, so another one is asked, although it leads."""
+    """The removed member would not learn of its removal, so another is used even if it leads."""
     looks = iter(range(100))
     nodes[0].on_look = lambda: next(looks) == 3 and ledger.pop("b")
     said = change(doors, Change("b", None))

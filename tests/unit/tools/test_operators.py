@@ -1,4 +1,4 @@
-"""`crowd consumer` and `crowd dead`, asked of an admin port over a real socket."""
+"""`crowd consumer` and `crowd dead`, run against a fake admin port over a real socket."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def letter(number):
 
 
 class Port:
-    """An admin port: what it has, what it answers to changes, and what was asked of it."""
+    """Fake admin port with scripted data and responses. It records the requests it receives."""
 
     def __init__(self):
         self.asked = []

@@ -1,4 +1,4 @@
-"""`crowd repair` on real files: it refuses what would lose messages, and loses nothing."""
+"""`crowd repair` on real files: it never discards messages unless `--lose` allows it."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Stopped:
                 writer.finish()
 
     def checkpoint(self, index=40):
-        """Take a checkpoint, as a node does; return its file."""
+        """Take a checkpoint as a node would and return its file."""
         storage = self.open()
         taken = []
         storage.store.take(
@@ -108,7 +108,7 @@ def stopped(tmp_path):
 
 
 def test_a_damaged_log_is_set_aside_and_the_node_starts_empty(stopped, capsys):
-    """The damage is told, everything but token and lock moves, and a start makes a new journal."""
+    """Everything except the token and lock is moved, and the next start creates a new journal."""
     flip(stopped.segments()[1], 700)
     kept = {file.name: file.read_bytes() for file in stopped.segments()}
     with pytest.raises(DamagedError):
@@ -142,7 +142,7 @@ def test_a_log_that_is_whole_stays_where_it_is(stopped, capsys):
 
 
 def test_nothing_is_done_without_a_yes(stopped, capsys):
-    """No terminal, no --yes: the damage is told, and nothing changes."""
+    """Without a terminal or --yes, the corruption is reported and nothing changes."""
     flip(stopped.segments()[1], 700)
     names = stopped.names()
     assert main(["repair", stopped.directory]) == 1
@@ -175,7 +175,7 @@ def test_a_directory_that_is_none_is_refused(tmp_path, capsys):
 
 
 def test_without_its_memory_a_configuration_says_who_else_there_is(tmp_path, capsys):
-    """Both copies of term and vote are bad: the directory itself says nothing any more."""
+    """With both copies of the hard state corrupt, the directory no longer names the members."""
     (config, *_) = write_cluster(tmp_path, ClusterPlan(cluster="leads"))
     stopped = Stopped(tmp_path / "a", roster("a", "b", "c"))
     for offset in (20, 8192 + 20):
@@ -197,7 +197,7 @@ def test_a_file_of_a_node_on_its_own_is_refused(tmp_path, capsys):
 
 
 def test_damage_below_the_checkpoint_is_left_to_the_node(stopped, capsys):
-    """A start does not read it, and the running node mends it from a peer's copy."""
+    """Startup does not read that part, and the running node repairs it from a peer's copy."""
     stopped.checkpoint()
     stopped.close(stopped.open())
     flip(stopped.segments()[0], 700)
@@ -209,7 +209,7 @@ def test_damage_below_the_checkpoint_is_left_to_the_node(stopped, capsys):
 
 
 def test_a_damaged_checkpoint_is_told(stopped, capsys):
-    """Without another one the log is read from its beginning, if that is there."""
+    """Without another checkpoint, the log is replayed from its start if that still exists."""
     file = stopped.checkpoint()
     flip(file, file.stat().st_size // 2)
     assert main(["repair", stopped.directory, "--yes"]) == 1
@@ -217,12 +217,12 @@ def test_a_damaged_checkpoint_is_told(stopped, capsys):
 
 
 def test_a_repair_that_was_cut_short_is_noticed_and_finished(stopped, capsys):
-    """Its first step is done, the rest is not: no start takes what is left for a log."""
+    """After only the first step of a repair, startup must not accept the remaining files."""
     flip(stopped.segments()[1], 700)
     folder = stopped.path / "damaged-20261123T101112Z"
     folder.mkdir()
     (stopped.path / "memory").rename(folder / "memory")
-    (stopped.path / "lost+found").mkdir()  # the file system's, and root's
+    (stopped.path / "lost+found").mkdir()  # created by the file system, owned by root
     with pytest.raises(DamagedError, match="a log without its term and vote"):
         stopped.open()
     assert main(["repair", stopped.directory, "--yes"]) == 0
@@ -240,7 +240,7 @@ def test_a_missing_segment_is_damage(stopped, capsys):
 
 
 def test_the_journal_alone_is_read_as_a_start_reads_it(tmp_path, capsys):
-    """A directory of a journal without members yet: nobody knows who else there is."""
+    """The journal has no members yet, so it is unknown whether another node has a copy."""
     journal = open_journal(
         str(tmp_path), cluster="leads", node="a", filesystem=DiskFileSystem(), writer=ManualWriter()
     )
@@ -250,7 +250,7 @@ def test_the_journal_alone_is_read_as_a_start_reads_it(tmp_path, capsys):
 
 
 def test_letters_are_told_when_damaged_and_set_aside_with_the_rest(stopped, capsys):
-    """A node starts with damaged letters, and has them from the others."""
+    """A node can start with corrupt letters and fetch them from its peers."""
     shelf = SqliteShelf(stopped.directory)
     shelf.write([(number, b"letter %d " % number * 400) for number in (1, 2, 3)], [])
     shelf.close()
@@ -275,7 +275,7 @@ def test_letters_that_are_no_database_are_told(stopped, capsys):
 
 @pytest.fixture
 def alone(tmp_path):
-    """A stopped node of its own, with some batches of messages, and one consumer that had none of them."""
+    """Return a stopped single-node cluster with several batches of undelivered messages."""
     node = Log(3, DiskFileSystem(), str(tmp_path / "a"))
     node.start()
     for _ in range(30):
@@ -285,7 +285,7 @@ def alone(tmp_path):
 
 
 def test_a_node_of_its_own_goes_on_without_what_is_damaged(alone, capsys):
-    """It says what that is, and changes nothing before somebody gives it up."""
+    """The command lists the loss and changes nothing until the operator accepts it."""
     (segment,) = Path(alone.directory).glob("*.segment")
     flip(segment, segment.read_bytes().index(b"31" * 9) + 3)
     damaged = segment.read_bytes().rstrip(b"\0")

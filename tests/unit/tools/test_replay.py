@@ -1,4 +1,4 @@
-"""`crowd replay`: what a person reads, types and hears; the cluster's part is played."""
+"""`crowd replay`: prompts, output and exit statuses, against a fake cluster."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ FORESEEN = {
 
 @pytest.fixture
 def node(monkeypatch, tmp_path):
-    """A node that answers `GET /api/replays` with one after the other, and notes what else is asked."""
+    """Yield a fake node that serves `shown` in turn for GET requests and records all others."""
     (tmp_path / "token").write_text("5e" * 32)
     (tmp_path / "token").chmod(0o600)
     admin = fake_admin.FakeAdmin({"/api/status": fake_admin.status()})

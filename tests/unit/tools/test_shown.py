@@ -1,4 +1,4 @@
-"""`--json` and `--watch`, which all commands that show something have from one place."""
+"""The shared implementation of `--json` and `--watch`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def options(*, json=False, watch=None):
 
 @pytest.fixture
 def looks(monkeypatch):
-    """Return what looks at a test's facts one after another; Ctrl-C comes after the last one."""
+    """Return a factory of queries that return or raise each value in turn, then raise Ctrl-C."""
     slept = []
     monkeypatch.setattr(shown.time, "sleep", slept.append)
 

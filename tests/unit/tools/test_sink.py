@@ -1,4 +1,4 @@
-"""`crowd sink` records each request as it came, however its bytes arrive."""
+"""`crowd sink` records each request exactly, however its bytes are split."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ REQUEST = (
 
 
 class Answers:
-    """Collects what an exchange hands over."""
+    """Callback that collects the results of a request reader."""
 
     def __init__(self):
         self.records = []
@@ -79,7 +79,7 @@ def test_answers_have_a_length_and_say_when_they_are_the_last():
 
 
 def exchanged(plan, sent, answers, *, log=None):
-    """Send bytes to a real sink; return what comes back once it has `answers` answers."""
+    """Send bytes to a real sink, await `answers` responses, and return them with status counts."""
     loop = Loop()
     sink = Sink(loop, plan, log=log, chance=random.Random(1))
     client = socket.create_connection(("127.0.0.1", sink.port))

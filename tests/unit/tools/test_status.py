@@ -1,4 +1,4 @@
-"""`crowd status` puts what nodes say side by side, and says who leads."""
+"""`crowd status` combines the nodes' reports and identifies the leader."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def gathered(*nodes, at=None):
 
 
 def test_the_leader_is_the_one_of_the_highest_term():
-    """A leader that was cut off goes on calling itself one for a while."""
+    """A partitioned leader keeps reporting itself as leader for a while."""
     status = gathered(node("a", "leader", 3), node("b", "leader", 4), node("c", term=4))
     assert (status["leader"], status["term"]) == ("b", 4)
 
@@ -100,7 +100,7 @@ def test_lines_for_a_person_have_the_members_and_what_is_damaged():
 
 
 def test_versions_are_told_and_whether_one_can_go_back():
-    """The first version says nothing of its own: it is an older one."""
+    """The first release does not report its version, so it is shown as "older"."""
     told = {"log": 1, "members": {}, "can_go_back": True, "waiting": ""}
     assert not any("versions" in line for line in status_lines(gathered(node("a", "leader"))))
     old = node("a", "leader")
@@ -161,7 +161,7 @@ def test_a_nodes_data_lead_to_the_file_beside_them(tmp_path):
 
 
 def test_of_three_machines_the_one_that_is_this_is_asked(tmp_path):
-    """By default an admin port is open on its own machine alone; one that is open to all is asked there."""
+    """Admin ports listen on loopback by default. Others are queried at their node's host."""
     hosts = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
     files = write_cluster(tmp_path, ClusterPlan(hosts=hosts))
     (tmp_path / "b").mkdir()
@@ -178,7 +178,7 @@ def other(name, **said):
 
 
 def test_a_node_that_was_asked_alone_tells_of_the_whole_cluster():
-    """As on its own machine, or in its container: the other nodes' admin ports are out of reach."""
+    """On a node's own machine or container, the other nodes' admin ports are unreachable."""
     told = {"log": 1, "members": {}, "can_go_back": True, "waiting": ""}
     status = gathered(node("b", leader="a", version="0.2.0", format=told))
     status["others"] = [
@@ -214,7 +214,7 @@ def test_what_is_wrong_comes_last_with_what_to_do():
     [
         ({"paused": True}, ", paused"),
         ({"delivery": {"last_problem": "answered 500"}}, ", the last attempt failed: answered 500"),
-        ({"delivery": {"last_problem": "answered 422"}, "backlog": 0}, ""),  # a dead letter by now
+        ({"delivery": {"last_problem": "answered 422"}, "backlog": 0}, ""),  # already dead-lettered
     ],
 )
 def test_a_consumers_line_says_why_its_backlog_grows(more, told):

@@ -1,4 +1,4 @@
-"""Colours and lines that are written over are for terminals alone."""
+"""Colours and overwritten progress lines are used only on terminals."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from crowd.tools.terminal import ProgressLine, Tone, folded, painted, table_line
 
 
 class Terminal(io.StringIO):
-    """A terminal that does not know its size, as some do not."""
+    """Fake terminal that cannot report its size, like some real ones."""
 
     def isatty(self):
         return True

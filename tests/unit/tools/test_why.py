@@ -1,4 +1,4 @@
-"""How `crowd why` reads."""
+"""Text output of `crowd why`."""
 
 from crowd.tools.why import why_lines
 

@@ -74,11 +74,11 @@ def test_a_changed_byte_is_a_message_or_refused(message, data):
     "value",
     [
         [2, 1, 2, True, False, 9],  # too few fields
-        [2, 1, 2, True, False, 9, 9, 9],  # too many fields
-        [2, 1, 2, 1, False, 9, 9],  # an integer instead of a boolean
-        [2, True, 2, True, False, 9, 9],  # a boolean instead of an integer
-        [2, -1, 2, True, False, 9, 9],
-        [2, 2**63, 2, True, False, 9, 9],
+        [2, 1, 2, True, False, 9, 9, True, 9],  # too many fields
+        [2, 1, 2, 1, False, 9, 9, True],  # an integer instead of a boolean
+        [2, True, 2, True, False, 9, 9, True],  # a boolean instead of an integer
+        [2, -1, 2, True, False, 9, 9, True],
+        [2, 2**63, 2, True, False, 9, 9, True],
         [True, 1, 1, 1, 1, []],  # True is not message type 1
         [8, "text"],
         [99],

@@ -1,8 +1,8 @@
-"""Bytes that change on the disk: above the newest checkpoint, and in an old segment.
+"""Disk corruption faults: after the newest checkpoint, and in an old segment.
 
-A flipped bit is never served: the node says where it is. What stands above the newest
-checkpoint keeps the node from starting until ``crowd repair``; what stands below is mended
-from the others while it runs.
+A node never serves corrupt data, and reports its location. Corruption after the newest checkpoint
+prevents startup until ``crowd repair`` is run. Earlier corruption is repaired from peers while the
+node runs.
 """
 
 from __future__ import annotations
@@ -21,11 +21,10 @@ if TYPE_CHECKING:
     from tests.faults.stage import Stage
 
 BEHIND_BYTES = 16 << 10
-"""How far before its end the log is damaged: some batches stand behind it, and no checkpoint
-is likely to be newer."""
+"""Distance of the corruption from the log's end: several batches, but probably no checkpoint."""
 
 LARGE_BODY_BYTES = 200_000
-"""A segment of 64 MiB is full after some six seconds."""
+"""Fills a 64 MiB segment in about six seconds."""
 
 LARGE_RATE = 60.0
 ENDS_WITHIN_S = 20.0
@@ -34,17 +33,17 @@ MENDED_WITHIN_S = 60.0
 
 
 def command_exists(name: str) -> bool:
-    """Say whether this tree's `crowd` has the command."""
+    """Return whether `crowd` has this subcommand."""
     return not _crowd(name, "--help").returncode
 
 
 def lack() -> str | None:
-    """Return why damage cannot be repaired by this tree, or None."""
+    """Return the reason to skip the repair fault, or None."""
     return None if command_exists("repair") else "not built yet: crowd repair"
 
 
 def repair_rounds(stage: Stage, rounds: int) -> None:
-    """Flip a byte near the end of a killed node's log; it must say so, and be repaired."""
+    """Corrupt the end of a killed node's log; expect a report and a successful repair."""
     for _ in range(rounds):
         stage.pause(1.0, 1.5)
         name = stage.chance.choice(stage.others(stage.cluster.leader()))
@@ -75,12 +74,11 @@ def repair_rounds(stage: Stage, rounds: int) -> None:
 
 
 def rot_rounds(stage: Stage, rounds: int) -> None:
-    """Flip a byte in a full segment of a running follower, then in one of the leader's.
+    """Corrupt a sealed segment of a running follower, then one of the leader.
 
-    The consumer is held, so every entry there is still needed. Nobody reads it on a follower:
-    its scrub must find the byte. The leader has to read what was damaged in order to deliver
-    it. The byte on the disk must be the old one again; the leader may also have compacted it
-    away once it was delivered.
+    The consumer is blocked, so every entry is still needed. A follower does not read the entry, so
+    its scrub must find the corruption. The leader finds it when it reads for delivery. The byte
+    must be restored on disk, unless the leader has compacted the segment after delivery.
     """
     body = stage.ground.directory / "body"
     body.write_bytes(b'{"pad": "%s"}' % (b"x" * LARGE_BODY_BYTES))
@@ -94,8 +92,8 @@ def rot_rounds(stage: Stage, rounds: int) -> None:
             full = 1 if number else 0
             large = stage.traffic.load_body(urls, body, rate=LARGE_RATE)
             _wait_segments(directory, last, full + 1)
-            # A scrub begins with the first segment as soon as that is full, at 1 MiB a second,
-            # and a new cluster has only one: there it meets the byte soon.
+            # The scrub starts on the first segment once it is full, at 1 MiB/s. A new cluster has
+            # no other segment, so the scrub reaches the byte soon.
             segment = _from(directory, last)[full]
             place = used_bytes(segment) // 2 if full else SCRUBBED_SOON_BYTES
             good = flip(segment, place)
@@ -112,7 +110,7 @@ def rot_rounds(stage: Stage, rounds: int) -> None:
 
 
 def _from(directory: Path, last: Path) -> list[Path]:
-    """Return the segments from one on; all but the newest of them are full."""
+    """Return the segments from `last` on; all but the newest are full."""
     return [one for one in segments(directory) if one.name >= last.name]
 
 
@@ -135,12 +133,12 @@ def segments(directory: Path) -> list[Path]:
 
 
 def used_bytes(segment: Path) -> int:
-    """Return where a segment's last byte that is not zero ends."""
+    """Return a segment's length without trailing zeros."""
     return len(segment.read_bytes().rstrip(b"\0"))
 
 
 def flip(path: Path, place: int) -> bytes:
-    """Change one bit; return the byte as it was."""
+    """Flip one bit and return the original byte."""
     with path.open("r+b") as file:
         file.seek(place)
         good = file.read(1)

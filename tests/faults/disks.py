@@ -1,7 +1,6 @@
-"""Disks that are small, and disks whose flush fails.
+"""Node environments with small disks, or with an fsync that fails or hangs.
 
-Decides what a node's directory stands on and what is loaded into its process. What a disk
-that forgets does is ``forgetful``'s.
+`tests.faults.power` covers disks that lose unsynced data.
 """
 
 from __future__ import annotations
@@ -21,28 +20,28 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 SMALL_MIB = 512
-"""crowd closes its door below 256 MiB of free space; a log of two segments takes 128 MiB."""
+"""crowd refuses requests below 256 MiB of free space, and two log segments take 128 MiB."""
 
 BALLAST = "ballast"
 SHIM = Path(__file__).with_name("shim.c")
 
 
 def lack_of_mounts() -> str | None:
-    """Return what is missing for mounts, or None."""
+    """Return why file systems cannot be mounted, or None."""
     if os.geteuid():
         return "needs root, to mount file systems"
     return None
 
 
 def lack_of_compiler() -> str | None:
-    """Return what is missing to build the shim, or None."""
+    """Return why the shim cannot be built, or None."""
     if shutil.which("cc") is None:
         return "needs a C compiler as cc; on Debian: apt-get install gcc libc6-dev"
     return None
 
 
 class SmallDisks(Ground):
-    """Each node's directory is a tmpfs of its own, and beside its files lies ballast."""
+    """Puts each node's directory on its own tmpfs, which a ballast file can fill."""
 
     def __init__(self, directory: Path, size_mib: int = SMALL_MIB) -> None:
         super().__init__(directory)
@@ -60,7 +59,7 @@ class SmallDisks(Ground):
         self._mounted[name] = directory
 
     def fill(self, name: str, free_bytes: int) -> None:
-        """Leave so much space: the ballast takes the rest. 0: not one block is left."""
+        """Grow the ballast file until at most `free_bytes` remain."""
         with (self._mounted[name] / BALLAST).open("ab") as ballast:
             while True:
                 size_bytes = ballast.seek(0, os.SEEK_END)
@@ -68,12 +67,12 @@ class SmallDisks(Ground):
                 more_bytes = room.f_bavail * room.f_frsize - free_bytes
                 if more_bytes <= 0:
                     return
-                # The node writes too: what is gone when we come to it is looked at anew.
+                # The node writes concurrently; after a failure, measure the free space again.
                 with suppress(OSError):
                     os.posix_fallocate(ballast.fileno(), size_bytes, more_bytes)
 
     def free(self, name: str) -> None:
-        """Take the ballast away."""
+        """Delete the ballast file."""
         (self._mounted[name] / BALLAST).unlink(missing_ok=True)
 
     def close(self) -> None:
@@ -82,7 +81,7 @@ class SmallDisks(Ground):
 
 
 class FailingSyncs(Ground):
-    """A shim in each node fails the flush of its log, or holds it, while a trigger file exists."""
+    """Preloads a shim that makes the log's fsync fail or hang while a trigger file exists."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -102,15 +101,15 @@ class FailingSyncs(Ground):
         }
 
     def fail(self, name: str) -> None:
-        """Make every flush of this node's log fail from now on."""
+        """Make every further fsync of this node's log fail."""
         self._trigger(name).touch()
 
     def hang(self, name: str) -> None:
-        """Let no flush of this node's log return from now on."""
+        """Make every further fsync of this node's log hang."""
         self._trigger(name, "hangs").touch()
 
     def mend(self, name: str) -> None:
-        """Let them succeed again."""
+        """Let this node's fsyncs succeed again."""
         for what in ("fails", "hangs"):
             self._trigger(name, what).unlink(missing_ok=True)
 

@@ -1,23 +1,21 @@
-"""A `MemoryDisk` as a mounted file system: Linux's FUSE protocol, spoken on /dev/fuse.
+"""FUSE server that mounts a `MemoryDisk`, using /dev/fuse directly.
 
-Decides how the kernel's requests become calls of the disk, and when a flush is answered:
-some milliseconds after it was asked for, as a disk takes them, with other requests going on
-meanwhile. Without that nearly nothing would be unflushed when the power goes.
+An fsync completes after a few milliseconds, as on a real disk, while other requests continue.
+Without that delay almost nothing would be unsynced at a power cut.
 
-No library and no compiler: the protocol (include/uapi/linux/fuse.h, version 7.31) is a header
-and a struct for each request. Files are opened for direct I/O, so that the kernel keeps no
-page that this disk has lost, and names and attributes are asked for anew each time.
+It needs no library or compiler: each request of the protocol (include/uapi/linux/fuse.h, version
+7.31) is a header and a struct. Files use direct I/O, and names and attributes are not cached, so
+the kernel keeps nothing that the disk has lost.
 
     python -m tests.faults.fuse MOUNTPOINT SYNC_MS
 
-Then on standard input, a line each, and each answered with a line of JSON:
+Commands on standard input, one per line, each get a line of JSON in response:
 
-    off SEED  the power goes at this moment: says what was lost; whatever a process that still
-              runs asks for fails with EIO from here on
-    on        the power is back
-    lie       from here on every flush is answered and keeps nothing
+    off SEED  cut the power and report what was lost; further requests fail with EIO
+    on        restore the power
+    lie       from now on, acknowledge each fsync without making anything durable
 
-Ends with its input. Root only.
+Exits at the end of its input. Requires root.
 """
 
 from __future__ import annotations
@@ -59,20 +57,20 @@ STATFS = struct.Struct("<QQQQQIII28x")
 BIG_WRITES, MAX_PAGES = 1 << 5, 1 << 22
 DIRECT_IO = 1
 SIZE_GIVEN = 1 << 3
-SILENT = (2, 36, 42)  # FORGET, INTERRUPT, BATCH_FORGET: the kernel waits for no answer
+SILENT = (2, 36, 42)  # FORGET, INTERRUPT, BATCH_FORGET: the kernel expects no reply
 RELEASE, DESTROY = 18, 38
 MS_NOSUID, MS_NODEV = 2, 4
 
 
 class Later:
-    """An answer that comes when its time has come."""
+    """A delayed reply; `done` runs just before it is sent."""
 
     def __init__(self, done: Callable[[], None]) -> None:
         self.done = done
 
 
 class Fuse:
-    """One mount. Everything happens in `serve`, in one thread."""
+    """One mount, served by a single thread in `serve`."""
 
     def __init__(self, disk: MemoryDisk, mountpoint: str, sync_s: float) -> None:
         self._disk = disk
@@ -96,7 +94,7 @@ class Fuse:
         }  # fmt: skip
 
     def serve(self) -> None:
-        """Answer the kernel and standard input until either ends."""
+        """Serve the kernel and standard input until either closes."""
         poll = select.poll()
         poll.register(self._device, select.POLLIN)
         poll.register(0, select.POLLIN)
@@ -169,7 +167,7 @@ class Fuse:
         try:
             os.write(self._device, OUT.pack(OUT.size + len(answer), -number, unique) + answer)
         except OSError as error:
-            if error.errno != errno.ENOENT:  # else: who asked was killed meanwhile
+            if error.errno != errno.ENOENT:  # ENOENT: the caller was killed
                 raise
 
     # --- Requests -------------------------------------------------------------------------------

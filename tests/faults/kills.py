@@ -1,4 +1,4 @@
-"""kill -9, SIGSTOP and SIGCONT, and restarts in good order: faults that need no privilege."""
+"""Process faults that need no privileges: kill -9, SIGSTOP and graceful restarts."""
 
 from __future__ import annotations
 
@@ -16,28 +16,29 @@ if TYPE_CHECKING:
     from tests.faults.stage import Stage
 
 STOPPED_S = 2.5
-"""Beyond every election timeout (1.2 s at most), so that another node leads by then."""
+"""Longer than the maximum election timeout of 1.2 s, so that another node takes over."""
 
 POSTS_WHILE_STOPPED = 8
-"""Requests that a stopped leader finds in its sockets when it wakes: what it reads first."""
+"""Requests queued in a paused leader's sockets, which it reads first when it resumes."""
 
 WATCHED_S = 1.5
-"""How long a woken leader is watched. It steps down within milliseconds, or never."""
+"""How long a resumed leader is observed. It steps down within milliseconds, or never."""
 
 STARVED_S = 0.09
 STARVED_TURNS = 25
-"""A process that has a tenth of a processor, for two and a half seconds."""
+"""Gives a process a tenth of a CPU for 2.5 seconds."""
 
 IN_THE_MAKING_MAX = 1
-"""A leader may be stopped after it has made sure that it leads and before the request is
-written: nothing can close that gap. It holds one message, as they are sent one by one."""
+"""A leader may be paused between its lease check and writing the request. That race is unavoidable,
+and affects one message because messages are sent one at a time.
+"""
 
 
 def kill_rounds(stage: Stage, rounds: int) -> None:
-    """Kill random nodes, the leader every other time; now and then two of them, or all.
+    """Kill random nodes: the leader in every other round, and sometimes two or all.
 
-    In every other round the consumer is held: what is acknowledged before the kill is then
-    not delivered yet, and arrives from what the nodes kept, or never.
+    In every other round the consumer is blocked, so messages acknowledged before the kill can only
+    be delivered from the nodes' disks.
     """
     for number in range(rounds):
         many = 3 if number % 7 == 6 else 2 if number % 4 == 3 else 1
@@ -56,13 +57,12 @@ def kill_rounds(stage: Stage, rounds: int) -> None:
 
 
 def pause_rounds(stage: Stage, rounds: int) -> None:
-    """Stop the leader past the election timeout, wake it, and see that it does not lead on.
+    """Pause the leader beyond the election timeout; it must step down when resumed.
 
-    Posts wait in its sockets when it wakes. What it answers with 200 must arrive, under that
-    id and with those bytes: an answer out of its old leadership would name a position that
-    belongs to another message. And it must deliver nothing: the others have delivered all that
-    it knew of by then, so anything of its would be a second delivery. One is let pass a round
-    (see `IN_THE_MAKING_MAX`).
+    Requests wait in its sockets meanwhile. Each one that gets a 200 must be delivered with that id
+    and body: a response from the stale leader would name another message's position. It must also
+    deliver nothing, since the others have already delivered all messages that it knows. One
+    duplicate per round is allowed (see `IN_THE_MAKING_MAX`).
     """
     for _ in range(rounds):
         leader = stage.cluster.leader()
@@ -102,7 +102,7 @@ def pause_rounds(stage: Stage, rounds: int) -> None:
 
 
 def _watch(stage: Stage, name: str, term: int) -> float | None:
-    """Wait until a woken leader knows its place; return when it leads again, if it does."""
+    """Wait until a resumed leader sees a newer term; return when it is re-elected, or None."""
 
     def knows() -> bool:
         said = stage.cluster.status(name).get(name)
@@ -118,7 +118,7 @@ def _watch(stage: Stage, name: str, term: int) -> float | None:
 
 
 def rolling_rounds(stage: Stage, rounds: int) -> None:
-    """Restart every node in good order, one after the other. Nothing is excused."""
+    """Restart each node gracefully in turn. No request may fail."""
     for _ in range(rounds):
         for name in stage.names:
             stage.cluster.terminate(name)
@@ -165,7 +165,7 @@ def _busiest_worker(stage: Stage, name: str) -> int | None:
 
 
 def _stop(pid: int, for_s: float) -> None:
-    """Have a process stand still."""
+    """Pause a process for `for_s` seconds."""
     os.kill(pid, signal.SIGSTOP)
     try:
         time.sleep(for_s)

@@ -1,12 +1,11 @@
-"""A load over three nodes while the leader is killed -9, again and again.
+"""Run a load on three nodes while repeatedly killing the leader with SIGKILL.
 
     .venv/bin/python -m tests.faults.leader_kills [--requests 100000] [--kills 3] [--rate 2000]
 
-Starts a cluster and a consumer in a temporary directory, sends the requests through all
-three nodes, kills the leader every few seconds and starts it again, and waits until
-everything that was acknowledged has arrived. Prints one JSON object: the load's figures, the
-failed requests on nodes that were alive, the longest pause, and the checker's figures. Exit
-status 0 only if nothing is missing, no living node failed a request, and the ledgers agree.
+Starts a cluster and a consumer in a temporary directory, sends requests to all nodes, kills and
+restarts the leader every few seconds, and waits for every acknowledged message. Prints one JSON
+object with the load statistics, failures on live nodes, the longest pause and the delivery check.
+Exits with 0 only if nothing is missing, no live node failed a request, and the ledgers agree.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ from tests.checker import Outage, check_deliveries, failures_on_the_living, verd
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 DOWN_S = 2.0
-"""How long a killed node stays away."""
+"""Time until a killed node is restarted."""
 
 
 def run(options, directory):
-    """Play it once; return the figures and what is wrong."""
+    """Run the test once; return its statistics and a list of problems."""
     consumer = free_ports(1) + 5
     nodes = Nodes(directory, upstream=f"http://127.0.0.1:{consumer}")
     outages = []
@@ -76,7 +75,7 @@ def run(options, directory):
 
 
 def main():
-    """Run with the command line's options; return the exit status."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--requests", type=int, default=100_000)
     parser.add_argument("--rate", type=float, default=2_000.0, help="0: closed loop")

@@ -1,6 +1,6 @@
-"""What a run that was killed -9 leaves behind: mounts, name spaces and links.
+"""Cleanup of the mounts, network namespaces and links left by a killed run.
 
-All of them carry the process id of the run that made them, so those of a dead one are known.
+Their names contain the run's pid, which identifies those of dead runs.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 
 SPACE = "crowdfault"
 LINK = "crf"
-"""Links have few letters: with a process id and a node's letter behind this, at most 15."""
+"""Short, because an interface name, with pid and node letter, has at most 15 characters."""
 MOUNT = "crowd-faults"
 
 _SPACE = re.compile(rf"{SPACE}-(\d+)-\w+")
@@ -21,17 +21,17 @@ _MOUNT = re.compile(rf"{MOUNT}-(\d+) (\S+) ")
 
 
 def quietly(*command: str) -> None:
-    """Run a command whose failure changes nothing: what it would remove is gone already."""
+    """Run a cleanup command and ignore failure, since its target may be gone already."""
     subprocess.run(command, check=False, capture_output=True, timeout=30)
 
 
 def unmount(directory: str | Path) -> None:
-    """Unmount, now or when its last user is gone; nothing if nothing is mounted there."""
+    """Unmount lazily; do nothing if the directory is not mounted."""
     quietly("umount", "-l", str(directory))
 
 
 def sweep() -> None:
-    """Remove all that belongs to a process that lives no more. Needs root; else does nothing."""
+    """Remove the resources of dead runs. Does nothing without root."""
     if os.geteuid():
         return
     for name in _names(Path("/run/netns")):

@@ -1,12 +1,12 @@
-"""Faults on three real nodes under load, and one table at the end.
+"""Inject faults into three real nodes under load, and print a table of results.
 
-    tests/faults/run                                everything, in some seven minutes
-    tests/faults/run --faults kill,pause            these
+    tests/faults/run                                all faults, in about seven minutes
+    tests/faults/run --faults kill,pause            selected faults
     tests/faults/run --rounds kill=100,pause=3      more or fewer rounds
     tests/faults/run --json                         one JSON object instead of the table
 
-docs/internals/faults.md says what each fault is and what is checked. Exit status 0 only if every
-row is well. What this machine cannot do (no root, no C compiler) is skipped and says so.
+docs/internals/faults.md describes the faults and checks. Exits with 0 only if every row passes.
+Faults that need root or a C compiler are reported as skipped where those are unavailable.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ HEAD = ("fault", "rounds", "acknowledged", "missing", "duplicates", "failed live
 
 
 def table(rows: list[Row]) -> str:
-    """Return the rows for a person."""
+    """Format the results as a text table."""
     cells = [HEAD]
     for row in rows:
         if row.skipped is not None:
@@ -79,7 +79,7 @@ def table(rows: list[Row]) -> str:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Play the faults; print the table; return the exit status."""
+    """Run the faults, print the results, and return the exit status."""
     options = _options(arguments)
     rows: list[Row] = []
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -125,12 +125,12 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _play(fault: Fault, rounds: int, directory: Path, seed: int, rate: float) -> Row:
-    """Play a fault; a failure of this very program is a row like any other, and not well."""
+    """Run one fault; report an error in this program as a failed row."""
     try:
         return play(fault, rounds, directory, seed, rate)
     except TimeoutError:
         raise
-    except Exception as error:  # noqa: BLE001 - the other faults are still worth playing
+    except Exception as error:  # noqa: BLE001 - the other faults should still run
         traceback.print_exc()
         return Row(fault.name, wrong=[f"the program failed: {error!r}"])
 
@@ -181,7 +181,7 @@ def _out_of_time(number: int, frame: FrameType | None) -> NoReturn:
 
 
 def _only_once() -> None:
-    """What comes next is cleaning up: no second signal may interrupt that."""
+    """Ignore further signals, so that they cannot interrupt the cleanup."""
     signal.alarm(0)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)

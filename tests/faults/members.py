@@ -1,4 +1,4 @@
-"""Members that come, go and are replaced under load, by the operator's commands."""
+"""Membership changes under load with ``crowd member``: add, remove and replace."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ CHANGED_WITHIN_S = 30.0
 
 
 def lack() -> str | None:
-    """Return why members cannot be changed by this tree, or None."""
+    """Return the reason to skip the membership fault, or None."""
     return None if command_exists("member") else "not built yet: crowd member"
 
 
 def member_rounds(stage: Stage, rounds: int) -> None:
-    """Add a fourth node, remove one of the four (the leader at times), replace a dead one."""
+    """Add a fourth node, remove one (sometimes the leader), and replace a dead one."""
     for number in range(rounds):
         if number % 3 == 0:
             _add(stage, _spare(stage))
@@ -52,12 +52,12 @@ def member_rounds(stage: Stage, rounds: int) -> None:
 
 
 def _spare(stage: Stage, *but: str) -> str:
-    """Return a name that is free."""
+    """Return an unused node name."""
     return next(name for name in ALL if name not in stage.names and name not in but)
 
 
 def _add(stage: Stage, name: str) -> None:
-    """Write a new node's file, have the cluster take it in, start it, and wait for its vote."""
+    """Configure, start and add a new node, and wait until it is a voter."""
     path = stage.cluster.directory / f"{name}.toml"
     hosts = stage.ground.hosts(ALL)
     plan = msgspec.structs.replace(stage.cluster.plan, nodes=len(ALL), hosts=hosts)
@@ -76,10 +76,10 @@ def _add(stage: Stage, name: str) -> None:
     path.write_text(toml_text(node_content(plan, mine, members)), "utf-8")
     node = stage.cluster.adopt(path)
     if node.directory.exists():
-        stage.cluster.wipe(name)  # it was a member once: it begins anew
+        stage.cluster.wipe(name)  # a former member starts with an empty directory
     with stage.traffic.outage(node.http):
         stage.cluster.start(name)
-        _member(stage, "add", name, mine.peer)  # ends when the new member votes
+        _member(stage, "add", name, mine.peer)  # returns when the new member is a voter
         stage.cluster.wait_ready(name, within_s=CHANGED_WITHIN_S)
     others = stage.others(name)
     _wait_members(stage, others[0], lambda voters: name in voters, f"{name} votes")
@@ -95,7 +95,7 @@ def _remove(stage: Stage, name: str) -> None:
 
 
 def _forget(stage: Stage, name: str) -> None:
-    """Take a node that is gone off the stage."""
+    """Stop tracking a removed node."""
     del stage.cluster.nodes[name]
 
 
@@ -111,7 +111,7 @@ def _wait_members(stage: Stage, asked: str, condition: Any, what: str) -> None:
 
 
 def _member(stage: Stage, *words: str) -> None:
-    """Run ``crowd member``, as an operator does beside the nodes' files."""
+    """Run ``crowd member`` against the cluster's configuration directory."""
     directory = str(stage.cluster.directory)
     stage.crowd("member", *words, "--directory", directory, "--wait", f"{CHANGED_WITHIN_S:g}s")
 

@@ -1,13 +1,15 @@
-"""A disk that knows what is durable: it keeps what was written and what was promised apart.
+"""In-memory file system that tracks which writes are durable, to simulate power loss.
 
-Decides what a power loss leaves. Of the bytes written to a file since its last completed
-flush any subset survives, by sectors of 512 bytes; a change of length survives or does not,
-whatever happened to the bytes. Of the names made, replaced and removed since their
-directory's last flush those up to a random moment survive, in the order in which they were
-made, as in a file system with a journal. What a flush covered when it was asked for survives
-once that flush has been answered. A file's own flush does not keep its name.
+After a power loss:
 
-Pure: no clock, no files; chance is handed in.
+- Any subset of the 512-byte sectors written since the file's last completed flush survives.
+- An unflushed length change survives or not, independently of the data.
+- A random prefix of the name changes since the directory's last flush survives, as in a journaling
+  file system.
+- A completed flush protects everything written before it started. Flushing a file does not make its
+  name durable.
+
+It uses no clock or real files, and the random generator is passed in.
 """
 
 from __future__ import annotations
@@ -28,9 +30,9 @@ DIRECTORY_MODE, FILE_MODE = 0o040000, 0o100000
 
 @dataclass
 class Change:
-    """Something done to a file that no flush has covered: bytes put at a place, or a length set.
+    """An unflushed write or length change.
 
-    ``old`` are the bytes that stood at ``offset`` before; ``old_size`` and ``size`` the length
+    ``old`` is the previous data at ``offset``. ``old_size`` and ``size`` are the file's length
     before and after.
     """
 
@@ -44,7 +46,7 @@ class Change:
 
 @dataclass
 class Naming:
-    """A name that was set to another inode, or to none, in a directory; both may be several."""
+    """An unflushed atomic change of one or more directory entries."""
 
     number: int
     sets: list[tuple[int, str, int | None, int | None]]
@@ -69,7 +71,7 @@ class Inode:
 
 @dataclass
 class Lost:
-    """What a power loss took."""
+    """Counts of what a power loss discarded."""
 
     sectors: int = 0
     sectors_kept: int = 0
@@ -78,7 +80,7 @@ class Lost:
 
 
 class MemoryDisk:
-    """The whole disk. Every call that fails raises OSError with the number for the caller."""
+    """The file system. Failing calls raise OSError with the errno for the application."""
 
     def __init__(self) -> None:
         self.inodes = {ROOT: Inode(ROOT, DIRECTORY_MODE | 0o750)}
@@ -86,7 +88,7 @@ class MemoryDisk:
         self._number = 0
         self._namings: list[Naming] = []
         self.lies = False
-        """Answer every flush and keep nothing by it: what the checker then has to find."""
+        """If set, flushes succeed but make nothing durable. Used to test the loss check."""
 
     # --- Names ----------------------------------------------------------------------------------
 
@@ -103,7 +105,7 @@ class MemoryDisk:
         return self.inodes[number]
 
     def make(self, parent: int, name: str, mode: int) -> Inode:
-        """Make a file or directory, by its mode."""
+        """Create a file or directory, depending on `mode`."""
         if name in self.inode(parent).names:
             raise OSError(errno.EEXIST, name)
         inode = self.inodes[self._next] = Inode(self._next, mode)
@@ -120,7 +122,7 @@ class MemoryDisk:
         self._name([(parent, name, None)])
 
     def rename(self, parent: int, name: str, new_parent: int, new_name: str) -> None:
-        """Rename; what had the new name is replaced, in one."""
+        """Rename, atomically replacing any existing target."""
         inode = self.lookup(parent, name)
         replaced = self.inode(new_parent).names.get(new_name)
         if replaced is not None and self.inodes[replaced].names:
@@ -167,10 +169,10 @@ class MemoryDisk:
     def used_bytes(self) -> int:
         return sum(len(inode.data) for inode in self.inodes.values())
 
-    # --- What lasts -----------------------------------------------------------------------------
+    # --- Durability -------------------------------------------------------------------------------
 
     def flush(self, number: int) -> Callable[[], None]:
-        """Begin a flush of a file or directory; what it covers lasts once the result is called."""
+        """Start flushing a file or directory; call the result to complete the flush."""
         covered = self._number
         inode = self.inode(number)
 
@@ -189,7 +191,7 @@ class MemoryDisk:
         return done
 
     def lose(self, chance: Random) -> Lost:
-        """Lose the power: drop what no flush has covered, as far as chance has it."""
+        """Simulate a power loss by discarding a random part of the unflushed changes."""
         lost = Lost()
         survive = chance.choice([0, len(self._namings), chance.randint(0, len(self._namings))])
         for naming in reversed(self._namings[survive:]):
@@ -204,7 +206,7 @@ class MemoryDisk:
         self._forget()
         return lost
 
-    # --- Parts ----------------------------------------------------------------------------------
+    # --- Helpers ----------------------------------------------------------------------------------
 
     def _count(self) -> int:
         self._number += 1
@@ -226,7 +228,7 @@ class MemoryDisk:
             names[name] = number
 
     def _forget(self) -> None:
-        """Give back what has no name, is not open, and cannot come back."""
+        """Free inodes that are unlinked, closed, and not restorable by a power loss."""
         named = {number for inode in self.inodes.values() for number in inode.names.values()}
         named |= {
             number
@@ -254,11 +256,11 @@ class MemoryDisk:
 
 
 def _lose_bytes(inode: Inode, chance: Random, lost: Lost) -> None:
-    """Undo a file's changes down to its last flush, then bring a random part of them back."""
+    """Undo a file's unflushed changes, then reapply a random part of them."""
     data, changes = inode.data, inode.changes
     inode.changes = []
     for change in reversed(changes):
-        # A longer file is cut first; a cut one has its bytes at its end again.
+        # Restore the old length first, then the overwritten or truncated bytes.
         if len(data) > change.old_size:
             del data[change.old_size :]
         data.extend(bytes(change.old_size - len(data)))
@@ -269,7 +271,7 @@ def _lose_bytes(inode: Inode, chance: Random, lost: Lost) -> None:
     share = chance.choice([0.0, 0.5, 1.0, chance.random()])
     for change in changes:
         if not change.new and change.size < change.old_size and size <= change.size:
-            # A cut that lasts takes the bytes behind it along.
+            # A truncation that survives discards the bytes after it.
             data[change.size :] = bytes(max(0, len(data) - change.size))
         start, end = change.offset, change.offset + len(change.new)
         while start < end:

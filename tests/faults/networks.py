@@ -1,9 +1,9 @@
-"""Each node in a network name space of its own, and the cuts between them.
+"""A network namespace for each node, and partitions between them.
 
-Decides how nodes are joined (a veth each, on one bridge) and how a link is cut: iptables in
-the receiver's name space drops what comes from the other's address, so a cut has a direction
-and nobody is told of it, as with a cable. The load, the consumer and the operator are at the
-bridge itself and never cut off. Addresses are of 10.77.0.0/16, in a network that is ours alone.
+Each node is attached to one bridge by a veth pair. An iptables rule in the receiver's namespace
+drops the sender's packets, so a partition is directional and silent. The load generator, consumer
+and operator are on the bridge itself and are never cut off. Addresses come from an unused subnet of
+10.77.0.0/16.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def lack() -> str | None:
-    """Return what is missing for name spaces, or None."""
+    """Return why network namespaces cannot be used, or None."""
     if os.geteuid():
         return "needs root, for network name spaces"
     for program, package in (
@@ -45,7 +45,7 @@ def lack() -> str | None:
 
 
 class Network(Ground):
-    """The bridge and the name spaces of nodes a to d."""
+    """The bridge and the namespaces of nodes a to d."""
 
     names = "abcd"
 
@@ -74,30 +74,30 @@ class Network(Ground):
         return ["nsenter", f"--net=/run/netns/{self._space(name)}"]
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Let nothing that `sender` sends reach `receiver`; the other way stays open."""
+        """Drop all packets from `sender` to `receiver`, in that direction only."""
         _run(*self.command(receiver), "iptables", "-w", "5",
              "-A", "INPUT", "-s", self.address(sender), "-j", "DROP")  # fmt: skip
         self._cut.add(receiver)
 
     def refuse_calls(self, caller: str, called: str) -> None:
-        """Let `caller` open no connection to `called`, as a firewall does; the other way stays open."""
+        """Block new connections from `caller` to `called`, like an inbound firewall."""
         _run(*self.command(called), "iptables", "-w", "5",
              "-A", "INPUT", "-s", self.address(caller), "-p", "tcp", "--syn", "-j", "DROP")  # fmt: skip
         self._cut.add(called)
 
     def part(self, one: str, other: str) -> None:
-        """Cut both ways between two nodes."""
+        """Block both directions between two nodes."""
         self.cut(one, other)
         self.cut(other, one)
 
     def heal(self) -> None:
-        """Mend every cut."""
+        """Remove all partitions."""
         for name in sorted(self._cut):
             _run(*self.command(name), "iptables", "-w", "5", "-F", "INPUT")
         self._cut.clear()
 
     def close(self) -> None:
-        # The links by name: a name space lives on while a socket in it has bytes unsent.
+        # Delete the links explicitly: a namespace persists while a socket in it has unsent data.
         for name in self.names:
             quietly("ip", "link", "del", f"{self._bridge}{name}")
         for space in self._spaces:

@@ -1,8 +1,7 @@
-"""Three real nodes, as processes of this one: started, killed, stopped and woken at will.
+"""A cluster of real nodes as child processes that can be killed, paused and resumed.
 
-Decides how a node's process is begun and ended. Where it runs (its host, its name space, its
-disk, what is loaded into it) is the `Ground`'s. A node never outlives this process: the
-kernel kills it when we die, however we die.
+`Ground` provides each node's host, namespace, disk and preloaded libraries. A node never outlives
+this process: the kernel kills it when its parent dies.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
 
 READY_WITHIN_S = 40.0
 GONE_WITHIN_S = 20.0
-"""A node that is asked to leave drains for 10 s at most and hands over within 2 s more."""
+"""A graceful shutdown drains for at most 10 s, and hands over leadership within 2 s more."""
 ROOT = Path(__file__).parents[2]
 
 _PR_SET_PDEATHSIG = 1
@@ -45,7 +44,7 @@ def die_with_parent() -> None:
 
 
 def spawn(arguments: list[str], **options: Any) -> subprocess.Popen[bytes]:
-    """Start a process that does not see our Ctrl-C, and that ends when we do."""
+    """Start a process that does not receive Ctrl-C, and that dies with this process."""
     environment = os.environ | {"PYTHONPATH": str(ROOT)} | options.pop("environment", {})
     return subprocess.Popen(
         arguments, stdin=options.pop("stdin", subprocess.DEVNULL), env=environment,
@@ -54,7 +53,7 @@ def spawn(arguments: list[str], **options: Any) -> subprocess.Popen[bytes]:
 
 
 def end(process: subprocess.Popen[bytes]) -> None:
-    """End a process that we started, whatever state it is in."""
+    """Kill and reap a child process, even if it is paused."""
     if process.poll() is None:
         process.kill()
         process.send_signal(signal.SIGCONT)
@@ -62,10 +61,10 @@ def end(process: subprocess.Popen[bytes]) -> None:
 
 
 class Ground:
-    """Where nodes run: here, on loopback and on the disk that the directory is on.
+    """The nodes' environment; by default, loopback and the directory's own disk.
 
-    A ground is made before the cluster and closed after it. It makes what `directory` needs
-    for a node, `command` goes before the node's own, `environment` into it.
+    It is created before the cluster and closed after it. `prepare` sets up a node's directory,
+    `command` prefixes its command line, and `environment` adds variables.
     """
 
     sink_host = "127.0.0.1"
@@ -76,12 +75,12 @@ class Ground:
         self.sink_port = free_ports(1) + 5
 
     def hosts(self, names: Iterable[str]) -> tuple[str, ...]:
-        """Return each node's host, or one for all of them, which are then ten ports apart."""
+        """Return each node's host, or one shared host on which nodes are ten ports apart."""
         del names
         return ("127.0.0.1",)
 
     def prepare(self, name: str, directory: Path) -> None:
-        """Make ready what the node `name` will find at `directory`, before its first start."""
+        """Set up a node's data directory before its first start."""
 
     def command(self, name: str) -> list[str]:
         del name
@@ -96,7 +95,7 @@ class Ground:
 
 
 class Node:
-    """One node's file, addresses and process."""
+    """One node's configuration file, addresses and process."""
 
     def __init__(self, config: Path) -> None:
         configuration = load_file(config)
@@ -114,7 +113,7 @@ class Node:
         return self.process is not None and self.process.poll() is None
 
     def ready(self) -> bool:
-        """Ask whether the node would have a balancer send producers to it."""
+        """Return whether the node's /readyz responds with 200."""
         parts = urlsplit(self.admin)
         connection = HTTPConnection(parts.hostname or "", parts.port, timeout=1)
         try:
@@ -126,13 +125,13 @@ class Node:
             connection.close()
 
     def words(self, since: int = 0) -> str:
-        """Return what the node has printed, from a byte of its log on."""
+        """Return the node's log output from byte offset `since`."""
         with self.log.open("rb") as file:
             file.seek(since)
             return file.read().decode("utf-8", "replace")
 
     def said(self) -> int:
-        """Return where its log ends now."""
+        """Return the current size of the node's log output in bytes."""
         return self.log.stat().st_size if self.log.exists() else 0
 
 
@@ -151,7 +150,7 @@ class Cluster:
             self.adopt(path)
 
     def adopt(self, path: Path) -> Node:
-        """Take in a node's file. Its admin side listens where we reach it."""
+        """Register a node from its configuration file, making its admin port reachable."""
         hosts = self.ground.hosts("abcd")
         if len(hosts) > 1:
             host = hosts["abcd".index(path.stem)]
@@ -188,14 +187,14 @@ class Cluster:
             eventually(f"node {name} is ready", ready, within_s)
 
     def kill(self, *names: str) -> None:
-        """Kill -9, all of them before one is waited for."""
+        """Send SIGKILL to all given nodes, and only then wait for them."""
         for name in names:
             self._process(name).kill()
         for name in names:
             self._process(name).wait(10)
 
     def terminate(self, name: str) -> None:
-        """SIGTERM; wait until the node has left."""
+        """Send SIGTERM and wait until the node has exited."""
         process = self._process(name)
         process.terminate()
         try:
@@ -204,15 +203,15 @@ class Cluster:
             raise FaultError(f"node {name} did not leave within {GONE_WITHIN_S:g} s") from None
 
     def stop(self, name: str) -> None:
-        """SIGSTOP."""
+        """Send SIGSTOP."""
         self._process(name).send_signal(signal.SIGSTOP)
 
     def wake(self, name: str) -> None:
-        """SIGCONT."""
+        """Send SIGCONT."""
         self._process(name).send_signal(signal.SIGCONT)
 
     def wipe(self, name: str) -> None:
-        """Delete what is in a node's directory."""
+        """Delete the contents of a node's data directory."""
         assert not self.nodes[name].runs
         for path in self.nodes[name].directory.iterdir():
             if path.is_dir():
@@ -221,7 +220,7 @@ class Cluster:
                 path.unlink()
 
     def status(self, *names: str) -> dict[str, dict[str, Any]]:
-        """Return what these nodes, or all, say of themselves; those that answer."""
+        """Return the status of the given nodes (default: all) that respond."""
         nodes = [self.nodes[name] for name in names or self.nodes]
         with ThreadPoolExecutor(len(nodes)) as threads:
             said = list(threads.map(lambda node: ask(node.admin), nodes))
@@ -237,7 +236,7 @@ class Cluster:
         return eventually("a leader", leads, within_s) or ""
 
     def same_ledgers(self, within_s: float = 60.0) -> dict[str, Any]:
-        """Wait until all nodes have applied the same entries; return one's status."""
+        """Wait until all nodes have applied the same entries; return one node's status."""
         seen: dict[str, dict[str, Any]] = {}
 
         def agreed() -> dict[str, Any] | None:
@@ -254,7 +253,7 @@ class Cluster:
             raise FaultError(f"the ledgers differ: {now}") from None
 
     def close(self) -> None:
-        """End every node."""
+        """Kill every node."""
         for node in self.nodes.values():
             if node.process is not None:
                 end(node.process)
@@ -271,5 +270,5 @@ def last_words(node: Node) -> str:
 
 
 def now() -> float:
-    """Return the time as the logs have it, in seconds since 1970."""
+    """Return the Unix time in seconds, as used in the logs."""
     return time.time()

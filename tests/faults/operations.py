@@ -1,4 +1,7 @@
-"""What operators do to a cluster that is well: a member moves, the version and all certificates change. Nothing is excused."""
+"""Maintenance under load: address changes, upgrades and certificate rotation.
+
+No request may fail.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ if TYPE_CHECKING:
     from tests.faults.stage import Stage
 
 READ = "peers' certificate read again"
-"""What a node's log says after SIGHUP, once for each time."""
+"""Logged by a node once for each SIGHUP."""
 
 
 class Trees(Ground):
@@ -38,7 +41,7 @@ class Trees(Ground):
 
 
 def upgrade_rounds(stage: Stage, rounds: int) -> None:
-    """Upgrade every node from the released version, and in the next round take each back."""
+    """Upgrade each node from the released version, and downgrade in the next round."""
     assert isinstance(stage.ground, Trees)
     for _ in range(rounds):
         for name in stage.names:
@@ -51,7 +54,7 @@ def upgrade_rounds(stage: Stage, rounds: int) -> None:
 
 
 def move_rounds(stage: Stage, rounds: int) -> None:
-    """Give each member in turn another address, as docs/how-to/run-it-for-real.md says."""
+    """Move each member to a new address, following docs/how-to/run-it-for-real.md."""
     for number in range(rounds):
         _move(stage, stage.names[number % 3])
         stage.traffic.wait_acknowledged(20)
@@ -59,10 +62,13 @@ def move_rounds(stage: Stage, rounds: int) -> None:
 
 
 def _move(stage: Stage, name: str) -> None:
-    """Have the others go by the log for its address, change it there, and start the node at the new one."""
+    """Change a member's address in the log, and restart it there.
+
+    The other nodes first drop it from their files, so that they use the address in the log.
+    """
     others = stage.others(name)
     host, port = _peers(stage, name)[name].rsplit(":", 1)
-    free = str(int(port) + 2)  # the node's own ports are this one and its neighbours
+    free = str(int(port) + 2)  # next to the node's own ports
     for other in others:
         _edit(stage, other, lambda file: file["cluster"]["peers"].pop(name))
         _restart(stage, other)
@@ -85,7 +91,7 @@ def _move(stage: Stage, name: str) -> None:
 
 
 def renew_rounds(stage: Stage, rounds: int) -> None:
-    """Change the authority and all certificates, as docs/operate.md says."""
+    """Rotate the certificate authority and all certificates, following docs/operate.md."""
     files = stage.cluster.directory
     for number in range(rounds):
         new = files / f"next{number}"
@@ -115,7 +121,7 @@ def _peers(stage: Stage, name: str) -> dict[str, str]:
 
 
 def _edit(stage: Stage, name: str, change: Callable[[dict], object]) -> None:
-    """Change a node's file."""
+    """Edit a node's configuration file."""
     path = stage.cluster.nodes[name].config
     content = tomllib.loads(path.read_text("utf-8"))
     change(content)
@@ -123,7 +129,7 @@ def _edit(stage: Stage, name: str, change: Callable[[dict], object]) -> None:
 
 
 def _read_again(stage: Stage) -> None:
-    """SIGHUP to all nodes; wait until each has read its files."""
+    """Send SIGHUP to all nodes, and wait until each has reloaded its certificates."""
     nodes = list(stage.cluster.nodes.values())
     before = {node.name: node.words().count(READ) for node in nodes}
     for node in nodes:

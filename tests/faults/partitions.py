@@ -1,7 +1,7 @@
-"""Cuts between nodes: the leader alone, one way only, and a bridge.
+"""Network partitions: an isolated leader, a one-way partition, and a bridge node.
 
-A node that reaches no majority is excused while the cut lasts and until it is ready again;
-every other node has to answer every request.
+A node without a majority may fail requests until it is ready again after the partition. All other
+nodes must serve every request.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from tests.faults.stage import Stage
 
 CUT_S = (2.5, 3.5)
-"""Beyond the election timeout and a leader's patience without a majority (1.5 s)."""
+"""Longer than the election timeout, and than the 1.5 s that a leader lasts without a majority."""
 
 
 def alone_rounds(stage: Stage, rounds: int) -> None:
-    """Cut the leader off from both others, both ways. They elect another one; it steps down."""
+    """Isolate the leader. It must step down, and the others must elect a new one."""
     for _ in range(rounds):
         leader = stage.cluster.leader()
         others = stage.others(leader)
@@ -35,7 +35,7 @@ def alone_rounds(stage: Stage, rounds: int) -> None:
 
 
 def one_way_rounds(stage: Stage, rounds: int) -> None:
-    """Cut one direction between the leader and both others: it hears nothing, or is not heard."""
+    """Block the leader's incoming or outgoing peer traffic, in alternate rounds."""
     for number in range(rounds):
         leader = stage.cluster.leader()
         others = stage.others(leader)
@@ -53,10 +53,10 @@ def one_way_rounds(stage: Stage, rounds: int) -> None:
 
 
 def bridge_rounds(stage: Stage, rounds: int) -> None:
-    """Cut one pair, so that the third node is the only bridge between them.
+    """Partition two nodes from each other, while the third can reach both.
 
-    The leader and a follower first, then two followers, in turn. Every node reaches a
-    majority, so none is excused: a request waits for the time that the cut takes.
+    Rounds alternate between a leader and a follower, and two followers. Every node reaches a
+    majority, so no request may fail, though it may wait until the partition heals.
     """
     for number in range(rounds):
         leader = stage.cluster.leader()

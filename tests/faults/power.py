@@ -1,9 +1,8 @@
-"""Power loss on all nodes at once: what no flush has covered is gone, in part or whole.
+"""Simultaneous power loss on all nodes, which discards some or all unsynced data.
 
-Each node's directory is on a `MemoryDisk` of its own, mounted by ``fuse``: every system call
-that reaches the node's files passes through it, whichever library or thread made it. All
-disks lose their power within a millisecond of each other; then all nodes are killed, and
-started again on what is left.
+Each node's directory is on its own `MemoryDisk`, mounted by `tests.faults.fuse`, so it sees the
+system calls of every library and thread. All disks lose power within a millisecond. Then the nodes
+are killed and restarted on the surviving data.
 """
 
 from __future__ import annotations
@@ -26,15 +25,16 @@ if TYPE_CHECKING:
     from tests.faults.stage import Stage
 
 SYNC_MS = 8
-"""As a disk without a cache takes it, and long beside the write before it: so at any moment
-something is unflushed on nearly every node."""
+"""Typical for a disk without a cache, and much longer than a write, so that nearly every node has
+unsynced data at any moment.
+"""
 
 MOUNTED_WITHIN_S = 10.0
 ANSWER_WITHIN_S = 30.0
 
 
 def lack() -> str | None:
-    """Return what is missing for FUSE, or None."""
+    """Return why FUSE cannot be used, or None."""
     if os.geteuid():
         return "needs root, to mount a FUSE file system"
     try:
@@ -45,7 +45,7 @@ def lack() -> str | None:
 
 
 class ForgetfulDisks(Ground):
-    """Each node's directory is on a disk that keeps what was flushed and no more."""
+    """Puts each node's directory on a disk that can lose unsynced data."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -64,7 +64,7 @@ class ForgetfulDisks(Ground):
         eventually(f"{name}'s disk", directory.is_mount, MOUNTED_WITHIN_S)
 
     def tell(self, words: str, *names: str) -> list[dict[str, Any]]:
-        """Tell these disks something, all before one is waited for; return their answers."""
+        """Send a command to all given disks at once, and return their responses."""
         for name in names:
             stdin = self._servers[name].stdin
             assert stdin is not None
@@ -81,7 +81,7 @@ class ForgetfulDisks(Ground):
         return said
 
     def close(self) -> None:
-        # The server first: a process that waits for it is then let go by the kernel.
+        # Stop the servers first, so that the kernel releases processes blocked on them.
         for server in self._servers.values():
             end(server)
             for pipe in (server.stdin, server.stdout):
@@ -92,10 +92,10 @@ class ForgetfulDisks(Ground):
 
 
 def power_loss_rounds(stage: Stage, rounds: int) -> None:
-    """Cut the power of all disks in the middle of the load, kill all nodes, start again.
+    """Cut the power of all disks under load, then kill and restart all nodes.
 
-    In every other round the consumer is held before: what is acknowledged then has not been
-    delivered when the power goes, and can only come from what the disks kept.
+    In every other round the consumer is blocked first, so acknowledged messages can only be
+    delivered from the data that survived.
     """
     for number in range(rounds):
         with stage.held_every_other(number):
@@ -108,7 +108,7 @@ def power_loss_rounds(stage: Stage, rounds: int) -> None:
 
 
 def lying_disk_rounds(stage: Stage, rounds: int) -> None:
-    """The same on disks that begin to lie before: a check worth its name has to find losses."""
+    """Cut the power of disks that ignore fsync; the check must detect lost messages."""
     ground = stage.ground
     assert isinstance(ground, ForgetfulDisks)
     for _ in range(rounds):
@@ -133,8 +133,9 @@ def _lose_power(stage: Stage, seed: str) -> None:
 
 
 BODY_BYTES = 3_000
-"""Some sectors a message, so that a write can be torn within one."""
+"""Several sectors per message, so that a write can be torn inside a message."""
 
 POWER_LOSS = Fault("power-loss", 8, power_loss_rounds, ForgetfulDisks, lack, body_bytes=BODY_BYTES)
 LYING_DISK = Fault("lying-disk", 1, lying_disk_rounds, ForgetfulDisks, lack, must_lose=True)
-"""No fault to bear but a check of the check: see docs/internals/faults.md."""
+"""Tests the loss check itself; crowd is not expected to survive it. See docs/internals/faults.md.
+"""

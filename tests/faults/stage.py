@@ -1,8 +1,7 @@
-"""One fault's stage: a fresh cluster under load, and the account at its end.
+"""Test harness for one fault: a fresh cluster under load, and the final checks.
 
-Decides what a row of the table says and what has to hold whatever was done: nothing that was
-acknowledged is missing, no id stands for two messages, no node that was alive and had a
-majority failed a request, and in the end all nodes hold the same ledger.
+After any fault, no acknowledged message is missing, no id names two messages, no live node with a
+majority has failed a request, and all nodes have the same ledger.
 """
 
 from __future__ import annotations
@@ -25,17 +24,17 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 RATE = 150.0
-"""Requests a second: every round has hundreds, and two cores carry three nodes besides."""
+"""Requests per second: hundreds per round, yet light enough for three nodes on two cores."""
 
 DELIVERED_WITHIN_S = 60.0
 
 
 @dataclass(frozen=True)
 class Fault:
-    """A kind of fault: how its stage is made, and how its rounds are played.
+    """A kind of fault: its environment and the function that runs its rounds.
 
-    ``lack`` says what this machine lacks for it, or None. ``play`` is handed the running
-    stage and the number of rounds; it counts those it has finished in ``stage.rounds``.
+    ``lack`` returns the reason to skip it on this machine, or None. ``play`` takes the running
+    stage and the number of rounds, and counts finished rounds in ``stage.rounds``.
     """
 
     name: str
@@ -46,12 +45,12 @@ class Fault:
     extra: dict[str, Any] | None = None
     body_bytes: int | None = None
     must_lose: bool = False
-    """The check of the check: well only if messages are found to be missing."""
+    """Whether the fault tests the loss check, and passes only if messages are missing."""
 
 
 @dataclass
 class Row:
-    """What became of one fault."""
+    """The result of one fault."""
 
     fault: str
     rounds: int = 0
@@ -67,7 +66,7 @@ class Row:
 
 
 class Stage:
-    """A cluster, its traffic, and what a round needs to know."""
+    """A cluster, its traffic, and helpers for running rounds."""
 
     def __init__(self, ground: Ground, fault: Fault, seed: int, rate: float = RATE) -> None:
         self.ground = ground
@@ -85,16 +84,16 @@ class Stage:
         return list(self.cluster.nodes)
 
     def url(self, name: str) -> str:
-        """Return where a node takes requests."""
+        """Return a node's URL for producers."""
         return self.cluster.nodes[name].http
 
     def post(self, name: str) -> tuple[int, dict[str, str]]:
-        """Post a message like no other to a node; return status and headers."""
+        """Post a unique message to a node; return the status and headers."""
         self._posted += 1
         return self.traffic.post(self.url(name), f'{{"post": {self._posted}}}'.encode())
 
     def crowd(self, *words: str) -> None:
-        """Run a command of crowd's, as an operator does; raise FaultError if it fails."""
+        """Run a crowd command; raise FaultError if it fails."""
         done = subprocess.run(
             [sys.executable, "-m", "crowd.cli", *words], check=False, capture_output=True, text=True, timeout=120, cwd=ROOT,
         )  # fmt: skip
@@ -103,11 +102,11 @@ class Stage:
         self.note(words[0])
 
     def note(self, name: str, count: float = 1) -> None:
-        """Add to a figure that is shown with the row."""
+        """Add to a counter that is reported with the result."""
         self.notes[name] = self.notes.get(name, 0) + count
 
     def others(self, *names: str) -> list[str]:
-        """Return the nodes but these."""
+        """Return the names of all other nodes."""
         return [name for name in self.names if name not in names]
 
     def pause(self, least_s: float, most_s: float) -> None:
@@ -116,13 +115,16 @@ class Stage:
 
     @contextmanager
     def held_every_other(self, number: int) -> Iterator[None]:
-        """Hold the consumer in rounds with an odd number: what is acknowledged is kept, or lost."""
+        """Block the consumer in odd rounds, so that delivery depends on stored messages."""
         with self.traffic.held() if number % 2 else nullcontext():
             yield
 
     @contextmanager
     def down(self, *names: str, back: Callable[[], None] | None = None) -> Iterator[None]:
-        """Excuse these nodes until they are `back`, ready by default; all nodes, if a majority is away."""
+        """Allow failures on these nodes, or on all nodes if they are a majority.
+
+        The outage lasts until `back` returns; by default, until the cluster is ready.
+        """
         lone = 2 * len(names) < len(self.names)
         with self.traffic.outage(*([self.url(name) for name in names] if lone else [])):
             yield
@@ -146,11 +148,11 @@ class Stage:
         self.traffic.wait_acknowledged(20)
 
     def post_again(self) -> None:
-        """Have producers post to all nodes."""
+        """Start a load on all nodes."""
         self._load([node.http for node in self.cluster.nodes.values()])
 
     def account(self, row: Row, *, within_s: float = DELIVERED_WITHIN_S) -> None:
-        """Wait until the cluster is itself again, and fill in the row."""
+        """Stop the load, wait for delivery, and record the final checks in `row`."""
         self.traffic.end_loads()
         figures = self.traffic.wait_delivered(within_s)
         row.wrong += verdict(figures, None)
@@ -179,7 +181,7 @@ class Stage:
 
 
 def play(fault: Fault, rounds: int, directory: Path, seed: int, rate: float = RATE) -> Row:
-    """Play one fault on a stage of its own; return its row. Nothing of it is left running."""
+    """Run one fault on a fresh cluster, clean up, and return the result."""
     row = Row(fault.name, skipped=fault.lack())
     if row.skipped is not None:
         return row

@@ -1,4 +1,4 @@
-"""A full disk, a flush that fails or hangs, a directory that is gone."""
+"""Storage faults: a full disk, a failing or hanging fsync, and a wiped directory."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ if TYPE_CHECKING:
 
 MIB = 1 << 20
 LEFT_BYTES = (6 * MIB, 0)
-"""Far below the floor of 256 MiB, and not one block."""
+"""Free space to leave: far below the 256 MiB reserve, or none."""
 
 CLOSED_WITHIN_S = 5.0
 OPEN_WITHIN_S = 8.0
-"""A node looks at its disk twice a second; without a leader meanwhile it takes an election."""
+"""A node polls its free space twice a second, and an election may be needed too."""
 
 FAILED_SYNC_WITHIN_S = 10.0
 HANGS_WITHIN_S = 4.0
 READMITTED_WITHIN_S = 20.0
 HELD_S = 1.0
-"""How long the consumer is held, so that there is a backlog when the disk fills."""
+"""How long the consumer is blocked, so that there is a backlog when the disk fills."""
 
 
 def full_disk_rounds(stage: Stage, rounds: int) -> None:
-    """Fill all nodes' disks, the leader's, and a follower's in turn; then take the ballast away.
+    """Fill all disks, the leader's and a follower's in turn, then free the space.
 
-    A full node refuses with 503 and Retry-After; nobody else fails; killed, it starts again; what
-    was accepted before is delivered meanwhile; with space the door opens again.
+    A full node refuses with 503 and Retry-After, and can restart after a kill. Other nodes fail no
+    requests, and accepted messages are still delivered. With free space the node accepts again.
     """
     ground = stage.ground
     assert isinstance(ground, SmallDisks)
@@ -52,7 +52,7 @@ def full_disk_rounds(stage: Stage, rounds: int) -> None:
                 for name in full:
                     _wait_refused(stage, name)
                 waiting = stage.traffic.acknowledged() - before
-                # They start again on a disk that is still full, where they are not ready.
+                # They restart on a disk that is still full, so they do not become ready.
                 with stage.down(*full, back=lambda names=full: _wait_started(stage, names)):
                     stage.cluster.kill(*full)
                     stage.cluster.start(*full)
@@ -69,13 +69,13 @@ def full_disk_rounds(stage: Stage, rounds: int) -> None:
 
 
 def _wait_started(stage: Stage, names: Sequence[str]) -> None:
-    """Wait until nodes without room answer again, as such nodes do."""
+    """Wait until the nodes with full disks respond with 503 again."""
     for name in names:
         eventually(f"{name} answers", lambda name=name: stage.post(name)[0] == 503, READY_WITHIN_S)
 
 
 def _wait_refused(stage: Stage, name: str) -> None:
-    """Wait for 503; it must say when to come again."""
+    """Wait for a 503, which must have a Retry-After header."""
 
     def refused() -> bool:
         status, headers = stage.post(name)
@@ -93,7 +93,7 @@ def _wait_taken(stage: Stage, name: str) -> None:
 
 
 def _wait_drained(stage: Stage, before: int, waiting: int) -> None:
-    """Wait until what was accepted and held has arrived, with the disks full."""
+    """Wait until the backlog is delivered while the disks are full."""
     eventually(
         f"{waiting} messages arrive while all disks are full",
         lambda: stage.traffic.delivered() >= before + waiting,
@@ -104,9 +104,9 @@ def _wait_drained(stage: Stage, before: int, waiting: int) -> None:
 
 
 def failed_sync_rounds(stage: Stage, rounds: int) -> None:
-    """Fail the log's flush on the leader, on a follower, on all nodes, in turn.
+    """Fail the log's fsync on the leader, a follower and all nodes in turn.
 
-    The node must end by itself, and its last words must say why (I8). The others go on.
+    The node must exit, and its last log line must give the cause (I8). The others keep serving.
     """
     ground = stage.ground
     assert isinstance(ground, FailingSyncs)
@@ -128,9 +128,9 @@ def failed_sync_rounds(stage: Stage, rounds: int) -> None:
 
 
 def hanging_sync_rounds(stage: Stage, rounds: int) -> None:
-    """Let the log's flush hang on the leader, or on a follower, in turn.
+    """Stall the log's fsync on the leader and a follower in turn.
 
-    Nobody ends. The others serve, and the node says that it is not ready until its disk answers.
+    No node exits. The others keep serving, and the node is not ready until its disk responds.
     """
     ground = stage.ground
     assert isinstance(ground, FailingSyncs)
@@ -159,11 +159,11 @@ def _wait_ended(stage: Stage, name: str) -> None:
 
 
 def wiped_rounds(stage: Stage, rounds: int) -> None:
-    """Delete a node's directory, the leader's too; then one that is needed for a majority.
+    """Wipe the directory of a follower, of a node needed for a majority, or of the leader.
 
-    It must come back under a new journal id, as one that does not vote until a committed
-    entry readmits it. So with one member that remembers and one that does not there is no
-    majority: nothing may be acknowledged until the third one is back.
+    The node must return with a new journal id, as a learner until a committed entry readmits it.
+    One intact member and one wiped member are therefore no majority: nothing may be acknowledged
+    until the third is back.
     """
     for number in range(rounds):
         leader = stage.cluster.leader()
@@ -188,7 +188,7 @@ def wiped_rounds(stage: Stage, rounds: int) -> None:
 
 
 def _wait_vote(stage: Stage, name: str) -> None:
-    """Wait until the leader counts a node's vote again."""
+    """Wait until the leader lists the node as a voter again."""
 
     def votes() -> bool:
         leader = stage.cluster.leader()
@@ -201,9 +201,9 @@ def _wait_vote(stage: Stage, name: str) -> None:
 
 
 def _see_no_majority(stage: Stage, wiped: str, other: str) -> None:
-    """See that a member and one that forgot everything acknowledge nothing together."""
+    """Check that an intact member and a wiped one acknowledge nothing together."""
     eventually(f"{wiped} answers", lambda: stage.cluster.status(wiped), 20)
-    time.sleep(1.0)  # what was under way when the others went has its answer by now
+    time.sleep(1.0)  # let the requests that were in flight at the kill finish
     before = stage.traffic.acknowledged()
     until_s = time.monotonic() + 3.0
     while time.monotonic() < until_s:

@@ -1,4 +1,4 @@
-"""A short selection of the faults, as part of the suite; `tests/faults/run` plays them all."""
+"""A short selection of faults for the test suite; `tests/faults/run` runs them all."""
 
 import pytest
 
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.long]
     ("fault", "rounds"), [(KILL, 3), (PAUSE, 1), (WORKERS, 3), (FAILED_SYNC, 2)]
 )
 def test_what_was_acknowledged_survives(fault, rounds, tmp_path):
-    """I1, I2, I8: under load nodes are killed, stopped and woken, or their disk fails a flush."""
+    """I1, I2 and I8 hold under load with kills, pauses and failed fsyncs."""
     row = play(fault, rounds, tmp_path / fault.name, seed=1)
     if row.skipped is not None:
         pytest.skip(row.skipped)

@@ -1,4 +1,4 @@
-"""The disk that forgets is itself to be trusted: what it keeps, and what it may lose."""
+"""Tests of what `MemoryDisk` must keep and may lose at a power loss."""
 
 from random import Random
 
@@ -10,7 +10,7 @@ SEEDS = range(200)
 
 
 def disk_with(data=b"durable " * 1024):
-    """Return a disk with a file ``log`` whose name and bytes are durable, and its inode."""
+    """Return a disk with a durable file named ``log``, and the file's inode number."""
     disk = MemoryDisk()
     number = disk.make(ROOT, "log", FILE_MODE).number
     disk.write(number, 0, data)
@@ -20,7 +20,7 @@ def disk_with(data=b"durable " * 1024):
 
 
 def outcomes(change):
-    """Return every content of ``log`` (None: no such name) that a power loss leaves."""
+    """Return the contents of ``log`` seen after power losses; None means that it is gone."""
     found = set()
     for seed in SEEDS:
         disk, number = disk_with()
@@ -36,7 +36,7 @@ def test_what_was_flushed_is_never_lost():
 
 
 def test_an_unflushed_write_is_lost_or_kept_by_sectors():
-    """Any subset of the sectors survives; inside a sector nothing is mixed."""
+    """Any subset of the sectors survives, and each sector is atomic."""
     old, new = b"durable " * 1024, b"written " * 1024
     found = outcomes(lambda disk, number: disk.write(number, 0, new))
     assert old in found
@@ -71,7 +71,7 @@ def test_a_flush_that_was_not_answered_keeps_nothing():
 
 
 def test_lengths_survive_or_not_whatever_became_of_the_bytes():
-    """A file that grew is as long as before, or longer with zeros or the bytes at its end."""
+    """A file that grew has its old length, or ends in zeros or the new data."""
     old = b"durable " * 1024
     found = outcomes(lambda disk, number: disk.write(number, len(old), b"x" * 512))
     assert found == {old, old + bytes(512), old + b"x" * 512}

@@ -1,4 +1,4 @@
-"""Waits for real processes, which report to nobody: every wait here has an end."""
+"""Polling with a deadline, for tests of real processes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LOOK_EVERY_S = 0.02
 
 
 class FaultError(Exception):
-    """What was expected of the cluster did not happen; the words are for the table."""
+    """The cluster did not behave as expected. The message is shown in the results."""
 
 
 def eventually(

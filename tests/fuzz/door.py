@@ -1,12 +1,13 @@
-"""Coverage-guided fuzzing of the producers' door, with atheris (libFuzzer), where it is installed.
+"""Coverage-guided fuzzing of the producers' HTTP server with atheris (libFuzzer).
 
     pip install atheris
     PYTHONPATH=. python tests/fuzz/door.py -max_total_time=300
-    PYTHONPATH=. python tests/fuzz/door.py CORPUS_DIRECTORY        # keeps what it finds
+    PYTHONPATH=. python tests/fuzz/door.py CORPUS_DIRECTORY        # keeps the corpus
 
-The first byte says where the input is cut. Beside libFuzzer's own oracle (nothing raises) this
-one's: the outcome does not depend on the cuts, and h11 rejects nothing that crowd accepts
-(docs/internals/decisions/0012-strict-requests.md). `tests/unit/http/server/hostile/` seeds it.
+The first byte selects the chunk size. Besides the absence of exceptions, the fuzzer checks that the
+result does not depend on chunking, and that h11 rejects nothing that crowd accepts
+(docs/internals/decisions/0012-strict-requests.md). Seeds come from
+`tests/unit/http/server/hostile/`.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ SEED_BYTES_MAX = 2_000
 
 
 def one(data: bytes) -> None:
-    """Look at one input."""
+    """Check one input."""
     size, data = (data[0] % 64) + 1 if data else 1, data[1:]
     pieces = [data[at : at + size] for at in range(0, len(data), size)]
     (ours, refusal), (others, another) = crowds([data]), crowds(pieces)
-    # Of two reasons to refuse, the one that is told may depend on the cuts.
+    # If there are two reasons to refuse, the reported one may depend on chunking.
     assert (ours, bool(refusal)) == (others, bool(another)), "the outcome depends on the cuts"
     if not is_comparable(data):
         return
@@ -41,7 +42,7 @@ def one(data: bytes) -> None:
 
 
 def main() -> None:
-    """Fuzz with the table as seeds; arguments are libFuzzer's."""
+    """Fuzz with the table of hostile requests as seeds; arguments go to libFuzzer."""
     with tempfile.TemporaryDirectory() as seeds:
         cases = [case for cases in THEMES.values() for case in cases]
         for number, case in enumerate(cases):

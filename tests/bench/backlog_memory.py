@@ -1,11 +1,11 @@
-"""Memory does not grow with the backlog (I7).
+"""Check that memory use does not grow with the backlog (I7).
 
     .venv/bin/python -m tests.bench.backlog_memory [--messages 1000000] [--size 327]
 
-Accepts the messages on three nodes while the consumer is down, reports each node's resident
-memory before, with the backlog, and after delivery, and what a message takes of the log; starts the
-consumer and waits until the ledger says that everything is settled. Prints one JSON object; exit status 0 only if no node
-grew by more than `--bound` MiB and all was delivered.
+Fills three nodes while the consumer is down, then starts it and waits until all messages are
+settled. Prints one JSON object with the log bytes per message and each node's resident memory:
+idle, with the backlog, and after delivery. Exits with 0 only if all messages were delivered and no
+node grew by more than `--bound` MiB.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def resident_mib(pid):
 
 
 def run(options, directory):
-    """Play it once; return the figures."""
+    """Run the benchmark once and return its statistics."""
     consumer = free_ports(1) + 5
     nodes = Nodes(directory, upstream=f"http://127.0.0.1:{consumer}")
     body = Path(directory) / "body"
@@ -47,7 +47,7 @@ def run(options, directory):
         return [node["consumers"][0]["backlog"] for node in nodes.status()["nodes"]]
 
     try:
-        nodes.finish(nodes.load("--body", str(body), rate=0, seconds=2))  # warm, and idle again
+        nodes.finish(nodes.load("--body", str(body), rate=0, seconds=2))  # warm-up
         time.sleep(3)
         figures["idle_mib"] = memory()
         before_bytes = stored_bytes()
@@ -76,7 +76,7 @@ def run(options, directory):
 
 
 def main():
-    """Run with the command line's options; return the exit status."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--messages", type=int, default=1_000_000)
     parser.add_argument("--size", type=int, default=327)

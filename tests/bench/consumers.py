@@ -1,18 +1,17 @@
-"""Four consumers beside each other, of which one is fast: what the others cost it.
+"""Measure how three unhealthy consumers affect the latency of a fast one.
 
     .venv/bin/python -m tests.bench.consumers [--seconds 60] [--rate 500] [--alone 15]
 
-Three nodes accept an open-loop load of `--rate` requests a second. First there is one consumer,
-``fast``, for `--alone` seconds. Then three more come: ``flaky`` answers 503 to 30 %, ``down`` has
-nobody listening, ``slow`` takes 300 ms and may be asked 50 times a second; they stay for
-`--seconds`, a third into which the leader is killed (and started again 3 s later). Then they
-go, and fast is alone once more, as machines have moods.
+Three nodes accept an open-loop load of `--rate` requests per second. The consumer ``fast`` runs
+alone for `--alone` seconds. Three more are then added for `--seconds`: ``flaky`` returns 503 for
+30% of requests, ``down`` is not listening, and ``slow`` takes 300 ms and is limited to 50 requests
+per second. A third of the way in, the leader is killed and restarted 3 s later. Finally ``fast``
+runs alone again, to allow for changes in the machine's speed.
 
-Prints, for each consumer: messages delivered, repeated, dead, left in its backlog, and `missing`:
-those that it has had by the ledger's word (up to its watermark) but of which its own log knows
-nothing. And fast's delay, from the answer that accepts a message to the message's arrival:
-medians alone and beside the others, and their ratio. Exit status 0 only if nothing is missing, no
-request failed on a living node, and the ratio is at most `--bound`.
+Prints each consumer's delivered, duplicate, dead, pending and `missing` messages (settled up to its
+watermark, but absent from its own log). Also prints the median delay from acknowledgement to
+arrival at ``fast``, alone and with the others, and the ratio. Exits with 0 only if nothing is
+missing, no live node failed a request, and the ratio is at most `--bound`.
 """
 
 from __future__ import annotations
@@ -32,22 +31,23 @@ from tests.checker import lines
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 SETTLED_WITHIN_S = 90.0
-"""How long fast and flaky may take for what is left when the load ends."""
+"""Deadline for fast and flaky to drain their backlogs after the load ends."""
 
 RETRY_MOST = "5 s"
-"""The longest wait before flaky's next attempt. By default it doubles up to 5 min: of 30 000 messages
-one is refused nine times, and that one alone would take minutes."""
+"""Maximum backoff for flaky. With the default of 5 min, the one message in 30,000 that fails nine
+times would take minutes.
+"""
 
 KILLED_FOR_S = 3.0
 
 
 class Run:
-    """A cluster, its four consumers and what they were sent."""
+    """A cluster, its four consumers and their request logs."""
 
     def __init__(self, directory, rate):
         self.directory = Path(directory)
         self.rate = rate
-        base = free_ports(1) + 3  # the node that would have the ports before it takes three
+        base = free_ports(1) + 3  # the first three ports of the range are a node's
         self.ports = {name: base + n for n, name in enumerate(("fast", "flaky", "slow", "down"))}
         fast = {"name": "fast", "url": self.url("fast")}
         self.nodes = Nodes(directory, extra={"consumer": [fast]})
@@ -55,11 +55,11 @@ class Run:
         self.sink("fast")
 
     def url(self, name):
-        """Return where a consumer listens."""
+        """Return a consumer's URL."""
         return f"http://127.0.0.1:{self.ports[name]}"
 
     def sink(self, name, *arguments):
-        """Start a consumer that records."""
+        """Start a consumer that logs its requests."""
         self.nodes.sink(self.ports[name], *arguments)
         self.sinks[name] = self.nodes.sinks[-1]
 
@@ -69,7 +69,7 @@ class Run:
             raise RuntimeError(f"crowd {' '.join(words)} failed")
 
     def apply(self, name, **keys):
-        """Define one more consumer."""
+        """Define an additional consumer."""
         file = self.directory / f"{name}.toml"
         words = [f"{key} = {json.dumps(value)}" for key, value in keys.items()]
         text = "\n".join([f'name = "{name}"', f'url = "{self.url(name)}"', *words])
@@ -77,14 +77,14 @@ class Run:
         self.operate("consumer", "apply", str(file))
 
     def consumer(self, name):
-        """Return what the leader says of a consumer."""
+        """Return a consumer's status from the leader."""
         leader = self.nodes.leader()
         (status,) = [one for one in self.nodes.status()["nodes"] if one["name"] == leader]
         (known,) = [one for one in status["consumers"] if one["name"] == name]
         return known
 
     def settled(self, *names):
-        """Wait until these consumers have had everything."""
+        """Wait until these consumers' backlogs are empty."""
         for name in names:
             eventually(
                 f"an empty backlog of {name}",
@@ -93,7 +93,7 @@ class Run:
             )
 
     def load(self, seconds, during=lambda: None):
-        """Send for so long; return the load's log and report."""
+        """Run a load for `seconds`; return its log and report."""
         load = self.nodes.load(rate=self.rate, seconds=seconds)
         during()
         report = self.nodes.finish(load, within_s=seconds + 60)
@@ -106,7 +106,7 @@ def accepted(log):
 
 
 def arrivals(log):
-    """Return when each message first came and was taken, by id, and how often any came again."""
+    """Return each message's first delivery time by id, and the number of duplicates."""
     first: dict[str, float] = {}
     again = 0
     for one in lines([log]):
@@ -117,12 +117,12 @@ def arrivals(log):
 
 
 def delays_ms(log, arrived):
-    """Return from the answer that accepted to the arrival, for all messages of a load."""
+    """Return the delay from acknowledgement to arrival for each message of a load."""
     return [(arrived[one] - at) * 1000 for one, at in accepted(log).items() if one in arrived]
 
 
 def figures_of(run, name, ids, through):
-    """Return a consumer's figures for these accepted ids, due up to the position `through`."""
+    """Return a consumer's statistics for `ids`, which are due up to position `through`."""
     arrived, again = arrivals(run.sinks[name]) if name in run.sinks else ({}, 0)
     known = run.consumer(name)
     due = {one for one in ids if parse_message_id(one)[1] <= through}
@@ -139,7 +139,7 @@ def figures_of(run, name, ids, through):
 
 
 def play(options, directory) -> dict[str, Any]:
-    """Play it once; return the figures."""
+    """Run the benchmark once and return its statistics."""
     run = Run(directory, options.rate)
     nodes = run.nodes
     outage: dict[str, Any] = {}
@@ -153,7 +153,7 @@ def play(options, directory) -> dict[str, Any]:
         nodes.start()
 
     try:
-        nodes.finish(nodes.load(rate=options.rate, seconds=3))  # warm
+        nodes.finish(nodes.load(rate=options.rate, seconds=3))  # warm-up
         before, _ = run.load(options.alone)
         run.sink("flaky", "--fail", "0.3", "--fail-status", "503")
         run.sink("slow", "--delay", "300ms")
@@ -165,7 +165,7 @@ def play(options, directory) -> dict[str, Any]:
         begun_s = time.monotonic()
         run.settled("fast", "flaky")
         settled_s = time.monotonic() - begun_s
-        # What a ledger has as settled has arrived before; the sinks' logs are 0.1 s behind.
+        # Settled messages have already arrived, but the sinks' logs lag by 0.1 s.
         through = {name: run.consumer(name)["watermark"] for name in run.ports}
         time.sleep(0.5)
         ids = accepted(beside).keys()
@@ -205,7 +205,7 @@ def quantile(values, share):
 
 
 def main():
-    """Run with the command line's options; return the exit status."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seconds", type=float, default=60.0, help="with all four (default 60)")
     parser.add_argument("--alone", type=float, default=15.0, help="twice, with one (default 15)")

@@ -1,16 +1,16 @@
-"""What one delivery costs the leader's reactor, and how much faster it is than stock treq.
+"""Measure the leader's CPU time per delivery, compared with stock treq.
 
     python tests/bench/delivery.py [--deliveries 4000] [--concurrency 32] [--rounds 5]
                                    [--profile | --batch [500]]
 
-A consumer in a process of its own answers 200 to everything. Four senders bring it the same
-327-byte POST: stock treq on Twisted's Agent with a connection pool; crowd's agent without
-treq, and with it; and the whole path from a ledger and its log (decoding, plan, settling)
-through the dispatcher. They take turns, so that what else the machine does meets them all;
-of the rounds the median is printed: microseconds of the sending process's CPU, deliveries a
-second, and the ratio of these to stock treq's of the same round. With --profile there is one
-sender, treq on crowd's agent, and where its time goes. With --batch it is the whole path alone,
-with so many messages in one request as ndjson; and with --batch --profile where its time goes.
+Four senders deliver the same 327-byte POST to a consumer process that always returns 200: stock
+treq on Twisted's pooled Agent, crowd's agent without and with treq, and the full dispatcher
+(decoding, scheduling and settling). They take turns, so that background load affects all equally.
+Prints medians over the rounds: CPU microseconds per delivery, deliveries per second, and the ratio
+to stock treq in the same round.
+
+--profile profiles treq on crowd's agent. --batch measures only the dispatcher, with that many
+messages per NDJSON request, and can be combined with --profile.
 """
 
 from __future__ import annotations
@@ -59,11 +59,11 @@ MESSAGE = Message(b"POST", b"/leads?shop=a23m07b23", HEADERS, b"x" * 327, 1, b"1
 NAMING = Naming("0123abcd-0000000000000001", Position(1), 1)
 JSON = b'{"shop":"a23m07b23","text":"%b"}' % (b"x" * 297)
 ENTRY = 100
-"""Messages in an entry of the log; what producers bring together at some 20 000 a second."""
+"""Messages per log entry; typical at about 20,000 messages per second."""
 
 
 class Sink(Protocol):
-    """Answers each request with a 200."""
+    """Responds to every request with 200."""
 
     def connectionMade(self):  # noqa: N802
         self.parser = httptools.HttpRequestParser(self)
@@ -76,7 +76,7 @@ class Sink(Protocol):
 
 
 def serve():
-    """Be the consumer: print the port, and serve until the pipe to the parent closes."""
+    """Run the consumer: print its port, and serve until standard input closes."""
     factory = Factory.forProtocol(Sink)
     print(reactor.listenTCP(0, factory, interface="127.0.0.1").getHost().port, flush=True)
     reactor.callInThread(lambda: (sys.stdin.read(), reactor.callFromThread(reactor.stop)))
@@ -133,7 +133,7 @@ def check(answer):
 
 
 async def closed_loop(once, deliveries, concurrency):
-    """Keep `concurrency` deliveries under way."""
+    """Keep `concurrency` deliveries in flight."""
     left = deliveries
 
     async def worker():
@@ -148,7 +148,7 @@ async def closed_loop(once, deliveries, concurrency):
 
 
 class Log:
-    """A log and its ledger in memory; what is proposed commits after 2 ms."""
+    """An in-memory log and ledger. Proposals commit after 2 ms."""
 
     def __init__(self, url, deliveries, concurrency, batch=None):
         self.ledger = Ledger()
@@ -184,7 +184,7 @@ class Log:
         return 1
 
     def proposed_index(self):
-        return self.ledger.applied_index  # asked before anything is proposed
+        return self.ledger.applied_index  # only called before the first proposal
 
     def propose(self, command):
         reactor.callLater(0.002, self.commit, command)
@@ -214,10 +214,10 @@ async def dispatched(log):
 
 
 async def measure(url, options):
-    """Let the senders take turns; print a line for each."""
+    """Run the senders in turn, and print a line for each."""
     concurrency = options.concurrency
     found = {}
-    await one_round(url, ENTRY, concurrency)  # imports, connections, caches
+    await one_round(url, ENTRY, concurrency)  # warm-up
     for _ in range(options.rounds):
         figures = await one_round(url, options.deliveries // ENTRY * ENTRY, concurrency)
         _, stock_rate = figures["stock treq and Agent"]
@@ -233,7 +233,7 @@ async def measure(url, options):
 
 
 async def profile(url, options):
-    """Print where the time of treq on crowd's agent goes."""
+    """Print a profile of treq on crowd's agent."""
     await closed_loop(courier(url, options.concurrency), ENTRY, options.concurrency)
     profiler = cProfile.Profile()
     profiler.enable()
@@ -243,7 +243,7 @@ async def profile(url, options):
 
 
 async def measure_batches(url, options):
-    """Print what a message of a batch costs, and how many go in a second; or where it goes."""
+    """Print the CPU time per message and the throughput with batches, or a profile."""
     batch = BatchBounds("ndjson", options.batch)
     deliveries = max(options.deliveries, 100 * options.batch) // ENTRY * ENTRY
     profiler = cProfile.Profile()
@@ -256,7 +256,7 @@ async def measure_batches(url, options):
         await dispatched(log)
         profiler.disable()
         cpu_us = (time.process_time() - cpu) / deliveries * 1e6
-        if turn:  # the first one is for imports, connections, caches
+        if turn:  # the first round is a warm-up
             found.append((cpu_us, deliveries / (time.perf_counter() - began)))
     cpu_us, rate = map(statistics.median, zip(*found, strict=True))
     best = max(rate for _, rate in found)
@@ -270,7 +270,7 @@ async def measure_batches(url, options):
 
 
 async def one_round(url, n, concurrency):
-    """Return, for each sender, its CPU for a delivery in microseconds and its rate."""
+    """Return each sender's CPU microseconds per delivery, and its rate."""
     log = Log(url, n, concurrency)
     senders = {
         "stock treq and Agent": lambda: closed_loop(stock_treq(url, concurrency), n, concurrency),

@@ -1,8 +1,11 @@
-"""A destination through crowd's courier, beside a small program that uses the same client: ``python -m tests.bench.destinations KIND``.
+"""Compare crowd's sender for a destination with direct use of the same client library.
 
-Messages/s with up to 32 messages under way, with one (`order = "all"`), and in batches of 100, 4 under way. Both send to
-one server on loopback, in turns; the last column is the courier's share of what the program takes, by the medians.
-A kind is a server in ``tests/integration/destinations`` and a program in ``tests/bench/direct``.
+    python -m tests.bench.destinations KIND
+
+Prints messages per second with 32 messages in flight, with one (`order = "all"`), and with four
+batches of 100. Both senders use the same loopback server in turn. The last column is the ratio of
+their medians. Each KIND has a server in ``tests/integration/destinations`` and a program in
+``tests/bench/direct``.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ BODY = b'{"message":"this is a lead message", "shop": "a23m07b23", "pad":"%s"}' 
 HEADERS = ((b"Content-Type", b"application/json"),)
 ROUNDS = 3
 BATCH = 100
-WAYS = {  # messages, attempts under way, messages in each
+WAYS = {  # (messages, attempts in flight, messages per attempt)
     "32 under way": (3_000, 32, 1),
     'one (order = "all")': (500, 1, 1),
     f"batches of {BATCH}": (20_000, 4, BATCH),
@@ -39,7 +42,7 @@ WAYS = {  # messages, attempts under way, messages in each
 
 
 def through_courier(table: dict[str, Any], count: int, under_way: int, size: int) -> float:
-    """Return the seconds that a courier takes for so many messages."""
+    """Return the seconds that crowd's sender takes for `count` messages."""
     reactor = EPollReactor()  # type: ignore[no-untyped-call]  # Twisted's
     order = "all" if under_way == 1 else "none"
     table = {**table, "name": "bench", "order": order, "timeout": "1 min"}
@@ -70,7 +73,7 @@ def through_courier(table: dict[str, Any], count: int, under_way: int, size: int
         lines = [go_on(None, left) or Deferred() for _ in range(width)]
         DeferredList(lines, fireOnOneErrback=True, consumeErrors=True).addBoth(ended.append)
         while not ended:
-            reactor.runUntilCurrent()  # as its main loop does; `iterate` sleeps when more is due
+            reactor.runUntilCurrent()  # like the main loop; `iterate` sleeps even if calls are due
             reactor.doIteration(0 if ended else reactor.timeout())
         assert isinstance(ended[0], list), ended[0]
         return time.perf_counter() - began_s
@@ -82,7 +85,7 @@ def through_courier(table: dict[str, Any], count: int, under_way: int, size: int
 
 
 def main(kind: str) -> None:
-    """Print the table of one kind."""
+    """Print the results for one kind of destination."""
     direct: Callable[[dict[str, Any], bytes, int, int], float]
     direct = import_module(f"tests.bench.direct.{kind}").send
     (made,) = [each for each in SERVERS if each.name == kind]

@@ -1,7 +1,7 @@
-"""What a door costs a request, part by part: ``python -m tests.bench.door``.
+"""Measure the cost of each admission check: ``python -m tests.bench.door``.
 
-In microseconds, for an ordinary request; and in milliseconds, for one whose body is a few KB of gzip and becomes
-`content.decoded` of JSON.
+Prints microseconds for an ordinary request, and milliseconds for a few KB of gzip that expand to
+the `content.decoded` limit of JSON.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ DOCUMENTS = {
     "objects 60 deep": (b"[%s{}]", b'{"":' * 60 + b"0" + b"}" * 60 + b","),
     "arrays 60 deep": (b"[%s[]]", b"[" * 60 + b"]" * 60 + b","),
 }
-"""Each as its frame and what fills it."""
+"""Each document as (template, repeated filler)."""
 
 
 def main() -> None:
@@ -70,7 +70,7 @@ def main() -> None:
 
 
 def decoded() -> None:
-    """Print what is longest: JSON that a stranger makes, at the defaults."""
+    """Print the worst cases: hostile JSON with the default limits."""
     garbage.settle()  # as in a node
     print(f"{DECODED_BYTES} bytes of JSON, decoded; processor time, the median of 9")
     (read,) = from_text(ROUTE + DOORS["JSON"], "bench").policies

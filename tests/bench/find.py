@@ -1,12 +1,14 @@
-"""What `crowd find` costs producers, and how long it takes (nothing is indexed: it reads the log).
+"""Measure the duration of `crowd find`, which scans the log, and its effect on producers.
 
     .venv/bin/python -m tests.bench.find [--messages 1000000] [--gib 5] [--rate 200] [--rounds 3]
 
-Fills three nodes, whose consumer is down, with so many waiting messages of 327 bytes, and then with so many GiB of
-64 KiB each. On both, producers post in an open loop while the leader is asked, with pauses as long as a search, for a text that
-one message in the middle has. Prints one JSON object: how long each search took, producers' latencies with and without one (in
-milliseconds, of the same load), and the memory of the leader and of the process that
-searches. Exit status 0 only if each search found that message, looked at all, and no post failed.
+Fills three nodes, whose consumer is down, with `--messages` messages of 327 bytes, and then with
+`--gib` GiB of 64 KiB messages. After each fill, producers post in an open loop while the leader
+searches for text in one message in the middle. Searches alternate with equally long pauses.
+
+Prints one JSON object: search times, producer latencies in milliseconds with and without a search,
+and the memory of the leader and the search process. Exits with 0 only if each search scanned
+everything and found the message, and no post failed.
 """
 
 from __future__ import annotations
@@ -26,14 +28,14 @@ from tests.bench.many import ELEMENT, ELEMENT_BYTES, Connection, load
 from tests.integration.cluster import Nodes, free_ports
 
 ELEMENTS = 500
-"""Messages in a request that fills."""
+"""Messages per request while filling."""
 
 LARGE_BYTES = 64 << 10
 MARK = b"anna@example.com"
 
 
 class Watch(threading.Thread):
-    """Notes the highest memory of a node and of the processes that it starts."""
+    """Records the peak memory of a node and of its child processes."""
 
     def __init__(self, pid):
         super().__init__(daemon=True)
@@ -46,12 +48,12 @@ class Watch(threading.Thread):
             for child in children:
                 try:
                     self.search_mib = max(self.search_mib, resident_mib(int(child)))
-                except (OSError, TypeError):  # it is over
+                except (OSError, TypeError):  # the child has exited
                     continue
 
 
 def post(nodes, name, count, body):
-    """Post NDJSON, or one body, until there are so many messages more."""
+    """Post `body` repeatedly until at least `count` messages have been added."""
     parts = urlsplit(nodes.nodes[name].http)
     connections = [
         Connection((parts.hostname, parts.port), body, keyed=False, number=n) for n in range(8)
@@ -63,7 +65,7 @@ def post(nodes, name, count, body):
 
 
 def search(door, text):
-    """Return how long a search took, and what it found; raise AssertionError if it saw less than all."""
+    """Run a search, assert that it is complete, and return (start, end, matches)."""
     began_s = time.time()
     query = urlencode({"text": text, "within": "10 min"})
     lines = list(stream(door, f"/api/find?{query}", token=token_of(door)))
@@ -85,7 +87,7 @@ def spread(latencies):
 
 
 def measure(nodes, name, options):
-    """Search while producers post; return the figures."""
+    """Search while producers post; return the statistics."""
     node = nodes.nodes[name]
     door = AdminPort(node.admin, Path(nodes.directory) / "nodes" / name / "token")
     watch = Watch(node.pid)
@@ -121,7 +123,7 @@ def measure(nodes, name, options):
 
 
 def main():
-    """Run with the command line's options; return the exit status."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--messages", type=int, default=1_000_000)
     parser.add_argument("--gib", type=float, default=5.0)
@@ -145,7 +147,7 @@ def main():
                 (f"{options.messages} messages", small, options.messages),
                 (f"{options.gib:g} GiB", large, int(options.gib * (1 << 30) / LARGE_BYTES)),
             ):
-                together = ELEMENTS if line is small else 15  # a body has 1 MiB at most
+                together = ELEMENTS if line is small else 15  # bodies are limited to 1 MiB
                 began_s = time.monotonic()
                 post(nodes, name, count // 2, line * together)
                 nodes.post(name, b'{"mail": "%b"}' % MARK)
@@ -156,7 +158,7 @@ def main():
         finally:
             nodes.close()
     print(json.dumps(figures, indent=1))
-    # The second part finds the first one's, too.
+    # The second search also finds the first fill's message.
     well = [set(each["found"]) == {n} for n, each in enumerate(figures.values(), 1)]
     return 0 if all(well) and not any(each["failed"] for each in figures.values()) else 1
 

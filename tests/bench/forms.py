@@ -1,12 +1,13 @@
-"""What it costs to make a batch's request, in microseconds a message.
+"""Measure the cost of encoding a batch request, in microseconds per message.
 
     .venv/bin/python -m tests.bench.forms [--messages 500] [--rounds 40] [--send]
 
-Builds batches of the same 327-byte JSON POST in each form, with and without a signature and
-gzip, and reads a bulk answer. `floor` is what joining the bodies alone takes. Each figure is
-the best of the rounds, in CPU time of one thread. With `--send` the batches also go through a
-courier, four at a time, to a consumer in a process of its own that answers 200: each message
-decoded from its stored form, made a batch, sent and answered; that is counted in wall time.
+Encodes batches of 327-byte JSON messages in each format, with and without signing and gzip, and
+parses a bulk response. `floor` is the cost of only joining the bodies. Each figure is the best
+round's thread CPU time.
+
+`--send` also sends the batches, four at a time, to a consumer process that returns 200. That
+measures wall time for decoding, encoding, sending and the response.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def best_us(work, rounds, messages):
 
 
 async def send(url, stored, namings, batches):
-    """Print how fast couriers bring batches to a consumer, for each form that it can answer."""
+    """Print the sender's throughput for each format that the consumer supports."""
     from twisted.internet import reactor
 
     for form in ("ndjson", "json", "cloudevents"):
@@ -81,7 +82,7 @@ async def send(url, stored, namings, batches):
                 answers = await courier.attempt_batch(items)
                 assert answers == [Answered(200)] * len(items), answers[0]
 
-        await worker()  # connections, caches
+        await worker()  # warm-up
         left = batches
         started = time.perf_counter()
         await DeferredList(
@@ -112,7 +113,7 @@ def send_all(stored, namings, batches):
 
 
 def main():
-    """Measure, and print a line for each form."""
+    """Run the benchmark and print a line for each format."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--messages", type=int, default=500)
     parser.add_argument("--rounds", type=int, default=40)

@@ -1,13 +1,11 @@
-"""How producers' messages share entries, and what that costs them in time: three engines, in virtual time.
+"""Measure proposal batching and its latency cost with three engines in virtual time.
 
     .venv/bin/python -m tests.bench.gathering [--rates 300,1000,3000,6000] [--connections 1,16,64]
 
-The engines are real; their links take half a millisecond, a write to disk 1.5 ms, and their own work no time at
-all. So what else the machine does changes nothing, and two runs print the same. Producers post to all three
-nodes: at a rate, whoever waits (an open loop), or on so many connections, each again soon after its answer.
-
-Prints the messages a second, how many share an entry, the proposals that followers send to the leader for each
-message, the writes to disk of all nodes for each, and the latency.
+The engines are real. Links take 0.5 ms, a disk write 1.5 ms, and computation no time, so results
+are deterministic. Producers post to all nodes, either at a fixed rate (open loop) or on a fixed
+number of connections (closed loop). Prints messages per second, messages per entry, forwarded
+proposals and disk writes per message, and latency.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ SECONDS = 1.0
 
 
 class Stage:
-    """Three nodes, and the latencies of what is posted to them."""
+    """Three nodes, and the latencies of the messages posted to them."""
 
     def __init__(self, cluster=None):
         self.cluster = (cluster or Cluster()).start().run(4)
@@ -41,7 +39,7 @@ class Stage:
         return self.cluster.engines[self.cluster.leader].ledger.applied_index
 
     def post(self, name, then=lambda: None):
-        """Post a message to a node; `then` is called once it is answered."""
+        """Post a message to a node, and call `then` when it is accepted."""
         posted_s = self.cluster.clock.seconds()
 
         def answered(_):
@@ -51,7 +49,7 @@ class Stage:
         self.cluster.engines[name].proposer.accept(1, BODY).addCallback(answered)
 
     def run(self, *, seconds, post=lambda: None):
-        """Let time pass; `post` is called at each step."""
+        """Advance virtual time, calling `post` at each step."""
         cluster, until_s = self.cluster, self.cluster.clock.seconds() + seconds
         while cluster.clock.seconds() < until_s:
             post()
@@ -62,7 +60,7 @@ class Stage:
             cluster.wires.deliver()
 
     def _write(self, now_s):
-        """Have each journal's disk do one job at a time; the other disks take no time."""
+        """Run one job at a time on each journal's disk; other disk jobs take no time."""
         for name, (journal, *others) in self.cluster.writers.items():
             for writer in others:
                 writer.finish()
@@ -75,7 +73,7 @@ class Stage:
                 self.writes += 1
 
     def show(self, name):
-        """Print what came of it."""
+        """Print the results."""
         latencies_s, entries = sorted(self.latencies_s), self._index - self._first
         count = len(latencies_s)
         offers = sum(isinstance(message, Offer) for _, _, message in self.cluster.wires.sent)
@@ -88,7 +86,7 @@ class Stage:
 
 
 def at_rate(per_s):
-    """Post at a rate, by chance."""
+    """Post at random times with a mean rate of `per_s`."""
     stage, chance = Stage(), random.Random(1)
     clock, names = stage.cluster.clock, stage.cluster.names
     next_s = clock.seconds()
@@ -104,7 +102,7 @@ def at_rate(per_s):
 
 
 def on_connections(count):
-    """Post on so many connections, on each again some tenths of a millisecond after its answer."""
+    """Post on `count` connections, each again about a millisecond after its response."""
     stage, chance = Stage(), random.Random(1)
     clock, names = stage.cluster.clock, stage.cluster.names
 
@@ -118,7 +116,7 @@ def on_connections(count):
 
 
 def main():
-    """Run with the command line's options."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--rates", default="300,1000,3000,6000")
     parser.add_argument("--connections", default="1,16,64")

@@ -1,11 +1,11 @@
-"""What an Idempotency-Key costs: three nodes' rate with keys, beside the same without.
+"""Measure the throughput of three nodes with and without Idempotency-Key.
 
     .venv/bin/python -m tests.bench.idempotency [--seconds 8] [--rounds 3]
 
-Starts three nodes whose consumer is down and loads the leader with wrk on 64 connections, in turns:
-with a header of the same length that means nothing (plain), with a new key for each request
-(new), and with one of 1 000 keys that are known (known: nothing is stored). Prints each one's
-rate, median latency and ratio to plain, from the sums of all rounds.
+The consumer is down, and wrk loads the leader on 64 connections in three alternating modes: a
+meaningless header of the same length (plain), a new key per request (new), and one of 1,000 known
+keys, which stores nothing (known). Prints each mode's rate, median latency and ratio to plain, over
+all rounds.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MODES = ("plain", "new", "known")
 
 
 def loaded(url: str, mode: str, run: str, seconds: int) -> tuple[int, float, int]:
-    """Return the requests answered, the seconds they took, and the median latency in µs."""
+    """Run wrk; return the request count, elapsed seconds and median latency in µs."""
     argv = ["wrk", "-t1", "-c64", f"-d{seconds}s", "-s", str(SCRIPT), url, "--", mode, run]
     out = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=seconds + 60)
     requests, took_us, errors, median_us = map(int, out.stdout.splitlines()[-1].split())
@@ -34,7 +34,7 @@ def loaded(url: str, mode: str, run: str, seconds: int) -> tuple[int, float, int
 
 
 def main() -> int:
-    """Measure, and print a table; return the exit status."""
+    """Run the benchmark, print a table, and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seconds", type=int, default=8)
     parser.add_argument("--rounds", type=int, default=3)

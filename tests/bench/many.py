@@ -1,12 +1,11 @@
-"""How many messages a second three nodes accept when a request has many of them.
+"""Measure how many messages per second three nodes accept in bulk requests.
 
     .venv/bin/python -m tests.bench.many [--elements 100] [--connections 64] [--seconds 8] [--keys]
 
-Starts three nodes whose consumer is down, and posts NDJSON to the leader, of so many elements of
-327 bytes, on so many connections, each again as soon as it is answered. Prints the messages
-acknowledged a second, answers' latency, and each node's processor time for 1 000 messages. With
-`--profile` it prints where each node's goes as well, by room, sampled from within, and for the
-leader by function, as `tests.bench.profile_request` does. `--keys` sends each request under a key.
+The consumer is down. Each connection posts NDJSON with `--elements` lines of 327 bytes to the
+leader, in a closed loop. Prints acknowledged messages per second, latency, and each node's CPU time
+per 1,000 messages. `--profile` adds a sampled profile by component, and by function for the leader,
+like `tests.bench.profile_request`. `--keys` adds an idempotency key to each request.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ WARM_S = 2.0
 
 
 class Connection:
-    """One connection that posts the same body, over and over, and waits for each answer."""
+    """A connection that posts the same body repeatedly, one request at a time."""
 
     def __init__(self, address, body, *, keyed, number):
         self.socket = socket.create_connection(address)
@@ -42,7 +41,7 @@ class Connection:
         self.since_s = 0.0
 
     def post(self):
-        """Send a request whole; the system's buffers take it, or this waits for them."""
+        """Send a complete request, blocking if the socket buffer is full."""
         self._sent += 1
         key = b""
         if self._keyed:
@@ -55,7 +54,7 @@ class Connection:
         self.socket.sendall(head + self._body)
 
     def read(self):
-        """Return whether an answer is whole now. Raises RuntimeError if it is not 200."""
+        """Return whether the response is complete. Raise RuntimeError unless it is a 200."""
         self._came += self.socket.recv(1 << 18)
         head, mark, body = self._came.partition(b"\r\n\r\n")
         if not mark:
@@ -70,7 +69,7 @@ class Connection:
 
 
 def load(connections, seconds):
-    """Post on all connections for so long; return the answers, the time, and their latencies."""
+    """Post for `seconds`; return the response count, elapsed time and sorted latencies."""
     selector = selectors.DefaultSelector()
     for connection in connections:
         selector.register(connection.socket, selectors.EVENT_READ, connection)
@@ -93,7 +92,7 @@ def load(connections, seconds):
 
 
 def print_rooms(directory, pid, spent_us, *, functions):
-    """Print a node's sampled processor time by room, and by function if asked for."""
+    """Print a node's sampled CPU time by component, and optionally by function."""
     lines = (Path(directory) / str(pid)).read_text().splitlines()
     stacks = [(stack, int(count)) for stack, _, count in (line.rpartition(" ") for line in lines)]
     total = sum(count for _, count in stacks) or 1
@@ -108,7 +107,7 @@ def print_rooms(directory, pid, spent_us, *, functions):
 
 
 def main():
-    """Measure, and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--elements", type=int, default=100)
     parser.add_argument("--connections", type=int, default=64)

@@ -1,11 +1,11 @@
-"""Three nodes in the foreground, for a benchmark that starts and ends them.
+"""Run three nodes in the foreground, for use by another benchmark.
 
     python -m tests.bench.nodes DIRECTORY PORT [--deliver [--sink-python PYTHON]] [--bearer]
 
-Prints nothing and ends at SIGTERM. Without `--deliver` the one consumer is down, so that all
-accepted messages are backlog; with it a sink on PORT+5 answers 200 at once: crowd's, or with a
-`PYTHON` that has what it needs the one that the peers deliver to, which tells how many came. With
-`--bearer` producers have to show `KEY`.
+Prints nothing and exits on SIGTERM. Without `--deliver` the consumer is down, so all messages
+become backlog. With it, `crowd sink` on PORT+5 returns 200 at once. `--sink-python` runs the
+comparison benchmarks' counting sink instead, with an interpreter that has its dependencies.
+`--bearer` requires producers to send `KEY`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ KEY = b"a-key-for-benchmarks-alone"
 
 
 def main():
-    """Start, wait for SIGTERM, and stop what was started."""
+    """Start the cluster, wait for SIGTERM, and stop it."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("directory", type=Path)
     parser.add_argument("port", type=int)

@@ -1,15 +1,15 @@
-"""Where a message's processor time goes, in microseconds, by node and room.
+"""Profile the CPU time per message, in microseconds, by node and component.
 
     .venv/bin/python -m tests.bench.profile_request [--seconds 8]
     .venv/bin/python -m tests.bench.profile_request --rate 3000 --deliver [--functions 40]
 
-Starts three nodes and samples each (`sampling/sitecustomize.py`). Without `--rate` the first node is
-posted to as fast as it answers, on 64 connections; with it all nodes are, at that rate, on 256. The
-consumer is down, or with `--deliver` a fast one. A node's processor time, as the system counts it, is
-shared out among rooms by what its samples were doing, calls of the system included.
+Samples three nodes with `sampling/sitecustomize.py`. Without `--rate`, 64 connections post to the
+first node in a closed loop; with it, 256 connections post to all nodes at that rate. The consumer
+is down, or fast with `--deliver`. Each node's user and system CPU time is divided among components
+in proportion to the samples.
 
-Prints the nodes' shares a message accepted; and how often a second each process was switched to, which on
-a machine with fewer processors than processes costs more than most of what they do then.
+Also prints context switches per second, which are a major cost on a machine with fewer CPUs than
+processes.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ SAMPLING = Path(__file__).parent / "sampling"
 
 
 def room(stack):
-    """Return the room of the innermost frame that belongs to one."""
+    """Return the component of the innermost frame that belongs to one."""
     for frame in reversed(stack.split(";")):
         for pattern, name in ROOMS:
             if re.search(pattern, frame):
@@ -55,7 +55,7 @@ def room(stack):
 
 
 def switches(pid):
-    """Return how often a process's threads were switched to (proc(5))."""
+    """Return the number of context switches of a process's threads (proc(5))."""
     words = "".join((task / "status").read_text() for task in Path(f"/proc/{pid}/task").iterdir())
     return sum(int(count) for count in re.findall(r"ctxt_switches:\s*(\d+)", words))
 
@@ -79,7 +79,7 @@ class Profile:
             self.nodes.spawn("sink", "--port", str(port))
 
     def run(self):
-        """Load and sample; print the table."""
+        """Run the load while sampling, and print the table."""
         nodes, options = self.nodes, self.options
         leader = nodes.leader()
         body = self.directory / "body"
@@ -114,7 +114,7 @@ class Profile:
             self._print_rooms(pid, spent_s / accepted * 1e6, functions=name == leader)
 
     def _look(self, leader, pids):
-        """Return time, accepted, delivered, and each node's processor time and switches."""
+        """Return (time, accepted, delivered, CPU time by node, context switches by node)."""
         (status,) = gather([self.nodes.nodes[leader].admin])["nodes"]
         return (
             time.monotonic(),
@@ -142,7 +142,7 @@ class Profile:
 
 
 def main():
-    """Measure, and print a table; return the exit status."""
+    """Run the benchmark, print a table, and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seconds", type=int, default=8)
     parser.add_argument("--rate", type=float, default=0.0, help="requests a second (default: all)")

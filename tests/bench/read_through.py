@@ -1,17 +1,17 @@
-"""Reads of any length cost a node no memory, however slow the reader (I7).
+"""Check that proxied reads use bounded memory, for any size and reader speed (I7).
 
     .venv/bin/python -m tests.bench.read_through [--mib 1024] [--rate 64] [--stalled 64]
 
-One node in front of an upstream that sends as fast as it is let. Measured in this order:
+One node proxies an upstream that sends as fast as backpressure allows. Measures, in order:
 
-- a download of so many MiB, directly and through crowd, as fast as it comes;
-- the same through crowd, by a reader that takes `--rate` MiB a second: how much the node's
-  resident memory grew meanwhile at most, and how far the upstream was ahead (sockets included);
-- `--stalled` readers that ask for it and take nothing for some seconds: the same growth;
-- small reads, one after the other on one connection, directly and through crowd.
+- the speed of a download of `--mib` MiB, directly and through crowd;
+- with a reader limited to `--rate` MiB/s, the node's peak memory growth and how far the upstream
+  gets ahead, including socket buffers;
+- the memory growth with `--stalled` readers that read nothing for a few seconds;
+- the rate of small sequential reads on one connection, directly and through crowd.
 
-Prints one JSON object; exit status 0 only if every body was whole, the downloads grew the node
-by less than `--bound` MiB, its very first read included, and the stalled ones by less than 200 KiB each.
+Prints one JSON object. Exits with 0 only if every body was intact, the downloads (including the
+first) grew the node by less than `--bound` MiB, and each stalled reader by less than 200 KiB.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SMALL = b"HTTP/1.1 200 OK\r\nContent-Length: 300\r\n\r\n" + b"x" * 300
 
 
 class Upstream:
-    """Sends ``/N``, a body of N bytes, to each connection as fast as it is taken."""
+    """Responds to ``/N`` with a body of N bytes, as fast as the client reads."""
 
     def __init__(self):
         self._listening = socket.create_server(("127.0.0.1", 0), backlog=512)
@@ -73,7 +73,7 @@ class Upstream:
 
 
 class Memory:
-    """A process's resident memory, looked at twenty times a second."""
+    """Samples a process's resident memory twenty times a second."""
 
     def __init__(self, pid):
         self._pid = pid
@@ -91,14 +91,14 @@ class Memory:
             self.most_mib = max(self.most_mib, self.now())
 
     def grown_mib(self):
-        """Return by how much it was larger than in the beginning, at most."""
+        """Stop sampling and return the peak growth."""
         self._stop.set()
         self._thread.join()
         return round(self.most_mib - self.before_mib, 2)
 
 
 def checksum(size):
-    """Return what a body of `size` bytes has."""
+    """Return the expected CRC-32 of a body of `size` bytes."""
     found = 0
     for _ in range(size // len(PIECE)):
         found = zlib.crc32(PIECE, found)
@@ -106,7 +106,7 @@ def checksum(size):
 
 
 def connect(port, target, receive_bytes=None):
-    """Ask for `target`; return the socket."""
+    """Send a GET for `target` and return the socket."""
     reader = socket.socket()
     if receive_bytes is not None:
         reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
@@ -117,7 +117,7 @@ def connect(port, target, receive_bytes=None):
 
 
 def download(port, size, rate=None, told=lambda _: None):
-    """Take a body of `size` bytes; return its checksum and the MiB/s. `told` hears how many so far."""
+    """Download `size` bytes, reporting progress to `told`; return (checksum, MiB/s)."""
     with connect(port, size, None if rate is None else 65_536) as reader:
         begun_s = time.monotonic()
         head, _, body = reader.recv(65_536).partition(b"\r\n\r\n")
@@ -136,7 +136,7 @@ def download(port, size, rate=None, told=lambda _: None):
 
 
 def small_reads(port, count):
-    """Return how many small reads a second one connection makes, one after the other."""
+    """Return the rate of small sequential reads on one connection, per second."""
     with connect(port, 0) as reader:
         begun_s = time.monotonic()
         for _ in range(count):
@@ -161,7 +161,7 @@ class Stage:
         self.port = urlsplit(self.node.http).port
 
     def slowly(self, size, rate):
-        """Take a body of `size` bytes at `rate` MiB/s; return checksum, growth and lead in MiB."""
+        """Download at `rate` MiB/s; return the checksum, and growth and upstream lead in MiB."""
         memory = Memory(self.node.pid)
         before, ahead = self.upstream.sent, [0]
 
@@ -172,7 +172,7 @@ class Stage:
         return found, memory.grown_mib(), round(ahead[0] / MIB, 2)
 
     def stalled(self, count, size, seconds):
-        """Have so many readers take nothing for `seconds`; return the node's growth in MiB."""
+        """Stall `count` readers for `seconds`; return the node's growth in MiB."""
         memory = Memory(self.node.pid)
         readers = [connect(self.port, size, 4_096) for _ in range(count)]
         time.sleep(seconds)
@@ -187,12 +187,12 @@ class Stage:
 
 
 def run(options, directory):
-    """Play it once; return the figures."""
+    """Run the benchmark once and return its statistics."""
     size = options.mib * MIB
     right = checksum(size)
     stage = Stage(directory)
     try:
-        all_reads = Memory(stage.node.pid)  # from a node that has passed on nothing yet
+        all_reads = Memory(stage.node.pid)  # baseline before the first proxied read
         direct, direct_rate = download(stage.upstream.port, size)
         through, through_rate = download(stage.port, size)
         slow, grown, ahead = stage.slowly(size, options.rate)
@@ -221,7 +221,7 @@ def run(options, directory):
 
 
 def main():
-    """Run with the command line's options; return the exit status."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--mib", type=int, default=1_024)
     parser.add_argument("--rate", type=float, default=64.0, help="MiB/s of the slow reader")

@@ -1,14 +1,14 @@
-"""A wiped follower comes back over a large backlog, while the others go on (I7).
+"""Measure how a wiped follower rejoins a loaded cluster with a large backlog (I7).
 
     .venv/bin/python -m tests.bench.rejoin [--gib 5] [--size 65536] [--rate 500]
 
-First 512 MiB are delivered, so that the log no longer begins at its beginning; then the consumer
-goes, and three nodes are filled with a backlog of so many GiB. One follower is killed, its
-directory deleted, and it is started again under an open-loop load of 327-byte messages over the
-two living nodes. Waits until it votes and its ledger is the others'. Prints one JSON object: how long
-it took, the load's figures meanwhile, and each node's resident memory: before, at its highest
-meanwhile, and after. Exit status 0 only if it came back, no request failed on a living node,
-and no node's memory grew by more than `--bound` MiB.
+Delivers 512 MiB so that the log is compacted, stops the consumer, and builds a backlog of `--gib`
+GiB on three nodes. One follower is then killed, wiped and restarted, while the other two take an
+open-loop load of 327-byte messages. Waits until it votes and its ledger matches.
+
+Prints one JSON object: the time taken, the load's statistics, and each node's resident memory
+before, at its peak and after. Exits with 0 only if the follower rejoined, no live node failed a
+request, and no node grew by more than `--bound` MiB.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.integration.cluster import Nodes, eventually, free_ports
 
 
 def run(options, directory):
-    """Play it once; return the figures."""
+    """Run the benchmark once and return its statistics."""
     port = free_ports(1) + 5
     nodes = Nodes(directory, upstream=f"http://127.0.0.1:{port}")
     body = Path(directory) / "body"
@@ -97,7 +97,7 @@ def run(options, directory):
 
 
 def main():
-    """Run with the command line's options; return the exit status."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--gib", type=float, default=5.0)
     parser.add_argument("--size", type=int, default=65_536)

@@ -1,14 +1,11 @@
-"""What a request costs its node's way in, in processor time.
+"""Measure the CPU time of a node's request handling, without storage or replication.
 
     .venv/bin/python -m tests.bench.request [--seconds 4] [--rounds 3]
 
-Each candidate is a process that takes requests of 327 bytes on 64 connections and accepts each one in
-the reactor's next turn; nothing is written or replicated. ``open`` is a route that asks for nothing,
-``key`` one that asks for an API key, ``once`` gets an Idempotency-Key with each request, ``both`` has
-both. They take turns.
-
-Prints the median of the serving process's processor time for a request, its calls of the system
-included, and the ratio to ``open``.
+Each variant is a process that takes 327-byte requests on 64 connections and accepts each in the
+next reactor iteration. ``open`` has no checks, ``key`` requires an API key, ``once`` gets an
+Idempotency-Key with each request, and ``both`` has both. The variants take turns. Prints the
+server's median user and system CPU time per request, and the ratio to ``open``.
 """
 
 from __future__ import annotations
@@ -46,7 +43,7 @@ CONNECTIONS = 64
 
 
 class QuickMessageLog:
-    """Accepts whatever it is offered, in the reactor's next turn."""
+    """A fake log that accepts every message in the next reactor iteration."""
 
     ids = MessageIds("0123abcd")
     keys_have_owners = False
@@ -85,7 +82,7 @@ def request(candidate, number):
 
 
 def produce(candidate, port, seconds):
-    """Post on all connections, each time one has been answered."""
+    """Post on all connections in a closed loop."""
     selector, number = DefaultSelector(), 0
     until_s = time.monotonic() + seconds
     for _ in range(CONNECTIONS):
@@ -96,13 +93,13 @@ def produce(candidate, port, seconds):
         for key, _ in selector.select(1.0):
             answer = key.fileobj.recv(4096)
             if not answer:
-                return  # the door closed
+                return  # the server closed the connection
             assert answer.startswith(b"HTTP/1.1 200 "), answer
             key.fileobj.sendall(request(candidate, number := number + 1))
 
 
 def serve(candidate, seconds):
-    """Serve a child's requests; print how many, and what they took."""
+    """Serve requests from a child process; print their count and the CPU time."""
     message_log = QuickMessageLog()
     routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
     doors = {}
@@ -133,7 +130,7 @@ def serve(candidate, seconds):
 
 
 def measure(candidate, seconds):
-    """Return a candidate's microseconds of processor time for a request."""
+    """Return a variant's CPU microseconds per request."""
     arguments = ["--serve", candidate, "--seconds", str(seconds)]
     ran = subprocess.run(
         [sys.executable, "-m", "tests.bench.request", *arguments],
@@ -144,7 +141,7 @@ def measure(candidate, seconds):
 
 
 def main():
-    """Measure, and print a table; return the exit status."""
+    """Run the benchmark, print a table, and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seconds", type=float, default=4.0, help="for each (default 4)")
     parser.add_argument("--rounds", type=int, default=3)

@@ -1,11 +1,10 @@
-"""A restart is short, whatever the backlog (docs/internals/speed.md).
+"""Check that a restart is fast even with a large backlog (docs/internals/speed.md).
 
     .venv/bin/python -m tests.bench.restart [--messages 1000000] [--size 327] [--rounds 3]
 
-Accepts the messages on three nodes while the consumer is down, then kills one node after the
-other, starts it again, and takes the time until its ``/readyz`` answers 200. The other two stay,
-so this is the node's own start and catching up. Prints one JSON object; exit status 0 only if
-the median start is within `--bound` seconds.
+Fills three nodes while the consumer is down. Then kills and restarts each node in turn, and times
+it until ``/readyz`` returns 200. The other two keep running, so this measures one node's startup
+and catch-up. Prints one JSON object. Exits with 0 only if the median is within `--bound` seconds.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from tests.integration.cluster import Nodes, free_ports
 
 
 def run(options, directory):
-    """Play it once; return the figures."""
+    """Run the benchmark once and return its statistics."""
     nodes = Nodes(directory, upstream=f"http://127.0.0.1:{free_ports(1) + 5}")
     body = Path(directory) / "body"
     body.write_bytes(BODY % (b"x" * (options.size - len(BODY) + 2)))
@@ -50,7 +49,7 @@ def run(options, directory):
 
 
 def main():
-    """Run with the command line's options; return the exit status."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--messages", type=int, default=1_000_000)
     parser.add_argument("--size", type=int, default=327)

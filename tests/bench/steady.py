@@ -1,16 +1,15 @@
-"""Open loop, for long, with the leader killed half way: latencies, and what became of each request.
+"""Measure latency and losses in a long open-loop load with one leader kill.
 
     .venv/bin/python -m tests.bench.steady [--rate 500] [--seconds 600] [--beside 60]
 
-Starts three nodes that deliver to a fast consumer, sends so many requests a second to all of them, each
-due at its time whatever became of those before, and kills the leader (SIGKILL) in the middle; it is
-started again after 3 s. A request's latency counts from when it was due. Prints latencies without the
-two seconds from the kill on, the longest time without a success, requests that failed on nodes that
-live, and whether all that was acknowledged arrived. Exit status 0 if nothing is missing and nothing
-failed on the living.
+Sends `--rate` requests per second to three nodes with a fast consumer. The leader is killed halfway
+and restarted after 3 s. Latency counts from each request's scheduled time. Prints latencies
+excluding the two seconds after the kill, the longest time without a success, failures on live
+nodes, and whether every acknowledged message arrived. Exits with 0 if nothing is missing and no
+live node failed a request.
 
-With `--beside` the same load goes to the leader of three etcd nodes first, for so many seconds. etcd
-delivers nothing and nobody is killed: it shows how much of the latencies is the machine's.
+`--beside` first runs the same load for that many seconds against the leader of three etcd nodes,
+without delivery or kills, to show how much latency is due to the machine.
 """
 
 from __future__ import annotations
@@ -28,17 +27,17 @@ from tests.integration.cluster import Nodes, eventually, free_ports
 
 KILLED_FOR_S = 3.0
 APART_S = 2.0
-"""After a kill, latencies are counted apart for so long."""
+"""Period after a kill that is excluded from the latency quantiles."""
 WARM_S = 3.0
 
 
 def quantile_ms(latencies, share):
-    """Return the latency below which this share lies, in ms; `latencies` are sorted, in seconds."""
+    """Return a quantile in ms of `latencies`, which are sorted and in seconds."""
     return round(latencies[int(len(latencies) * share)] * 1000, 2) if latencies else None
 
 
 def kill_the_leader(nodes):
-    """Kill the leader, start it again, and wait until it is ready; return when it was away."""
+    """Kill and restart the leader, wait until it is ready, and return the outage."""
     leader = nodes.leader()
     url, killed_s = nodes.nodes[leader].http, time.time()
     nodes.kill(leader)
@@ -48,7 +47,7 @@ def kill_the_leader(nodes):
 
 
 def play(nodes, port, options):
-    """Load, kill, and return the figures."""
+    """Run the load with one leader kill, and return the statistics."""
     nodes.sink(port)
     nodes.finish(nodes.load(rate=options.rate, seconds=WARM_S))
     load = nodes.load(rate=options.rate, seconds=options.seconds)
@@ -81,7 +80,7 @@ def play(nodes, port, options):
 
 
 def play_etcd(rate, seconds):
-    """Put to the leader of three etcd nodes, with the same open loop; return the figures."""
+    """Run the same load against a three-node etcd's leader; return the statistics."""
     bench = peers.Bench("etcd", argparse.Namespace(tmp=None, keep=False))
     try:
         target = peers.etcd(bench, leader=True)
@@ -97,7 +96,7 @@ def play_etcd(rate, seconds):
 
 
 def main():
-    """Run with the command line's options; return the exit status."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--rate", type=float, default=500.0, help="requests a second")
     parser.add_argument("--seconds", type=float, default=600.0)

@@ -1,19 +1,16 @@
-"""The rate at which three nodes accept and deliver one by one, and the backlog does not grow.
+"""Find the highest rate that three nodes can accept and deliver without batch requests.
 
     .venv/bin/python -m tests.bench.sustained [--from 3000] [--seconds 20] [--steps 6] [--workers 2]
 
-Three nodes, a load over all of them and a fast consumer share one machine. Each step is an
-open-loop load at one rate for `--seconds`, 2 s of warmth before it not counted. A step holds if all
-requests succeed, at that rate, and the backlog at its end is no more than what is accepted in
-`BACKLOG_S`, or no larger than it was at the step's beginning. The first rate is `--from`; a rate that
-holds is followed by one a third higher, until one does not; what is left of `--steps` halves the
-span between the two.
+The nodes, the load generator and a fast consumer share one machine. Each step is an open-loop load
+for `--seconds`, after a 2 s warm-up. It passes if all requests succeed at that rate, and the final
+backlog is at most `BACKLOG_S` of traffic or no larger than at the start. The rate starts at
+`--from` and grows by a third until a step fails; the remaining `--steps` bisect.
 
-Prints each step and, as one JSON object, the highest rate that held. With each goes what a message
-cost in processor time, the thread's that keeps the log, the leader's and all processes' together, in microseconds: a machine that has other
-things to do moves the rate, and hardly these. And of the machine's processors the shares that were `idle`,
-and that `others` had, processes which are no part of this: only figures without others are to be believed.
-Exit status 0 only if the rate is at least `--bound`.
+Prints each step, and then the highest passing one, as JSON. Each includes CPU microseconds per
+message for the log's thread, the leader and all processes; background load affects these far less
+than the rate. `idle` and `others` are the CPU shares of idle time and unrelated processes: trust a
+result only without `others`. Exits with 0 only if the rate is at least `--bound`.
 """
 
 from __future__ import annotations
@@ -32,11 +29,11 @@ from tests.integration.cluster import Nodes, eventually, free_ports
 
 WARM_S = 2.0
 BACKLOG_S = 0.1
-"""How long after its acceptance a message may arrive: two slices of a busy leader, many times over."""
+"""Allowed delay from acceptance to delivery; many times two time slices of a busy leader."""
 CONNECTIONS = 256
-"""So many that it is the rate which is asked for: 64 that wait 20 ms each ask for 3 200 a second."""
+"""Enough not to limit the rate: 64 connections at 20 ms each give only 3,200 per second."""
 REACHED = 0.98
-"""The share of a rate that was reached: a load on a busy machine is a little late itself."""
+"""Required fraction of the target rate, since the load generator lags on a busy machine."""
 FASTER = 4 / 3
 
 
@@ -56,19 +53,19 @@ class Stage:
         self._sink = self.nodes.spawn("sink", "--port", str(port))
 
     def consumer(self):
-        """Return the consumer as the leader has it; no other node is asked."""
+        """Return the consumer's status, querying only the leader."""
         node = self.nodes.nodes[self._leader]
         (status,) = gather([node.admin])["nodes"]
         return status["consumers"][0]
 
     def _pids(self, count):
-        """Return the workers' process ids, by node, once all of them serve."""
+        """Return the workers' pids by node, or None until all are ready."""
         found = {node["name"]: node.get("workers", []) for node in self.nodes.status()["nodes"]}
         ready = all(len(each) == count and all(w["ready"] for w in each) for each in found.values())
         return {name: [w["pid"] for w in each] for name, each in found.items()} if ready else None
 
     def _spent_s(self, load):
-        """Return the processor time that each process has had, by its name."""
+        """Return each process's CPU time so far, by name."""
         pids = {name: node.pid for name, node in self.nodes.nodes.items()}
         spent_s = {
             name: processor_s(pid)
@@ -84,7 +81,7 @@ class Stage:
         }
 
     def step(self, rate):
-        """Return what one rate came to."""
+        """Run a load at one rate and return its statistics."""
         self._leader = self.nodes.leader()
         eventually("an empty backlog", lambda: self.consumer()["backlog"] == 0, 300)
         urls = [node.http + "/leads" for node in self.nodes.nodes.values()]
@@ -95,7 +92,7 @@ class Stage:
         time.sleep(WARM_S)
         spent_s, machine_s = self._spent_s(load), processors_s()
         begun_s, first = time.monotonic(), self.consumer()
-        time.sleep(self.seconds - 0.5)  # at the end some connections have nothing to send
+        time.sleep(self.seconds - 0.5)  # at the very end some connections are idle
         last, took_s = self.consumer(), time.monotonic() - begun_s
         spent_s = {name: now_s - spent_s[name] for name, now_s in self._spent_s(load).items()}
         thread_s = spent_s.pop("log's thread")
@@ -125,13 +122,13 @@ class Stage:
 
 
 def processor_s(pid):
-    """Return how long a process has run, its calls of the system included (proc(5))."""
+    """Return a process's user and system CPU time (proc(5))."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def processors_s():
-    """Return how long all processors together were idle, and how long busy (proc(5))."""
+    """Return the total idle and busy time of all CPUs (proc(5))."""
     fields = Path("/proc/stat").read_text().partition("\n")[0].split()[1:9]
     seconds = [int(field) / os.sysconf("SC_CLK_TCK") for field in fields]
     idle_s = seconds[3] + seconds[4]
@@ -139,7 +136,7 @@ def processors_s():
 
 
 def search(options, stage):
-    """Look for the highest rate that holds; yield each step."""
+    """Search for the highest sustainable rate, yielding each step's statistics."""
     good, bad, rate = 0.0, None, options.first
     for _ in range(options.steps):
         found = stage.step(rate)
@@ -152,7 +149,7 @@ def search(options, stage):
 
 
 def main():
-    """Run with the command line's options; return the exit status."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--from", dest="first", type=float, default=3_000.0, metavar="RATE")
     parser.add_argument("--seconds", type=float, default=20.0, help="a step's length (default 20)")

@@ -1,19 +1,18 @@
-"""An ordinary API's answers behind a route that stores every write: what they cost the good messages.
+"""Measure how an API's error responses affect the latency of successful writes.
 
     .venv/bin/python -m tests.bench.answers [--api flask|fastapi] [--answer crowd|upstream] [--kill]
                                             [--seconds 600] [--rate 100] [--bad 0.1] [--beside 60]
 
-Starts three nodes with one route that has `answer = "upstream"`, and an API
-that answers each order as the order says: 201 to most, and to the share `--bad` what `api.ANSWERS` has: redirects,
-refusals, errors, a timeout. With `--kill` the leader is killed (SIGKILL) half way and started again after 3 s.
-For the seconds of `--beside` the same load goes there first, with good orders alone. With `--answer crowd` nobody hears
-what the API says, so crowd tries again what it refuses.
+Starts three nodes with one `answer = "upstream"` route, and an API whose response is chosen by each
+order. Most get 201; the fraction `--bad` gets the redirects, rejections, errors and timeout in
+`api.ANSWERS`. A baseline with only good orders runs first, for `--beside` seconds. `--kill` kills
+the leader halfway and restarts it after 3 s. With `--answer crowd` clients do not see the API's
+responses, so crowd retries rejected orders.
 
-Prints how long after it was posted the API had handled a good order, with and without bad ones beside them, and
-the ratios; for each kind of answer how many orders were done; dead letters by the last status; and orders that were
-done again as the kill or a timeout explains. The exit status is 1 if anything under `must_be_0` is not: good
-orders that did not arrive within a minute, orders done again for no such reason, posts that a living node failed,
-and orders that no node accepted.
+Prints the delay until a good order is processed, with and without bad orders, and the ratios;
+processed orders by response type; dead letters by last status; and duplicates explained by the kill
+or a timeout. Exits with 1 if a `must_be_0` count is not zero: good orders missing after a minute,
+unexplained duplicates, failures on live nodes, or orders that no node accepted.
 """
 
 from __future__ import annotations
@@ -41,20 +40,20 @@ from tests.checker import lines
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 ARRIVED_WITHIN_S = 60.0
-"""For the good orders that are left when the posting ends."""
+"""Deadline for the remaining good orders after the load ends."""
 
 
 def storing_everything(api):
-    """Return a configuration that stores every write for the API at the URL `api`, and returns its responses."""
+    """Return a configuration that stores writes for the `api` URL and returns its responses."""
     route = {"path": "/<path:rest>", "reads": "proxy", "upstream": api, "answer": "upstream"}
     return {"route": [route], "consumer": [{"name": "api", "url": api}]}
 
 
 class Stage:
-    """Three nodes, the API behind them, and a producer before them."""
+    """A producer, three nodes, and the API behind them."""
 
     def __init__(self, directory, framework, answer=None):
-        port = free_ports(4) + 30  # behind the three nodes
+        port = free_ports(4) + 30  # above the three nodes' ports
         content = storing_everything(f"http://127.0.0.1:{port}")
         if answer is not None:
             content["route"][0]["answer"] = answer
@@ -73,9 +72,9 @@ class Stage:
         eventually("the API", listens)
 
     def play(self, rate, seconds, bad=0.0, *, kill=False):
-        """Post for so long and wait for the good orders; return the orders and the leader's outage.
+        """Run a load and wait for its good orders; return the orders and the leader's outage.
 
-        The share `bad` of them is not answered 201 at once.
+        The fraction `bad` of the orders does not get an immediate 201.
         """
         others = [name for name in ANSWERS if name != GOOD]
         shares = [ANSWERS[name].share for name in others]
@@ -93,11 +92,11 @@ class Stage:
         return orders, outage
 
     def done(self):
-        """Return the handlings that did an order's work, by its number."""
+        """Return the API's records of processed requests, by order number."""
         return doings(lines([self.log]))
 
     def missing(self, done):
-        """Return how many good orders were accepted and never handled."""
+        """Return the number of good orders that were accepted but not processed."""
         good = {order["number"] for order in self.orders if order["answer"] == GOOD}
         return len((good & self.producer.accepted.keys()) - done.keys())
 
@@ -110,19 +109,19 @@ class Stage:
             return await asyncio.to_thread(kill_the_leader, self.nodes)
 
     def letters(self):
-        """Count the dead letters by the status that their messages were last answered."""
+        """Count the dead letters by their last response status."""
         doors = ports_of(self.nodes.directory / "nodes")
         found, _ = dead.letters(doors, dead.Filters(state="dead"), after=0, limit=len(self.orders))
         return dict(sorted(Counter(letter["status"] for letter in found).items()))
 
     def timeout_s(self):
-        """Return how long the consumer is waited for."""
+        """Return the consumer's timeout."""
         (consumer,) = load_file(next(iter(self.nodes.nodes.values())).config).consumers
         return consumer.timeout_us / 1e6
 
 
 def play(stage, options):
-    """Play without and with bad answers; return the figures."""
+    """Run without and then with bad orders; return the statistics."""
     accepted = stage.producer.accepted
     stage.play(options.rate, WARM_S)
     alone_orders, _ = stage.play(options.rate, options.beside)
@@ -155,7 +154,7 @@ def play(stage, options):
 
 
 def between(least, most):
-    """Return what reads an option's number and refuses one that is not in this range."""
+    """Return an argparse type that accepts a number in the given range."""
 
     def number(text):
         if not least <= float(text) <= most:
@@ -166,7 +165,7 @@ def between(least, most):
 
 
 def main():
-    """Run with the command line's options; return the exit status."""
+    """Run the command and return the exit status."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.bench.answers", description=__doc__.partition("\n")[0]
     )

@@ -1,10 +1,10 @@
-"""An API in Flask or FastAPI that answers each order as the order itself says.
+"""A Flask or FastAPI test API whose response is chosen by each order.
 
     python -m tests.bench.answers.api flask|fastapi PORT LOG
 
-An order is JSON with its `number` and, as `answer`, a name from `ANSWERS`. Each handling is a line in LOG:
-the order's number, the message's id, when it began and ended (seconds since 1970), the status, and whether
-the order's work was done.
+An order is JSON with a `number` and an `answer`, which is a key of `ANSWERS`. Each request adds a
+line to LOG: the order number, message id, Unix start and end times, status, and whether the order
+was processed.
 """
 
 import asyncio
@@ -21,9 +21,9 @@ FRAMEWORKS = ("flask", "fastapi")
 
 @dataclass(frozen=True)
 class Answer:
-    """How an order is answered, for so many attempts and so many seconds since its first; then with 201.
+    """A response that applies for `attempts` attempts and `seconds` seconds; then 201.
 
-    ``share`` is in percent of all orders that are not good ones. A redirect is to ``location``.
+    ``share`` is a percentage of the bad orders. ``location`` is a redirect's target.
     """
 
     status: int
@@ -36,12 +36,12 @@ class Answer:
 
     @property
     def done(self):
-        """Say whether the API has done the order's work: a form's redirect to a page says so, too."""
+        """Whether the order was processed, as a 2xx or a redirect to a result page implies."""
         return self.status < 300 or self.location in {"/thanks", "/orders/mine"}
 
     @property
     def headers(self):
-        """Return what the answer says besides its status."""
+        """The response headers."""
         named = {"Location": self.location, "Retry-After": self.retry_after}
         return {name: value for name, value in named.items() if value is not None}
 
@@ -59,23 +59,23 @@ ANSWERS = {
     "422": Answer(422, 14),
     "429 once": Answer(429, 6, retry_after="5", attempts=1),
     "500 twice": Answer(500, 7, attempts=2),
-    # Done, but too late to be heard: a consumer's timeout is 15 s by default. Rare, as each has
-    # one of the configuration's 16 attempts at once for so long.
+    # Processed, but after the consumer's default timeout of 15 s. Kept rare, because each occupies
+    # one of the 16 concurrent attempts for that long.
     "a timeout once": Answer(201, 1, takes_s=20.0, attempts=1),
 }
 
 
 class Orders:
-    """What became of each order; the frameworks differ in how a request comes and goes alone."""
+    """Framework-independent order handling and logging."""
 
     def __init__(self, log):
-        # As long as the API runs; a line is there once it is written.
+        # Line-buffered, and open for as long as the API runs.
         self._log = Path(log).open("a", buffering=1)  # noqa: SIM115
         self._lock = threading.Lock()
         self._seen: dict[int, tuple[int, float]] = {}
 
     def answer(self, order, now_s):
-        """Return how this attempt is to be answered."""
+        """Return the response for this attempt."""
         with self._lock:
             attempts, first_s = self._seen.get(order["number"], (0, now_s))
             self._seen[order["number"]] = attempts + 1, first_s
@@ -84,7 +84,7 @@ class Orders:
         return ANSWERS[GOOD] if past else wanted
 
     def record(self, order, message_id, answer, began_s):
-        """Write down a handling that is at its end."""
+        """Log a finished request."""
         line = {
             "number": order["number"], "id": message_id, "began": began_s, "ended": time.time(),
             "status": answer.status, "done": answer.done,
@@ -144,7 +144,7 @@ def main():
 
         uvicorn.run(
             fastapi_app(orders), host="127.0.0.1", port=int(port), log_level="critical",
-            timeout_graceful_shutdown=1,  # an order that sleeps is not waited for
+            timeout_graceful_shutdown=1,  # do not wait for a sleeping request
         )  # fmt: skip
 
 

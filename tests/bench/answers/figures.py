@@ -1,4 +1,4 @@
-"""What a run came to: who waited for how long, and whose work was done again, and why."""
+"""Statistics of a run: latencies, and duplicates with their causes."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from tests.bench.answers.api import GOOD
 from tests.bench.steady import APART_S, quantile_ms
 
 AROUND_S = 0.5
-"""What a leader delivered so shortly before its death may be in no log: it tells after 0.1 s, and its followers
-have to write that. What it sent may be handled so long after; the next leader begins later than that."""
+"""Window around the leader's death in which duplicates are expected. Earlier deliveries may be
+uncommitted: they are reported after 0.1 s and must then be replicated. Requests already sent may be
+processed this much later, which is still before the next leader starts.
+"""
 
 
 def doings(handlings):
-    """Return the handlings that did an order's work, by its number, in the order in which they began."""
+    """Return the records of processed requests by order number, sorted by start time."""
     done = defaultdict(list)
     for one in sorted(handlings, key=lambda one: one["began"]):
         if one["done"]:
@@ -23,7 +25,7 @@ def doings(handlings):
 
 
 def why_again(first, second, outage, timeout_s):
-    """Say what explains that an order's work was done a second time: "kill", "timeout" or "other"."""
+    """Return why an order was processed twice: "kill", "timeout" or "other"."""
     if first["id"] != second["id"]:
         return "other"  # stored twice
     if first["ended"] - first["began"] >= timeout_s:
@@ -39,7 +41,7 @@ def why_again(first, second, outage, timeout_s):
 
 
 def done_again(done, outage, timeout_s):
-    """Count the orders whose work was done more than once, by what explains it."""
+    """Count the orders that were processed more than once, by cause."""
     count = {"other": 0, "timeout": 0, "kill": 0}
     for handlings in done.values():
         reasons = {why_again(*pair, outage, timeout_s) for pair in pairwise(handlings)}
@@ -49,9 +51,9 @@ def done_again(done, outage, timeout_s):
 
 
 def delays(orders, accepted, done, outage=None):
-    """Return how long after it was posted a good order was handled, of those that were.
+    """Return statistics of the delay from posting a good order to its processing.
 
-    What was posted around the leader's death counts for the longest time alone.
+    Orders posted around the leader's death count only toward the maximum.
     """
     good = (order["number"] for order in orders if order["answer"] == GOOD)
     took_s = {

@@ -1,4 +1,4 @@
-"""Posts orders in an open loop to several nodes, until each one is accepted."""
+"""Open-loop producer that retries each order across nodes until it is accepted."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ import uuid
 import aiohttp
 
 ANSWER_WITHIN_S = 15.0
-"""Longer than a node waits for a quorum by default, so that it is the node who answers."""
+"""Longer than a node's default quorum timeout, so that the node responds first."""
 GIVE_UP_S = 60.0
-"""For one order, over all its attempts."""
+"""Total time for all attempts of one order."""
 PAUSE_S = 0.1
-"""After an attempt that came to nothing."""
+"""Delay after a failed attempt."""
 
 
 class Producer:
-    """One client of all nodes.
+    """A client of all nodes.
 
-    `accepted` has when each order was posted that was accepted, by number, in seconds since 1970: its answer,
-    be it crowd's or the API's, names the message. `failures` has each attempt that was sent and had no such answer,
-    as lines of ``crowd load`` have it. A connection that is refused is no attempt: the next node is asked.
+    `accepted` maps order numbers to the Unix time of the accepted attempt, meaning one whose
+    response has a message id. `failures` lists all other attempts that were sent, in the log format
+    of ``crowd load``. A refused connection is not counted; the next node is tried.
     """
 
     def __init__(self, urls):
@@ -33,7 +33,7 @@ class Producer:
         self.failures: list[dict] = []
 
     async def post(self, orders, rate):
-        """Post so many orders a second, each at its time whatever became of those before."""
+        """Post `rate` orders per second, without waiting for earlier responses."""
         begin_s = time.monotonic()
         timeout = aiohttp.ClientTimeout(total=ANSWER_WITHIN_S)
         async with aiohttp.ClientSession(timeout=timeout) as session, asyncio.TaskGroup() as tasks:
@@ -42,7 +42,7 @@ class Producer:
                 tasks.create_task(self._post(session, order))
 
     async def _post(self, session, order):
-        """Post one order to node after node under one Idempotency-Key, so that it is stored once."""
+        """Try one order on each node in turn, with one Idempotency-Key for all attempts."""
         headers = {
             "Content-Type": "application/json",
             "Idempotency-Key": f'"{self._run}-{order["number"]}"',
@@ -63,7 +63,7 @@ class Producer:
                 await asyncio.sleep(PAUSE_S / len(self._urls))
                 continue
             except (aiohttp.ClientError, TimeoutError):
-                pass  # no answer: status 0
+                pass  # no response: status 0
             if is_accepted:
                 self.accepted[order["number"]] = began_s
                 return

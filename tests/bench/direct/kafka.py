@@ -1,4 +1,4 @@
-"""confluent-kafka by itself, for ``tests/bench/destinations.py``."""
+"""Baseline for ``tests/bench/destinations.py`` that uses confluent-kafka directly."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from confluent_kafka import Producer
 
 
 def send(table: dict[str, Any], body: bytes, count: int, under_way: int) -> float:
-    """Return the seconds that so many records take, with at most so many under way."""
+    """Return the seconds to send `count` records with at most `under_way` in flight."""
     linger_ms = 0 if under_way == 1 else 1
     brokers = table["url"].partition("://")[2]
     settings = {"acks": "all", "linger.ms": linger_ms, "bootstrap.servers": brokers}

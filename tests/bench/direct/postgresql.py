@@ -1,4 +1,4 @@
-"""Rows by asyncpg alone, as a small program of one's own would write them."""
+"""Baseline for ``tests/bench/destinations.py`` that uses asyncpg directly."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.bench.destinations import BATCH
 
 
 def send(table, body, count, under_way):
-    """Return the seconds that so many rows take. The table is empty before and after."""
+    """Return the seconds to insert `count` rows. Truncates the table before and after."""
     return asyncio.run(_send(table, body, count, under_way))
 
 

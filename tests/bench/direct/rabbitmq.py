@@ -1,4 +1,4 @@
-"""pika by itself, for ``tests/bench/destinations.py``."""
+"""Baseline for ``tests/bench/destinations.py`` that uses pika directly."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pika.adapters.asyncio_connection import AsyncioConnection
 
 
 def send(table: dict[str, Any], body: bytes, count: int, under_way: int) -> float:
-    """Return the seconds that so many messages take, with at most so many under way."""
+    """Return the seconds to send `count` messages with at most `under_way` in flight."""
     loop = asyncio.new_event_loop()
     queue, url = table["amqp"]["queue"], urlsplit(table["url"])
     sent, began_s, channel = 0, 0.0, None

@@ -1,4 +1,4 @@
-"""botocore by itself, in threads, for ``tests/bench/destinations.py``."""
+"""Baseline for ``tests/bench/destinations.py`` that uses botocore in threads."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ THREADS_MAX = 32
 
 
 def send(table: dict[str, Any], body: bytes, count: int, under_way: int) -> float:
-    """Return the seconds that so many messages take, with at most so many under way; in tens if those are many."""
+    """Return the seconds to send `count` messages with at most `under_way` in flight.
+
+    Uses batches of ten if `under_way` exceeds `THREADS_MAX`.
+    """
     url, endpoint = urlsplit(table["url"]), table["sqs"]["endpoint"]
     queue = {"QueueUrl": endpoint + url.path}
     size = 1 if under_way <= THREADS_MAX else 10
@@ -42,7 +45,8 @@ def send(table: dict[str, Any], body: bytes, count: int, under_way: int) -> floa
             assert not mine.client.send_message_batch(**queue, Entries=entries).get("Failed")
 
     with ThreadPoolExecutor(min(THREADS_MAX, under_way), initializer=connect) as threads:
-        list(threads.map(lambda _: time.sleep(0.05), range(under_way)))  # each has its client then
+        # creates each thread's client
+        list(threads.map(lambda _: time.sleep(0.05), range(under_way)))
         began_s = time.perf_counter()
         list(threads.map(write, range(1, count + 1, size)))
         return time.perf_counter() - began_s

@@ -1,11 +1,10 @@
-"""Samples the process that finds this on its path: where its processor time goes.
+"""In-process sampling profiler, loaded by Python at startup as ``sitecustomize``.
 
-Python imports ``sitecustomize`` at its start. With CROWD_SAMPLES in the environment, SIGUSR1 begins to
-take the main thread's stack whenever the process has used another 4 ms, its calls of the system
-included, and SIGUSR2 writes what was seen to CROWD_SAMPLES/PID, one stack and its count a line.
+If CROWD_SAMPLES is set, SIGUSR1 starts sampling the main thread's stack every 4 ms of user and
+system CPU time. SIGUSR2 writes one stack and its count per line to CROWD_SAMPLES/PID.
 
-A sampler from outside stops the process for each look, and has to run beside it; on two processors that
-are busy already it takes what it would measure.
+An external profiler stops the process for each sample and needs CPU itself, which would distort the
+results on two busy cores.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ from collections import Counter
 from pathlib import Path
 
 EVERY_S = 0.004
-"""What the kernel counts in: an interval timer of processor time cannot be finer."""
+"""One kernel tick, the finest resolution of a CPU time interval timer."""
 
 
 def install(directory):
-    """Listen to both signals."""
+    """Install the SIGUSR1 and SIGUSR2 handlers."""
     seen = Counter()
 
     def sample(_signal, frame):

@@ -518,7 +518,7 @@ class Engine(Service):
         if not self.journal.disk.hangs:  # otherwise fetched entries would pile up in memory
             self.repairs.look()
         if self.repairs.highest > self.raft.commit_index:
-            # the corrupt entry may exist nowhere else; let an election decide
+            # The corrupt entry may exist nowhere else; let an election decide.
             self.raft.step_down()
         short = self.room.is_short
         can_relocate = short and self._relocator.can_free(self.ledger.tip)
@@ -556,7 +556,7 @@ class Engine(Service):
         )
         release = self.compaction.release() or self.compaction.nudge()
         if release is not None and not self.raft.majority_has_all(release.floor):
-            # a majority must first store everything being released, including letter payloads
+            # A majority must first store everything being released, including letter payloads.
             release = None
         for command in (change, release, *ended_replays(self.ledger, tight=self.room.is_tight)):
             if command is not None:
@@ -693,7 +693,7 @@ class Engine(Service):
             self.changes.follow_ledger()
             self._founded()  # nodes of the old cluster are rejected when they reconnect
         elif isinstance(value, CHANGES):
-            # immediately, or a retry could undo a later request that reverses this one
+            # Drop it now, or a retry could undo a later request that reverses this one.
             self._let_go()
             self.changes.follow_ledger()
         elif isinstance(value, Birth) and unborn:

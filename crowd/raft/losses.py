@@ -212,10 +212,10 @@ class _Story:
         before_log = Position(ledger.position_from(Index(self._first_index), 0) - 1)
         for each in list(ledger.consumers.values()):
             if before_log > each.watermark:
-                # settled by all consumers, or it would still be in the log
+                # Settled by all consumers, or it would still be in the log.
                 self._settle_released(each.id, before_log)
             if self.losses.others and each.watermark:
-                # so that a joining node, which applies the log, reaches the same state
+                # Record it so that a joining node reaches the same state from the log.
                 had = (Position(1), each.watermark), *each.settled
                 self._say(Settle(each.id, had[:RANGES_MAX]))
         lost_copies = self._repair_relocations(before_log)

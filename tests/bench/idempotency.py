@@ -64,7 +64,7 @@ def main() -> int:
     for mode in MODES:
         ratio, median_ms = (
             rates[mode] / rates["plain"],
-            sorted(medians[mode])[len(medians) // 2] / 1e3,
+            sorted(medians[mode])[len(medians[mode]) // 2] / 1e3,
         )
         print(
             f"  {mode:6} {rates[mode]:8.0f} requests/s, median {median_ms:.1f} ms, ratio {ratio:.2f}"

@@ -18,6 +18,7 @@ from crowd.model.command import NO_FILE, Define, Erase
 from crowd.model.errors import ChangeRefusedError
 from tests.simulation import manners
 from tests.simulation.plans import FAULTS_S
+from tests.simulation.world import START_S
 
 LATE_MAX = 3
 """Maximum number of consumers added during a run."""
@@ -186,7 +187,7 @@ class Operators:
 
     def _erase_somewhere(self, positions):
         processes = self._cluster.processes()
-        if processes and self._cluster.world.now < FAULTS_S + AGAIN_S:
+        if processes and self._cluster.world.now < START_S + FAULTS_S + AGAIN_S:
             process = self._chance.choice(processes)
             self._ask(process, Operators._erase_at, positions)
 
@@ -219,7 +220,7 @@ class Operators:
 
     def _begin_somewhere(self, wanted, chance):
         processes = self._cluster.processes()
-        if processes and self._cluster.world.now < FAULTS_S + AGAIN_S:
+        if processes and self._cluster.world.now < START_S + FAULTS_S + AGAIN_S:
             process = self._chance.choice(processes)
             self._ask(process, Operators._begin_replay, wanted, chance)
 

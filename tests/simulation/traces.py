@@ -32,7 +32,7 @@ PROFILES = (
     "front",
     "snapshots",
     "versions",
-    "workers",
+    "erased",
 )
 CASES = (*[(None, seed) for seed in range(6)], *[(name, 0) for name in PROFILES], (DISASTERS, 0))
 """Profile and seed: ordinary seeds, a profile for each major feature, and backup and restore."""

@@ -1,9 +1,9 @@
-"""Changes of members, carried out: what ``membership`` decides becomes durable, and then holds.
+"""Persistence and activation of Raft configuration changes.
 
-Decides the order: a roster is on this node's disk before Raft counts by it and before the links
-follow it. Leaves who counts to ``membership``, and what the log says of members to the ledger.
+Invariant: a configuration is durable on this node before Raft uses it for quorums and before the
+transport connects to its members. ``crowd.raft.membership`` holds the rules.
 
-In the reactor only.
+Reactor thread only.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Changes:
-    """Makes rosters durable, one after the other. `in_force` is called when one is."""
+    """Persists configurations one at a time, and calls `in_force` when one is durable."""
 
     _log = Logger()
 
@@ -45,7 +45,7 @@ class Changes:
         self._after: list[Callable[[], None]] = []
 
     def remember(self, then: Callable[[], None] | None = None) -> None:
-        """Make the newest roster durable and use it; call `then` after that."""
+        """Persist and activate the newest configuration, then call `then`."""
         if then is not None:
             self._after.append(then)
         if not self._remembering:
@@ -55,7 +55,7 @@ class Changes:
     def _remembered(self) -> None:
         self._remembering = False
         if self._journal.founding != self._membership.memory:
-            self.remember()  # it changed again meanwhile
+            self.remember()  # it changed again during the write
             return
         self._membership.remembered()
         self._in_force()
@@ -64,10 +64,10 @@ class Changes:
             then()
 
     def follow_ledger(self) -> None:
-        """Take over who the members are from the ledger, if it has news."""
+        """Adopt the ledger's configuration if it is newer than the current one."""
         ledger, members = self._ledger, self._ledger.members
         index = ledger.members_index
-        # Asked when the change was just applied; behind a snapshot its term is not known.
+        # The term is known only if the change is the last applied entry, not after a snapshot.
         term = ledger.applied_term if ledger.applied_index == index else 0
         seats = (Seat(n, m.address, m.journal_id, m.since) for n, m in sorted(members.items()))
         if self._membership.follow(Roster(index, term, tuple(seats))):
@@ -75,13 +75,13 @@ class Changes:
             self.remember()
 
     def birth(self, cluster: str, tag: str) -> Birth:
-        """Return the first command of the cluster's log."""
+        """Return the bootstrap command that starts the cluster's log."""
         seats = self._membership.roster.seats
         members = tuple(Member(seat.name, seat.address, seat.journal_id) for seat in seats)
         return Birth(cluster=cluster, tag=tag, members=members, format=FORMAT_AT_BIRTH)
 
     def enroll(self, name: str, address: str) -> None:
-        """Have a new member join, as a learner until it has everything; or move to an address."""
+        """Request that a node be added as a learner, or that a member's address be changed."""
 
         def done(ledger: Ledger) -> bool:
             return name in ledger.members and ledger.members[name].address == address
@@ -92,7 +92,7 @@ class Changes:
         self._want(f"member {name}", done, make)
 
     def expel(self, name: str) -> None:
-        """Have a member leave for good."""
+        """Request the permanent removal of a member."""
         self._want(
             f"member {name}",
             lambda ledger: name not in ledger.members,

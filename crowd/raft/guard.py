@@ -1,22 +1,22 @@
-"""pysyncobj, guarded: the one module that names it.
+"""Raft consensus: a hardened subclass of pysyncobj. The only module that imports it.
 
-pysyncobj 0.3.17 brings Raft's state machine (Ongaro and Ousterhout, "In Search of an
-Understandable Consensus Algorithm", figure 2). Its elections, commit rule and state
-changes are used as they are; what breaks crowd's promise is overridden here. Each override
-names the defect that it closes (``D1`` … ``L13``: ``docs/internals/engine-defects.md``).
+pysyncobj 0.3.17 provides the Raft state machine (Ongaro and Ousterhout, "In Search of an
+Understandable Consensus Algorithm", figure 2). Its elections, commit rule and state transitions are
+used unchanged. Anything that would break crowd's durability guarantee is overridden, and each
+override cites the defect it fixes (``D1`` … ``L13`` in ``docs/internals/engine-defects.md``).
 
-Decides what a node may count, truncate and believe. Leaves to others what a leader sends
-(``replication``), bytes on disk (`ports.Log`), bytes on the wire (`ports.Outbox`), what an
-entry means and who the members are (`ports.Host`), and when to tick (``engine``).
+Storage, transport and the state machine are injected through the interfaces in
+``crowd.raft.ports``. ``crowd.raft.replication`` determines what a leader sends, and
+``crowd.raft.engine`` drives the ticks.
 
-The order of effects is the contract:
+Ordering guarantees:
 
-- Entries leave for the followers while this node's own write is under way.
-- Commit passes an index only if a majority has it on disk, this node among them (I1).
-- A vote, a vote request or an acknowledgement leaves after the term and vote are on disk.
-- No callback of pysyncobj's is relied on; no bytes are ever unpickled (I6).
+- Entries are sent to followers in parallel with the leader's own write.
+- An entry commits only when it is durable on a majority that includes the leader (I1).
+- Votes, vote requests and acknowledgements are sent only after the term and vote are durable.
+- Nothing relies on pysyncobj's callbacks, and nothing is ever unpickled (I6).
 
-Everything here runs in the reactor's thread.
+Reactor thread only.
 """
 
 from __future__ import annotations
@@ -64,37 +64,44 @@ if TYPE_CHECKING:
     )
 
 SUPPORTED_VERSION: Final = "0.3.17"
-"""The overrides depend on this version's text, so no other one is accepted."""
+"""The only accepted pysyncobj version, because the overrides depend on its private code."""
 
 ELECTION_MIN_S: Final = 0.6
-"""Six heartbeats: a loaded machine that delays one or two starts no election."""
+"""Six heartbeat intervals, so that one or two delayed heartbeats do not trigger an election."""
 ELECTION_MAX_S: Final = 1.2
 ORPHAN_MIN_S: Final = 0.05
 ORPHAN_MAX_S: Final = 0.25
-"""A follower whose link to the leader broke asks this soon; pre-vote protects a live leader."""
+"""Election timeout after the connection to the leader breaks. Pre-vote protects a live leader."""
 PRE_VOTE_ROUND_S: Final = 0.15
-"""How long a pre-vote's answers are waited for before it is asked again."""
+"""Time to wait for pre-vote responses before starting another round."""
 LEADER_FALLBACK_S: Final = 1.5
-"""A leader that hears no majority for so long follows again (L5), and so old a vote counts no more."""
+"""A leader steps down after this long without a quorum (L5). Votes that arrive this late are
+ignored.
+"""
 GATHER_S: Final = 0.005
-"""How long a proposal waits for entries before it: a disk or a network may be slow. The tick after
-that appends it, which is the slow clock's, 20 ms later at most, where nothing else asks for one."""
+"""Maximum time a proposal is buffered behind uncommitted entries, in case a disk or the network is
+slow. It is appended on the next tick, which is at most 20 ms later.
+"""
 GATHER_BYTES: Final = 1 << 13
-"""So much that gathered goes at once: it is worth a message and a write of its own."""
+"""Buffered proposals of this size are appended immediately: they justify their own message and
+write.
+"""
 HELD_MAX: Final = 256
-"""Messages that wait for term and vote to be on disk: a few, or ten a second while the disk hangs. The
-oldest go first, as what lasts so long is asked for again."""
+"""Maximum messages held until the term and vote are durable. Normally there are a few, but ten per
+second accumulate while the disk hangs. The oldest are dropped, since the peer will have retried
+them.
+"""
 APPLY_SLICE_S: Final = 0.005
-"""Applying holds the reactor no longer than this at a time."""
+"""Maximum time for which applying entries blocks the reactor."""
 
 
 _LEADER: Final = Role.LEADER.value
 
 
 class _Transport:
-    """pysyncobj's transport: takes its callbacks, and its two messages that stay in use.
+    """Stub transport for pysyncobj: ignores its callbacks and translates the two messages still used.
 
-    No utility callback is kept: nobody can command the engine over the wire (D16).
+    Utility callbacks are discarded, so the engine cannot be controlled over the network (D16).
     """
 
     ready = True
@@ -106,7 +113,7 @@ class _Transport:
         self._roster_index = roster_index
 
     def send(self, node: Any, message: dict[str, Any]) -> None:
-        """Translate what stock code sends. ``apply_command`` is dropped: see ``proposer``."""
+        """Translate pysyncobj's message. ``apply_command`` is dropped; see ``crowd.raft.proposer``."""
         if message["type"] == "request_vote":
             request = RequestVote(
                 term=message["term"],
@@ -125,17 +132,17 @@ class _Transport:
 
 
 class _Member(Node):  # type: ignore[misc]  # pysyncobj has no types
-    """A member by its name, with a hash that is the same in every process.
+    """A pysyncobj node whose hash is the same in every process.
 
-    pysyncobj keeps members in sets and goes through them: their order must not be chance's,
-    or a simulated run could not be repeated. It asks for their names and hashes all the time, so
-    both are plain, and there is one object for a name: `_member` returns it.
+    pysyncobj iterates over sets of nodes, and their order must be deterministic for simulations to
+    be reproducible. It reads ids and hashes constantly, so both are precomputed, and `_member`
+    returns one shared instance per name.
     """
 
     id = ""
 
     def __init__(self, name: str) -> None:
-        object.__setattr__(self, "id", name)  # a Node refuses to have it set
+        object.__setattr__(self, "id", name)  # Node forbids assigning it
         self._hash = zlib.crc32(name.encode())
 
     def __hash__(self) -> int:
@@ -146,16 +153,16 @@ _member: Final = cache(_Member)
 
 
 class _NullPoller:
-    """The reactor polls; pysyncobj has no descriptors of its own."""
+    """Stub poller: the reactor does all polling, and pysyncobj has no file descriptors."""
 
     def poll(self, timeout: float) -> None:
         """Do nothing."""
 
 
 def install(clock: Callable[[], float], chance: random.Random) -> None:
-    """Hand pysyncobj its time (seconds, monotonic) and its chance. Process-wide.
+    """Inject a monotonic clock (in seconds) and a random source into pysyncobj, process-wide.
 
-    Raises FatalError if another version of pysyncobj is installed.
+    Raises FatalError if an unsupported version of pysyncobj is installed.
     """
     if VERSION != SUPPORTED_VERSION:
         raise FatalError(
@@ -166,11 +173,11 @@ def install(clock: Callable[[], float], chance: random.Random) -> None:
 
 
 class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
-    """One member's Raft, safe on real disks and networks.
+    """One member's Raft state machine, made safe for real disks and networks.
 
-    Ticks come from outside through :meth:`tick`, peers' messages through :meth:`receive`.
-    `applied_index` is that of the checkpoint which the ledger was restored from, else 1;
-    `gather_s` bounds how long a proposal waits for entries before it.
+    The caller drives it with :meth:`tick` and passes it peers' messages with :meth:`receive`.
+    `applied_index` is the index of the checkpoint that the ledger was restored from, or 1.
+    `gather_s` limits how long a proposal is buffered behind uncommitted entries.
     """
 
     def __init__(
@@ -199,10 +206,11 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._lives_s: dict[str, float] = {}
         self._handed_term = 0
         self.led_since_s = float("-inf")
-        """When this member won its election, on the installed clock; minus infinity where the
-        leader before gave the lead up to it, or where no other one can be."""
+        """Time at which this member won its election, on the installed clock. Minus infinity if the
+        previous leader transferred leadership to it, or if it is the only voter.
+        """
         self.known_commit = 0
-        """The highest index that another member said is committed, in this log or not."""
+        """The highest commit index reported by any peer. It may be beyond the end of this log."""
         self._matched = 0
         self._acked = 0
         self._stuck = False
@@ -219,8 +227,8 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             raftMinTimeout=ELECTION_MIN_S,
             raftMaxTimeout=ELECTION_MAX_S,
             leaderFallbackTimeout=LEADER_FALLBACK_S,
-            commandsWaitLeader=False,  # L6: nothing queues for a leader to come
-            logCompactionMinEntries=10**9,  # L13: compaction is crowd's own
+            commandsWaitLeader=False,  # L6: do not queue commands while there is no leader
+            logCompactionMinEntries=10**9,  # L13: crowd does its own compaction
             logCompactionMinTime=10**9,
             useFork=False,
         )
@@ -228,20 +236,20 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             _member(name), [], conf=conf, transport=_Transport(self._dispatch, host.roster_index)
         )
         self._poller = _NullPoller()
-        # The journal holds term, vote, commit index and entries together (D6-D9).
+        # The journal stores the term, vote, commit index and entries together (D6-D9).
         self._SyncObj__raftLog = log
         self._SyncObj__raftCurrentTerm = max(log.getCurrentTerm(), log.last_term)
         self._SyncObj__votedForNodeId = log.getVotedForNodeId()
         self._SyncObj__raftCommitIndex = max(applied_index, log.getRaftCommitIndex())
         self._SyncObj__raftLastApplied = applied_index
-        # A change of members that is in force is committed, and was asked for by its index: who
-        # refuses an older roster must be able to say what is committed, or nobody could lead.
+        # The active configuration's entry is committed. A node that rejects candidates with an
+        # older configuration must be able to report that commit, or no leader could be elected.
         self._believe(host.roster_index(), host.roster_term())
         self._count_by_roster()
         if self._alone:
-            self._SyncObj__raftElectionDeadline = 0.0  # nobody else could lead
+            self._SyncObj__raftElectionDeadline = 0.0  # the only voter campaigns immediately
 
-    # --- What the engine reads --------------------------------------------------------------
+    # --- State ---
 
     @property
     def term(self) -> int:
@@ -255,12 +263,12 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member leads its term, perhaps a past one: see `quorum_heard_s`."""
+        """Whether this member considers itself leader. It may be stale: see `quorum_heard_s`."""
         return bool(self._SyncObj__raftState == _LEADER)
 
     @property
     def leads_fully(self) -> bool:
-        """Whether this member leads and has applied all that was committed before its term."""
+        """Whether this member is leader and has applied all entries of earlier terms."""
         return self.is_leader and self.applied_index >= self._SyncObj__noopIDx
 
     @property
@@ -271,35 +279,35 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def commit_index(self) -> int:
-        """All entries up to it are on a majority's disks."""
+        """The highest index known to be durable on a majority."""
         return int(self._SyncObj__raftCommitIndex)
 
     @property
     def applied_index(self) -> int:
-        """All entries up to it were handed to `Host.apply`."""
+        """The highest index passed to `Host.apply`."""
         return int(self._SyncObj__raftLastApplied)
 
     @property
     def gathered(self) -> int:
-        """How many proposed commands are not in the log yet."""
+        """The number of buffered proposals that are not yet in the log."""
         return len(self._gathered)
 
     def acked(self, name: str) -> int:
-        """Return the highest index known to be on a follower's disk (leader only, else 0)."""
+        """Return the highest index known to be durable on a follower, or 0 if not leader."""
         progress = self._replication.followers.get(name)
         return progress.acked if progress is not None and self.is_leader else 0
 
     def has_all(self, name: str, index: int) -> bool:
-        """Return whether a follower has all up to `index`: entries and letters (leader only).
+        """Return whether a follower stores all entries and letters up to `index` (leader only).
 
-        What is behind that is in this leader's log, or comes with a snapshot, whose receiver
-        answers anew what it has: its answers arrive in their order.
+        Later letters reach it through this leader's log or in a snapshot. After a snapshot the
+        follower reports its state again, and its responses arrive in order.
         """
         progress = self._replication.followers.get(name)
         return self.acked(name) >= index and progress is not None and progress.whole
 
     def majority_has_all(self, index: int) -> bool:
-        """Return whether a majority, this leader included, has all up to `index`."""
+        """Return whether a majority stores all entries and letters up to `index`."""
         has = sum(
             self._host.is_voter(name) and self.has_all(name, index)
             for name in self._replication.followers
@@ -311,7 +319,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def others_index(self) -> int:
-        """The index up to which a majority without this leader has all on disk; 0 if there is none."""
+        """The highest index durable on a majority that excludes this leader, or 0 if there is none."""
         needed = len(self._host.voters()) // 2 + 1
         followers = self._replication.followers
         acked = sorted(
@@ -321,10 +329,10 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def roster_is_settled(self) -> bool:
-        """Whether a majority has the last change of members on disk (leader only; D14).
+        """Whether the last configuration change is durable on a majority (leader only; D14).
 
-        Only then may the next one be proposed: whoever still counts by the roster before the
-        last is then refused by one of every majority that it could ask.
+        The next change may be proposed only then. A candidate that still uses the previous
+        configuration is then rejected by at least one member of every majority.
         """
         mine = self._host.roster_index()
         known = 1 + sum(
@@ -335,16 +343,16 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return self.leads_fully and self._majority(known)
 
     def quorum_heard_s(self) -> float:
-        """Return the latest time by which a majority, this leader included, answered.
+        """Return the latest time at which a majority, including this node, confirmed its leadership.
 
-        It is the moment at which the heartbeats were *sent* that a majority has answered, on
-        the installed clock, so it stays true for a process that was stopped and woken. Minus
-        infinity for one who does not lead.
+        This is when the acknowledged heartbeats were *sent*, on the installed clock, so it stays
+        valid if the process is suspended and resumed. Returns minus infinity if this node is not
+        the leader.
         """
         return self._majority_s({})
 
     def _majority_s(self, lives_s: dict[str, float]) -> float:
-        """Return the same, with other signs of life."""
+        """Like `quorum_heard_s`, but also count the per-peer liveness times in `lives_s`."""
         if not self.is_leader:
             return float("-inf")
         needed = len(self._host.voters()) // 2
@@ -360,16 +368,16 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         )
         return heard_s[needed - 1] if len(heard_s) >= needed else float("-inf")
 
-    # --- Driving ------------------------------------------------------------------------------
+    # --- Inputs from the engine ---
 
     def tick(self) -> bool:
-        """Do what is due: stand for election, commit, apply a slice, send.
+        """Run one step: campaign if due, commit, apply for one time slice, and send.
 
-        Returns True if committed entries are left to apply: tick again soon. Exceptions come
-        through to the caller, who ends the node.
+        Returns True if committed entries remain to be applied, so the caller should tick again
+        soon. Exceptions propagate, and the caller must stop the node.
         """
         if self._alone and self._writes_pending():
-            return False  # alone, an entry commits with the tick: so only when it is on disk
+            return False  # a sole voter commits on the tick, so wait until its writes are durable
         self.doTick(0)
         self._replicate()
         self._notice()
@@ -377,9 +385,9 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return left and not self._stuck and self._host.may_apply()
 
     def propose(self, *parts: bytes) -> None:
-        """Append a checked command, whose bytes these are, at a tick, the next or one soon.
+        """Buffer a validated command, the concatenation of `parts`, for appending on a later tick.
 
-        Only on a leader, who wakes it.
+        Leader only. The caller must schedule a tick.
         """
         if not self._gathered:
             self._gathers_s, self._gathered_bytes = self._now(), 0
@@ -388,7 +396,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._gathered_bytes += len(entry)
 
     def durable(self) -> bool:
-        """Use that the durable index, or term and vote, moved. True if a tick has to do."""
+        """Handle newly durable entries or hard state. Return whether a tick is needed."""
         if not self._log.vote_pending:
             held = list(self._held)
             self._held.clear()
@@ -404,7 +412,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return self._alone or self._may_commit()
 
     def connected(self, name: str) -> None:
-        """Note a link to a peer (again): nothing sent on the last one may be relied on."""
+        """Record a new connection to a peer. Messages sent on the previous one may have been lost."""
         self._pending_pre_votes.reset(name)
         self._SyncObj__connectedNodes.add(_member(name))
         self._replication.connected(name)
@@ -412,7 +420,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._count_all()
 
     def disconnected(self, name: str) -> None:
-        """Note a lost link. A follower that lost its leader asks around soon."""
+        """Record a disconnect. A follower that lost its leader starts a pre-vote soon."""
         self._pending_pre_votes.reset(name)
         self._SyncObj__connectedNodes.discard(_member(name))
         self._replication.disconnected(name)
@@ -426,15 +434,16 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._notice()
 
     def members_changed(self) -> None:
-        """Count by the roster that is durable here now.
+        """Switch to the configuration that has just become durable.
 
-        Votes belong to the roster that they were asked for by (D14): two of four are no majority,
-        and would be one of the three that are left, though one of the two was expelled. So a
-        candidate follows, counts no vote that is under way, and asks all anew at once.
+        Votes are valid only in the configuration in which they were requested (D14). For example,
+        two of four votes are not a majority, but would become one if a member were removed, even if
+        it was one of the two. So a candidate reverts to follower, ignores the votes in flight, and
+        campaigns again immediately.
         """
         self._count_by_roster()
         if not self._votes_itself():
-            self.step_down()  # it was demoted or expelled: another one leads
+            self.step_down()  # this node was demoted or removed
         self._pre_votes.clear()
         self._pre_vote_until_s = 0.0
         stood = self.role is Role.CANDIDATE
@@ -444,10 +453,10 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._SyncObj__raftElectionDeadline = 0.0
 
     def install(self, entry: tuple[bytes, int, int]) -> None:
-        """Go on from a snapshot whose last entry is this one: it is durable, and restored.
+        """Continue from a durable, already restored snapshot whose last entry is `entry`.
 
-        What the log has behind that entry stays, if the entry is in it (D10); else the log
-        begins with it, and what it held was of no leader's since (D5).
+        If the log contains that entry, the entries after it are kept (D10). Otherwise the log is
+        replaced by that entry alone; no later leader had its old contents (D5).
         """
         _, index, term = entry
         log = self._log
@@ -461,22 +470,22 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._acknowledge()
 
     def step_down(self) -> None:
-        """Lead no more, if there is anybody else to lead."""
+        """Give up leadership, unless this is the only voter."""
         if self.is_leader and not self._alone:
             self._rest_election()
-            self._SyncObj__setState(Role.FOLLOWER.value)  # term and vote stay: it voted for itself
+            self._SyncObj__setState(Role.FOLLOWER.value)  # keep the term and its own vote
             self._SyncObj__raftLeader = None
             self._matched = self._acked = 0
             self._notice()
 
     def mended(self) -> None:
-        """Try again to apply what could not be read."""
+        """Resume applying after a corrupt entry was repaired."""
         self._stuck = False
 
     def hand_over(self, to: str | None = None) -> str | None:
-        """Ask a follower that has everything to lead, `to` if given; return its name, if any.
+        """Ask an up-to-date voter (`to`, if given) to take over. Return its name, or None.
 
-        Call it only while nothing is being proposed: the target must have the whole log.
+        Call it only while nothing is being proposed, because the target needs the complete log.
         """
         ready = [
             name
@@ -492,7 +501,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return ready[0]
 
     def begin_read(self) -> ReadRound:
-        """Ask the voters for an index that makes a read here linearizable; see ``read_index``."""
+        """Start a ReadIndex round for a linearizable read; see ``crowd.raft.read_index``."""
         own, voters = self.selfNode.id, self._host.voters()
         round_ = ReadRound(self.term, self.leader, voters)
         commit_term = self._log.term_at(self.commit_index)
@@ -505,13 +514,13 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
                 self._pending_pre_votes.sent(name, round_)
         return round_
 
-    # --- Peers' messages ----------------------------------------------------------------------
+    # --- Messages from peers ---
 
     def receive(self, name: str, message: PeerMessage) -> bool:
-        """Take a peer's message. True if a tick has to do; most need none.
+        """Process a peer's message, and return whether a tick is needed. Most need none.
 
-        Raises PeerRejectedError for what no peer that follows the rules can say; nothing has
-        changed then. FatalError says that the two logs cannot both be right.
+        Raises PeerRejectedError, changing nothing, if the message violates the protocol. Raises
+        FatalError if the peer's log contradicts this one.
         """
         check_terms(message, self.term)
         due = True
@@ -541,11 +550,11 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return due
 
     def hears(self, name: str) -> None:
-        """Note that a message passes between a peer and this member, so large that others wait behind it.
+        """Record progress on a large message to or from a peer, which is delaying other messages.
 
-        A leader is not deposed for that, by nobody who waits for its heartbeats and not by itself, as
-        it waits for their answers. It proves nothing else: what a majority must have answered (I4), it
-        must still answer.
+        Followers do not time out on the delayed heartbeats, and the leader does not step down over
+        the delayed responses. It does not extend the delivery lease, which still needs real
+        responses from a majority (I4).
         """
         now_s = self._now()
         if self.is_leader:
@@ -561,7 +570,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _on_append_entries(self, name: str, message: AppendEntries) -> None:
         if message.term < self.term:
-            # L5: say so, or a leader of the past would not learn that it is one.
+            # L5: respond, so that a stale leader learns of the newer term.
             self._answer(name, success=False, next_index=self._log.last_index + 1, stamp=0)
             return
         if message.term > self.term:
@@ -586,13 +595,14 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._answer(name, success=False, next_index=mismatch, stamp=message.stamp)
             return
         if mismatch:
-            self._acknowledge(message.stamp)  # it would be sent again what there is no room for
+            # A rejection would make the leader resend entries that do not fit.
+            self._acknowledge(message.stamp)
             return
         entries = message.entries if has_room else ()
         take(self._log, self.commit_index, entries)
         matched = message.prev_index + len(entries)
         self._matched = max(self._matched, matched)
-        # D2: only what this message proved to match may commit here.
+        # D2: commit only the entries that this message proved to match.
         self._raise_commit(min(message.commit_index, matched))
         self._SyncObj__leaderCommitIndex = message.commit_index
         self._acknowledge(message.stamp)
@@ -601,7 +611,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if message.term > self.term:
             self._follow(message.term)
             return
-        # D3: an acknowledgement counts only in the term that it was given in.
+        # D3: an acknowledgement is valid only in its own term.
         if message.term < self.term or not self.is_leader:
             return
         more = self._replication.answered(name, message)
@@ -612,7 +622,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _on_request_vote(self, name: str, message: RequestVote) -> None:
         if not self._host.is_voter(name) and message.roster <= self._host.roster_index():
-            return  # it stands without a right to: not even its term is believed
+            return  # Ignore a non-voter, including its term, unless its configuration is newer.
         if message.term > self.term:
             self._follow(message.term)
         if message.term < self.term or not self._may_vote_for(name, message):
@@ -629,15 +639,16 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if message.term != self.term or self.role is not Role.CANDIDATE:
             return
         if self._now() - self._stood_s > LEADER_FALLBACK_S:
-            return  # the clock that came with it is as old, and log time would go on from that
+            # Too late: the wall-clock reading sent with the vote is stale and would skew log time.
+            return
         if self._host.is_voter(name):
-            self._votes.add(name)  # D15: voters, not votes
+            self._votes.add(name)  # D15: count distinct voters, not messages
             self._SyncObj__votesCount = 1 + len(self._votes)
             if self._elected():
                 self._SyncObj__onBecomeLeader()
 
     def _on_pre_vote(self, name: str, message: PreVote) -> None:
-        """Would this member vote for it? Changes nothing here (Ongaro's thesis, 9.6)."""
+        """Respond to a pre-vote without changing the term or vote (Ongaro's thesis, 9.6)."""
         leads = self.is_leader and self._now() - self._majority_s(self._lives_s) < ELECTION_MIN_S
         led = self.leader is not None and self._now() - self._heard_s < ELECTION_MIN_S
         granted = (
@@ -647,8 +658,8 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             and self._may_vote_for(name, message)
         )
         if granted and (self._pre_vote_term == 0 or name < self.selfNode.id):
-            # Two that stand at once split the votes: the one that asked first, or whose name
-            # sorts first, goes ahead.
+            # Simultaneous candidates would split the vote, so yield to the one that asked first or
+            # whose name sorts first.
             self._pre_vote_term = 0
             wait_s = ORPHAN_MAX_S * (1 + self._chance())
             deadline_s = max(self._SyncObj__raftElectionDeadline, self._now() + wait_s)
@@ -673,7 +684,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         elif not message.granted and message.term > self.term:
             self._follow(message.term)
 
-    # --- Rules --------------------------------------------------------------------------------
+    # --- Raft rules ---
 
     def _now(self) -> float:
         return float(pysyncobj.syncobj.monotonicTime())
@@ -686,7 +697,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def _alone(self) -> bool:
-        """Whether no other member votes."""
+        """Whether there are no other voters."""
         return not self._SyncObj__otherNodes
 
     def _majority(self, count: int) -> bool:
@@ -697,20 +708,21 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._SyncObj__raftLeader = leader
 
     def _count_by_roster(self) -> None:
-        """Have pysyncobj count the voters of the durable roster, and replicate to all members."""
+        """Give pysyncobj the voters of the durable configuration, and replicate to all members."""
         others = sorted(self._host.voters() - {self.selfNode.id})
         self._SyncObj__otherNodes = {_member(name) for name in others}
         if self.is_leader:
             self._replication.follow(self._host.followers())
-            # What was heard and counted by the roster before is of other members, or of others' disks.
+            # Response times and match indices from the old configuration may refer to other members
+            # or other journals.
             self._SyncObj__lastResponseTime = dict.fromkeys(self._SyncObj__otherNodes, self._now())
             self._SyncObj__raftMatchIndex.clear()
             self._count_all()
 
     def _believe(self, index: int, term: int) -> None:
-        """Take as committed what another one knows to be, if this log has that entry.
+        """Advance the commit index to an entry known to be committed, if this log contains it.
 
-        Equal entries have equal prefixes (log matching).
+        This is safe by the Log Matching property: equal entries have equal prefixes.
         """
         log = self._log
         if log.first_index <= index <= log.last_index and log.term_at(index) == term:
@@ -728,13 +740,14 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._SyncObj__raftElectionDeadline = self._now() + self._SyncObj__generateRaftTimeout()
 
     def _may_vote_for(self, name: str, message: RequestVote | PreVote) -> bool:
-        """Tell whether the candidate's log and roster are as new as this member's (D14).
+        """Return whether the candidate's log and configuration are at least as new as ours (D14).
 
-        And whether its log has all that is known to be committed: one that has not may find a
-        majority if a member forgot what was on its disk, as it began from an older copy (D17).
+        Its log must also include every entry known to be committed. Otherwise it could win with the
+        vote of a member that lost data, for example by starting from an older copy (D17).
 
-        By one roster both have to be voters. A newer one than this member's may have changed
-        that: then the candidate knows, and counts no vote that is none by its own.
+        If the configurations are the same, both nodes must be voters. If the candidate's is newer,
+        that is not checked here, because the candidate counts only the voters of its own
+        configuration.
         """
         if message.last_index < self.known_commit:
             return False
@@ -747,9 +760,9 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         )
 
     def _follow(self, term: int) -> None:
-        """Enter a newer term as a follower of nobody yet."""
+        """Enter a newer term as a follower with no known leader."""
         if self.is_leader:
-            self._rest_election()  # its own deadline passed long ago
+            self._rest_election()  # a leader's election deadline expired long ago
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(Role.FOLLOWER.value)
         self._SyncObj__raftLeader = None
@@ -767,19 +780,22 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._count(node.id)
 
     def _count(self, name: str) -> None:
-        """Give pysyncobj what may count: on that disk, on this disk, and of a voter (I1)."""
+        """Set a peer's match index in pysyncobj to what is durable both there and here (I1).
+
+        Only voters count.
+        """
         progress = self._replication.followers.get(name)
         acked = progress.acked if progress is not None and self._host.is_voter(name) else 0
         durable = min(acked, self._log.durable_index)
         self._SyncObj__raftMatchIndex[_member(name)] = durable
 
     def _may_commit(self) -> bool:
-        """Tell whether more than what is committed may be on a majority's disks."""
+        """Return whether the commit index might be able to advance."""
         matched = self._SyncObj__raftMatchIndex.values()
         return self.is_leader and max(matched, default=0) > self.commit_index
 
     def _dispatch(self, name: str, message: RaftMessage) -> None:
-        """Send, or hold until term and vote are on disk (D7, D8)."""
+        """Send a message, or hold it until the term and vote are durable (D7, D8)."""
         if self._log.vote_pending:
             self._held.append((name, message))
         else:
@@ -798,7 +814,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._dispatch(name, answer)
 
     def _acknowledge(self, stamp: int = 0) -> None:
-        """Tell the leader what is on this disk: when asked, and whenever it grows (I1)."""
+        """Report the durable matching index to the leader, on a heartbeat or when it grows (I1)."""
         leader = self.leader
         if leader is None or leader == self.selfNode.id or self.is_leader:
             return
@@ -818,10 +834,10 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._replication.commit_index = self.commit_index
             self._replication.replicate()
 
-    # --- pysyncobj's own methods, overridden ----------------------------------------------------
+    # --- Overrides of pysyncobj's private methods ---
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        """Heartbeats to all (L3, L4, L10): bounded, windowed, never spinning."""
+        """Send heartbeats with bounded size, flow control and no busy loop (L3, L4, L10)."""
         self._SyncObj__newAppendEntriesTime = self._now() + HEARTBEAT_S
         self._replication.commit_index = self.commit_index
         self._replication.heartbeat()
@@ -835,16 +851,16 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _SyncObj__getEntries(
         self, fromIDx: int, count: int | None = None, maxSizeBytes: int | None = None
     ) -> list[tuple[bytes, int, int]]:
-        """Return an entry for the commit rule, which looks at its term alone (L10)."""
+        """Return a stub entry for the commit rule, which reads only its term (L10)."""
         assert count == 1
         return [(b"", fromIDx, self._log.term_at(fromIDx))]
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Stand for election now? Only a voter, and only after a majority said yes (L5, D8)."""
+        """Return whether to campaign now: only as a voter, after winning a pre-vote (L5, D8)."""
         lacks = self._log.last_index < self.known_commit  # D17
         if lacks or not self._votes_itself() or not self._host.may_stand():
             self._rest_election()
-            self._SyncObj__transferInProgress = False  # else it stood unasked when it may again
+            self._SyncObj__transferInProgress = False  # or it would later skip the pre-vote
             return False
         if self._alone or self._SyncObj__transferInProgress:
             return self._stand()
@@ -867,13 +883,13 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return False
 
     def _stand(self) -> bool:
-        """Have pysyncobj ask for votes, now."""
+        """Reset the vote count and return True, which makes pysyncobj request votes."""
         self._votes.clear()
         self._stood_s = self._now()
         return True
 
     def _SyncObj__onBecomeLeader(self) -> None:
-        """Lead, once this member's own vote is on disk (D8)."""
+        """Become leader, but only once this member's own vote is durable (D8)."""
         if not self._elected():
             return
         self._replication.begin(self.term)
@@ -883,11 +899,11 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         super()._SyncObj__onBecomeLeader()
 
     def _checkCommandsToApply(self) -> None:
-        """Append what was proposed, or have it gather while entries before it are under way.
+        """Append the buffered proposals, or keep buffering while earlier entries are uncommitted.
 
-        An entry costs every member much the same whatever is sent and written with it. So what
-        comes while entries are on their way to the disks goes together, once they are committed:
-        at once where nothing is under way, and the more at a time the longer that takes.
+        A message and a write cost each member about the same however many entries they carry. So
+        proposals that arrive while entries are in flight are appended together once those commit.
+        With nothing in flight they are appended immediately, and batches grow with commit latency.
         """
         gathered = self._gathered
         if gathered and self.is_leader:
@@ -903,17 +919,17 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         gathered.clear()  # of one who leads no more nothing is appended: it is offered again
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """Apply for at most `APPLY_SLICE_S`; never twice, never past a failure (D13)."""
-        # What gathered, and the commit index that its followers wait for, go in one message.
+        """Apply entries for at most `APPLY_SLICE_S`, never twice and never past a failure (D13)."""
+        # Append first, so that new entries and the commit index go out in one message.
         self._checkCommandsToApply()
-        self._replicate()  # followers first: their producers wait for the commit index
+        self._replicate()  # before applying: followers' producers wait for the commit index
         until = self._now() + APPLY_SLICE_S
         while self.commit_index > self.applied_index and self._host.may_apply():
             index = self.applied_index + 1
             try:
                 command, _, term = self._log.entry(index)
             except DamagedEntryError as error:
-                self._stuck = True  # until it is mended; nothing is applied past it
+                self._stuck = True  # nothing after it is applied until it is repaired
                 self._host.damaged(error)
                 break
             self._host.apply(index, term, command)
@@ -923,13 +939,13 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return False
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:
-        """Stock code would unpickle here (I6)."""
+        """Fail: pysyncobj's implementation would unpickle the command (I6)."""
         raise FatalError("pysyncobj's own apply was reached; entries are applied by the engine")
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: FBT001
-        """Stock code would unpickle here (I6, D4, D5)."""
+        """Fail: pysyncobj's implementation would unpickle the snapshot (I6, D4, D5)."""
         raise FatalError("pysyncobj's own snapshot was reached; checkpoints are the engine's")
 
     def _SyncObj__onMessageReceived(self, node: Any, message: Any) -> None:
-        """Stock handling is replaced by :meth:`receive` (D1, D2, D3, D12, L6)."""
+        """Fail: :meth:`receive` replaces pysyncobj's message handling (D1, D2, D3, D12, L6)."""
         raise FatalError("pysyncobj's own message handling was reached")

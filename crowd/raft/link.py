@@ -1,10 +1,9 @@
-r"""One connection to one peer, from the handshake to its end.
+r"""One peer connection: handshake, hello, framing, keep-alives and send buffering.
 
-Decides the order: the peer's identity first, then its hello, then messages; and what is
-held back while the peer reads slowly. Leaves to ``links`` whom to connect to, which
-connection counts, and the time: a link is told when half a second has passed (`tick`) and
-counts such ticks. A process that was stopped and woken gets one tick and not six, so it
-reads what has come meanwhile before it calls anyone dead.
+The peer is authenticated first, then hellos are exchanged, and only then messages.
+``crowd.raft.links`` creates connections and calls `tick` every half second. Timeouts count ticks
+instead of elapsed time: a process that was suspended gets one tick on resuming, not six, so it
+reads pending data before declaring a peer dead.
 
     SECURING --handshake, identity--> GREETING --hello--> OPEN
         \___________________________________\______________\__ anything else --> CLOSED
@@ -33,31 +32,34 @@ if TYPE_CHECKING:
 TICK_S: Final = 0.5
 
 HELLO_TICKS_MAX: Final = 10
-"""5 s from the connection to the hello: three round trips, on any network worth the name."""
+"""Timeout from connecting to the hello: 5 s is ample for three round trips."""
 
 SILENT_TICKS_MAX: Final = 6
-"""3 s without a byte, while a peer sends at least one a second: the link is dead."""
+"""The connection is dead after 3 s without data, since a peer sends at least once a second."""
 
 QUIET_TICKS_MAX: Final = 2
-"""After 1 s in which nothing was sent, a keep-alive is: two may be late before the 3 s."""
+"""A keep-alive is sent after 1 s of inactivity, so two can be late before the peer's 3 s timeout.
+"""
 
 LIVES_BYTES: Final = 64 * 1024
-"""So much more of a message that is not whole yet is a sign of life: with 1 Mbit/s one comes within
-an election's time. A slower way serves nobody."""
+"""Receiving this much of an incomplete message counts as a sign of life. At 1 Mbit/s that happens
+within an election timeout; a slower network is unusable anyway.
+"""
 
 PART_BYTES: Final = 256 * 1024
-"""A larger frame is handed to the transport in parts, each when the one before has left: that is a
-sign of life, too, and no turn of the reactor encrypts 16 MiB."""
+"""Larger frames are written in parts of this size, each after the previous one has drained. Each
+part counts as a sign of life, and no single reactor turn has to encrypt 16 MiB.
+"""
 
 CLOSING_TICKS_MAX: Final = 2
-"""1 s for the peer to take what was sent and to close; then the connection is aborted."""
+"""The peer has 1 s to read the remaining data and close before the connection is aborted."""
 
 HELLO_BYTES_MAX: Final = 64 * 1024
-"""A hello's bounded fields need 20 KiB at most."""
+"""Maximum size of a hello frame. Its fields need at most 20 KiB."""
 
 
 class LinkState(Enum):
-    """What a link waits for."""
+    """The phase of a peer connection."""
 
     SECURING = auto()
     GREETING = auto()
@@ -66,75 +68,75 @@ class LinkState(Enum):
 
 
 class LinkKeeper(Protocol):
-    """Whom a link asks and tells. Every call is made in the reactor."""
+    """The owner of a connection, which receives its events on the reactor thread."""
 
     def identify(self, link: Link) -> str:
-        """Return the proved name of the peer at the other end; raise PeerRejectedError."""
+        """Return the peer's authenticated name, or raise PeerRejectedError."""
 
     def hello(self) -> Hello:
-        """Return this node's hello, as of now."""
+        """Return this node's current hello."""
 
     def link_made(self, link: Link) -> None:
-        """Note that a connection was made; nothing is known of the other end. May call `link.abort()`."""
+        """Handle a new, unauthenticated connection. May call `link.abort()`."""
 
     def link_greeted(self, link: Link, hello: Hello) -> None:
-        """Judge the peer's hello: call `link.open()`, or `link.close()` with the objection."""
+        """Check the peer's hello, and call either `link.open()` or `link.close()` with a reason."""
 
     def link_lives(self, link: Link) -> None:
-        """Note that more of a large message came, or left, behind which all others wait."""
+        """Handle progress in sending or receiving a large message, which delays all others."""
 
     def link_message(self, link: Link, message: PeerMessage) -> None:
-        """Take the `message` that an open link's peer sent."""
+        """Handle a message received on an open connection."""
 
     def link_closed(self, link: Link) -> None:
-        """Note that the link closes for `link.why`: it neither sends nor receives any more."""
+        """Handle the start of closing, for `link.why`. Nothing more is sent or received."""
 
     def link_lost(self, link: Link) -> None:
-        """Note that the connection is gone for `link.why`. Comes once, after link_closed if that came."""
+        """Handle the loss of the connection, for `link.why`. Called once, after any `link_closed`."""
 
 
 @implementer(IHandshakeListener, IPushProducer)
 class Link(TwistedProtocol):
-    """A connection to a peer: the one `called`, or whoever called this node."""
+    """A connection to a peer: outbound to `called`, or inbound if that is None."""
 
     def __init__(self, keeper: LinkKeeper, *, called: str | None = None) -> None:
         self.called = called
-        """The peer that this node called; None on the accepting side."""
+        """The name of the dialed peer, or None for an inbound connection."""
         self.address: IAddress | None = None
-        """Where the other end is, for a log line."""
+        """The remote address, for logging."""
         self.name: str | None = None
-        """The peer's name, once its certificate proved it."""
+        """The peer's name, once its certificate is verified."""
         self.greeting: Hello | None = None
-        """The peer's hello, once it was said."""
+        """The peer's hello, once received."""
         self.why = ""
-        """Why the link closed, for a log line."""
+        """The reason for closing, for logging."""
         self.state = LinkState.SECURING
         self.queued_bytes = 0
-        """What waits here for the transport to take more; that holds `PART_BYTES` itself at most."""
+        """Bytes queued here for the transport, which itself buffers at most `PART_BYTES`."""
         self._keeper = keeper
         self._decoder = FrameDecoder(FRAME_BYTES_MAX, first_bytes_max=HELLO_BYTES_MAX)
         self._queue: deque[bytes] = deque()
-        self._sent_bytes = 0  # of the first frame there
+        self._sent_bytes = 0  # of the first queued frame
         self._paused = False
-        self._waiting_ticks = 0  # since the connection, or since closing began
-        self._silent_ticks = 0  # since a byte came
-        self._lives_bytes = 0  # of an unfinished message, since they were last a sign of life
+        self._waiting_ticks = 0  # since connecting, or since closing began
+        self._silent_ticks = 0  # since data was last received
+        self._lives_bytes = 0  # of an incomplete message, since the last `link_lives`
         self._quiet_ticks = 0  # since a frame was sent
 
     @property
     def _wire(self) -> Any:
-        # Twisted's ITransport does not name what its TCP and TLS transports have in common.
+        # Twisted's ITransport lacks methods that its TCP and TLS transports both have.
         return self.transport
 
-    # --- From the transport -------------------------------------------------------------
+    # --- Callbacks from the transport ---
 
     def connectionMade(self) -> None:  # noqa: D102, N802 - Twisted's
-        # An answer of 30 bytes must not wait for the acknowledgement of the one before.
+        # Disable Nagle's algorithm: a 30-byte response must not wait for the previous TCP ACK.
         self._wire.setTcpNoDelay(True)
         self._keeper.link_made(self)
 
     def handshakeCompleted(self) -> None:  # noqa: N802 - Twisted's
-        """Check who is there and greet him. Called before any data of his is handed on."""
+        """Authenticate the peer and send the hello. Runs before any of its data is delivered."""
         if self.state is not LinkState.SECURING:
             return
         try:
@@ -161,9 +163,10 @@ class Link(TwistedProtocol):
             self._keeper.link_lives(self)
 
     def _frame_received(self, frame: bytes) -> None:
-        # Asked anew for each frame: the answer to one may have closed the link.
+        # Check the state for each frame, because handling the previous one may have closed the
+        # connection.
         if self.state is LinkState.OPEN:
-            if frame:  # else a keep-alive
+            if frame:  # an empty frame is a keep-alive
                 self._keeper.link_message(self, decode_peer_message(frame))
         elif self.state is LinkState.GREETING:
             self.greeting = decode_hello(frame)
@@ -174,11 +177,11 @@ class Link(TwistedProtocol):
         self._keeper.link_lost(self)
 
     def pauseProducing(self) -> None:  # noqa: N802 - Twisted's
-        """Hold frames back: the transport's own buffer is full (64 KiB)."""
+        """Start queueing frames, because the transport's 64 KiB buffer is full."""
         self._paused = True
 
     def resumeProducing(self) -> None:  # noqa: N802 - Twisted's
-        """Hand on what was held back, until the transport is full again."""
+        """Write queued frames until the transport is full again."""
         self._paused = False
         if self._sent_bytes and self.state is LinkState.OPEN:
             self._keeper.link_lives(self)
@@ -196,22 +199,22 @@ class Link(TwistedProtocol):
             self._wire.write(part)
 
     def stopProducing(self) -> None:  # noqa: N802 - Twisted's
-        """Nothing: the connection is being lost, and connectionLost follows."""
+        """Do nothing: the connection is closing, and `connectionLost` follows."""
 
-    # --- From the keeper ----------------------------------------------------------------
+    # --- Calls from the owner ---
 
     def open(self) -> None:
-        """Messages may pass now. The peer's hello was found good."""
+        """Allow messages to flow, after the peer's hello has been accepted."""
         assert self.state is LinkState.GREETING, self.state
         self.state = LinkState.OPEN
         self._silent_ticks = 0
 
     def write(self, frame: bytes) -> None:
-        """Send `frame` after all that were written before. A closed link drops it."""
+        """Send `frame`, in order. It is dropped if the connection is closed."""
         if self.state is LinkState.CLOSED:
             return
         self._quiet_ticks = 0
-        # The queue may have the rest of a frame even now: see `resumeProducing`.
+        # The queue may hold the rest of a frame even when not paused: see `resumeProducing`.
         if self._queue or self._paused or len(frame) > PART_BYTES:
             self._queue.append(frame)
             self.queued_bytes += len(frame)
@@ -220,18 +223,18 @@ class Link(TwistedProtocol):
             self._wire.write(frame)
 
     def close(self, why: str) -> None:
-        """End the link after what the transport holds was sent: its hello tells the peer why."""
+        """Close after flushing the transport, so that the peer gets the hello and can see why."""
         if self._end(why):
-            self._wire.unregisterProducer()  # TLS would wait for a producer to finish
+            self._wire.unregisterProducer()  # TLS would wait for the producer to finish
             self._wire.loseConnection()
 
     def abort(self, why: str) -> None:
-        """End the link at once."""
+        """Close the connection immediately."""
         self._end(why)
         self._wire.abortConnection()
 
     def tick(self) -> None:
-        """Half a second has passed. May close the link, never opens one."""
+        """Advance the timeouts by half a second. May send a keep-alive or abort the connection."""
         self._waiting_ticks += 1
         self._silent_ticks += 1
         self._quiet_ticks += 1
@@ -248,7 +251,7 @@ class Link(TwistedProtocol):
             self.abort(f"no {waited_for} within {HELLO_TICKS_MAX * TICK_S:g} s")
 
     def _end(self, why: str) -> bool:
-        """Note the first reason, and tell the keeper once; return whether this was it."""
+        """Mark the connection closed and notify its owner. Return False if it already was."""
         if self.state is LinkState.CLOSED:
             return False
         self.state = LinkState.CLOSED

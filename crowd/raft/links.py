@@ -1,23 +1,22 @@
-"""The links of one node to all its peers.
+"""Peer transport: maintains one connection to each peer.
 
-Decides when a peer is dialled, which connection to it counts, whose hello is refused, and how
-much may wait for a slow peer. Leaves one connection's course to ``link``, calling again to
-``dialer``, proof of identity to a `Security` (``tls``), and who dials whom and all meaning to
-the engine.
+It dials peers, checks their hellos, resolves duplicate connections, and limits the data queued for
+a slow peer. ``crowd.raft.link`` implements a single connection, ``crowd.raft.dialer`` redials, and
+a `Security` (``crowd.raft.tls``) authenticates.
 
-There is one connection to each peer. Of two nodes one is to dial; if no link comes of that for
-some seconds the other one dials, too, as calls may pass one way alone. Both may be told to dial,
-as neither may know what the other one knows. So nobody dials while a link is open, whoever made
-it. A newer connection of the same peer replaces the older one, which that peer has given up
-already; but of two whose calls crossed, both keep the one that the lower name made.
+The engine designates one node of each pair to dial. If no connection results within a few seconds,
+the other dials too, since a firewall may allow only one direction. Both may also be designated,
+because their configurations can differ. Neither dials while a connection is open. A newer
+connection from a peer replaces the older one, which that peer has already abandoned. If both dial
+simultaneously, both keep the connection made by the node whose name sorts first.
 
-Who the peers are may change at any time (`follow`): members come and go in the log. A node
-that is no peer yet may call too, as its members may know more than this node: its certificate
-proves that it is of this cluster, and the hellos then tell which of the two is behind.
+The set of peers can change at any time (`follow`). A node that is not yet a known peer may also
+connect, since its configuration may be newer. Its certificate proves that it belongs to this
+cluster, and the hellos show which side is behind.
 
-Order: one link carries messages in the order of their `send`. Between two links of one
-peer the listener always hears `peer_disconnected` first. It hears nothing from inside
-`send`, `disconnect` or `follow`, so an engine is never entered twice.
+Ordering: a connection delivers messages in the order of `send`. The listener always receives
+`peer_disconnected` between two connections of the same peer. It is never called from within `send`,
+`disconnect` or `follow`, so the engine is not re-entered.
 """
 
 from __future__ import annotations
@@ -59,52 +58,60 @@ if TYPE_CHECKING:
     from crowd.raft.dialer import PeerEndpoint
 
 BULK_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Entries, offers, letters and pieces of snapshots wait with the sender above this: half a second at
-10 MB/s."""
+"""Queue size above which bulk messages (entries, proposals, letters, snapshot chunks) are refused:
+half a second at 10 MB/s.
+"""
 
 QUEUED_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Nothing waits above this: one frame over BULK_BYTES_MAX, and 8 MiB of votes and heartbeats."""
+"""Queue size above which the connection is aborted: `BULK_BYTES_MAX`, one more frame, and 8 MiB of
+votes and heartbeats.
+"""
 
 UNOPENED_MAX: Final = 64
-"""Connections accepted that did not come to a good hello; more are closed at once. Two for each
-of the 31 peers that a cluster can have."""
+"""Maximum inbound connections without a valid hello; more are closed immediately. It allows two for
+each of up to 31 peers.
+"""
 
 SERVED_S: Final = 1.0
-"""A link that was open for less did not serve: calls of a peer that refuses us grow rarer. If the peer's
-own call opens another one by then, the two calls crossed, and neither was given up."""
+"""A connection that closes sooner counts as a failure, so dialing backs off from a peer that
+rejects this node. An opposite connection within this time is a simultaneous dial, not a
+replacement.
+"""
 
 REPEAT_S: Final = 60.0
-"""The same complaint about the same peer is a warning once a minute, else a debug line."""
+"""A repeated problem with a peer is logged as a warning at this interval, otherwise at debug level.
+"""
 
 COMPLAINTS_MAX: Final = 64
-"""Whose complaints are remembered, the newest: every peer's, and as many nodes' that are none."""
+"""Maximum recent warnings remembered for deduplication: enough for all peers and as many strangers.
+"""
 
 
 class LinkListener(Protocol):
-    """What the engine hears of its peers. Called in the reactor; must not raise."""
+    """Receiver of peer events. Its methods run on the reactor thread and must not raise."""
 
     def peer_connected(self, name: str, hello: Hello) -> None:
-        """`name` proved itself and said `hello`; messages may pass in both directions."""
+        """Handle a peer that has authenticated and sent `hello`. Messages may now flow."""
 
     def peer_disconnected(self, name: str, why: str) -> None:
-        """Note that the link to `name` is gone. What was sent last may or may not have arrived."""
+        """Handle a disconnect. The most recently sent messages may or may not have arrived."""
 
     def peer_lives(self, name: str) -> None:
-        """More came from `name`, or left for it, of a large message, behind which all others wait."""
+        """Handle progress on a large message to or from `name`, which delays other messages."""
 
     def peer_message(self, name: str, message: PeerMessage) -> None:
-        """`name` sent `message`."""
+        """Handle a message from `name`."""
 
 
 class ServerEndpoint(Protocol):
-    """What is used of Twisted's IStreamServerEndpoint."""
+    """The subset of Twisted's IStreamServerEndpoint that crowd uses."""
 
     def listen(self, protocolFactory: Any, /) -> Deferred[Any]:  # noqa: N803
-        """Listen, and return the port. Answers before it returns, as Twisted's own do."""
+        """Listen. The Deferred must already have fired with the port, as Twisted's do."""
 
 
 class Security(Protocol):
-    """How peers are proved to each other; ``tls.MutualTLS`` is the real one."""
+    """Mutual authentication of peers, implemented by ``crowd.raft.tls.MutualTLS``."""
 
     def accepting(self, factory: Any) -> Any:
         """Return `factory` wrapped for the accepting side."""
@@ -113,27 +120,26 @@ class Security(Protocol):
         """Return `endpoint` wrapped for the connecting side."""
 
     def identify(self, transport: Any, candidates: Iterable[str]) -> str:
-        """Return which candidate is at the other end; raise PeerRejectedError if none is.
+        """Return which candidate is at the other end, or raise PeerRejectedError.
 
-        Asked when the handshake is complete, which the wrapped transport tells a protocol
-        by IHandshakeListener, before any data.
+        Called when the wrapped transport reports the completed handshake through
+        IHandshakeListener, before any data.
         """
 
     def identify_member(self, transport: Any) -> str:
-        """Return which node of this cluster is at the other end, whether it is known or not.
+        """Return the name of the node at the other end, whether or not it is a known member.
 
-        Raises PeerRejectedError if it is none, or proves to be more than one. Asked when
-        `identify` is.
+        Raises PeerRejectedError unless it authenticates as exactly one node of this cluster. Called
+        at the same point as `identify`.
         """
 
 
 class PeerLinks(Service):
-    """Connects this node to its peers while it runs.
+    """Service that keeps this node connected to its peers.
 
-    `hello` returns this node's hello as of now. `dial` returns the way to an address,
-    ``host:port``, without TLS; it raises ValueError for what is no address. `accept` is where
-    peers are listened for. `chance` returns a random number in [0, 1). There are no peers
-    until `follow` names them.
+    `hello` returns this node's current hello. `dial` returns a plain endpoint for ``host:port``, or
+    raises ValueError if the address is invalid. `accept` is the listening endpoint. `chance`
+    returns a random number in [0, 1). There are no peers until `follow` is called.
     """
 
     log = Logger()
@@ -160,15 +166,16 @@ class PeerLinks(Service):
         self._port: Any = None
         self.hello = hello
         self._peers: dict[str, str] = {}  # addresses by name
-        self._dialers: dict[str, Dialer] = {}  # in reserve for the peers that are to dial this node
-        self._links: dict[Link, None] = {}  # all whose connection is not lost, oldest first
-        self._open: dict[str, Link] = {}  # the one that counts, by the peer's name
+        self._dialers: dict[str, Dialer] = {}  # fallback dialers for peers that should dial us
+        self._links: dict[Link, None] = {}  # every live connection, oldest first
+        self._open: dict[str, Link] = {}  # the active connection, by peer name
         self._opened_at_s: dict[Link, float] = {}
-        self._said: dict[tuple[str, str], float] = {}  # when, by peer and words
+        self._said: dict[tuple[str, str], float] = {}  # last warning time, by peer and text
         self._ticker = LoopingCall(self._tick)
         self._ticker.clock = clock  # type: ignore[assignment]  # of the interface's type
         self._emptied: Deferred[None] | None = None
-        self._encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # the last one sent
+        # Cache of the last message sent.
+        self._encoded: tuple[PeerMessage | None, bytes] = (None, b"")
 
     def _dialer(self, peer: str, address: str, *, in_reserve: bool) -> Dialer:
         try:
@@ -200,7 +207,7 @@ class PeerLinks(Service):
         factory = Peers(lambda: Link(self))
         results: list[Any] = []
         self._accept.listen(self._security.accepting(factory)).addBoth(results.append)
-        # Twisted's endpoints listen before they return; the failure is then known here.
+        # Twisted's endpoints listen synchronously, so any failure is known by now.
         port = results[0] if results else "it answers later"
         if not hasattr(port, "stopListening"):
             words = reason_words(port) if isinstance(port, Failure) else port
@@ -211,9 +218,9 @@ class PeerLinks(Service):
             dialer.start()
 
     def stopService(self) -> Deferred[None]:  # noqa: N802 - Twisted's
-        """Close everything; the result comes when every connection is gone, in 1.5 s at most.
+        """Close all connections. The Deferred fires when they are gone, within 1.5 s.
 
-        What was sent and taken by the transport still goes out.
+        Data already handed to the socket transport is still sent.
         """
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         for dialer in self._dialers.values():
@@ -230,23 +237,23 @@ class PeerLinks(Service):
         return gatherResults(waits, consumeErrors=True).addCallback(lambda _: None)
 
     def _stop_if_empty(self) -> None:
-        # The ticker runs until then: it aborts connections whose peers do not close them.
+        # The ticker keeps running until now, to abort connections that the peer does not close.
         if self._emptied is not None and not self._links:
             if self._ticker.running:
                 self._ticker.stop()
             emptied, self._emptied = self._emptied, None
             emptied.callback(None)
 
-    # --- What the engine asks -----------------------------------------------------------
+    # --- Interface for the engine ---
 
     @property
     def address(self) -> Any:
-        """Where this node listens for its peers, while it does."""
+        """The listening address, or None if not listening."""
         return None if self._port is None else self._port.getHost()
 
     @property
     def connected(self) -> dict[str, Hello]:
-        """The peers that messages can be sent to now, by name, and their hellos."""
+        """The hellos of the currently connected peers, by name."""
         return {
             name: link.greeting
             for name, link in self._open.items()
@@ -254,17 +261,17 @@ class PeerLinks(Service):
         }
 
     def follow(self, peers: Mapping[str, str], dialled: Collection[str]) -> None:
-        """Have links with `peers` from now on: their ``host:port`` by name.
+        """Set the peers to stay connected to, as ``host:port`` by name.
 
-        Those of them that are in `dialled` are dialled, at once if this service runs and no
-        link with them is open; a dialled peer that moved is dialled anew. The others have
-        some seconds to call first; a link that this node made itself stays.
+        Peers in `dialled` are dialed immediately if the service is running and they are not
+        connected, and are redialed if their address changed. The others get a few seconds to dial
+        first; an existing outbound connection to them is kept.
 
-        Links with those that were peers and are none any more end, after what the transport
-        holds was sent; `peer_disconnected` follows in a later turn. A link with a node that
-        was no peer, opened because its hello was good, stays. This node's own name means
-        nothing in either. To be called in the reactor, at any time, also by the listener while
-        it hears something.
+        Connections to removed peers are closed after flushing the socket transport, and
+        `peer_disconnected` follows in a later reactor turn. A connection accepted from a node that
+        was never a peer is kept. This node's own name is ignored in both arguments.
+
+        May be called at any time on the reactor thread, including from a listener method.
         """
         before = self._peers
         self._peers = {name: peers[name] for name in sorted(peers) if name != self._name}
@@ -290,7 +297,7 @@ class PeerLinks(Service):
                     dialer.start(linked=self._linked(name))
 
     def _linked(self, peer: str) -> bool:
-        """Return whether a link with `peer` is open, or one that this node made is to be."""
+        """Return whether a connection to `peer` is open or an outbound one is being set up."""
         return any(
             link.called == peer or self._open.get(peer) is link
             for link in self._links
@@ -298,24 +305,26 @@ class PeerLinks(Service):
         )
 
     def queued_bytes(self, name: str) -> int:
-        """Return how much waits here for `name` to read; 0 if it is not connected."""
+        """Return the number of bytes queued for `name`, or 0 if it is not connected."""
         link = self._open.get(name)
         return 0 if link is None else link.queued_bytes
 
     def writable(self, name: str) -> bool:
-        """Return whether entries, offers and pieces of snapshots for `name` would be taken now."""
+        """Return whether `send` would currently accept a bulk message for `name`."""
         link = self._open.get(name)
         return (
             link is not None and link.state is LinkState.OPEN and link.queued_bytes < BULK_BYTES_MAX
         )
 
     def send(self, name: str, message: PeerMessage) -> bool:
-        """Send `message` to `name`, after all that was sent before; return whether it was taken.
+        """Queue `message` for `name`, in order, and return whether it was accepted.
 
-        It is not when `name` is not connected, nor, for entries, offers and pieces of
-        snapshots, when BULK_BYTES_MAX or more wait already. Votes and heartbeats always pass, until
-        QUEUED_BYTES_MAX: then the link is ended. True promises nothing about arrival.
-        Raises ValueError if the message is larger than a frame may be.
+        Returns False if `name` is not connected, or for a bulk message (entries, proposals,
+        snapshot chunks) if at least `BULK_BYTES_MAX` are queued. Votes and heartbeats are accepted
+        up to `QUEUED_BYTES_MAX`, at which point the connection is aborted. True does not guarantee
+        delivery.
+
+        Raises ValueError if the message exceeds the maximum frame size.
         """
         link = self._open.get(name)
         if link is None or link.state is not LinkState.OPEN:
@@ -331,18 +340,19 @@ class PeerLinks(Service):
         return True
 
     def disconnect(self, name: str, why: str) -> None:
-        """End the link to `name`; a dialled peer is called again. `peer_disconnected` follows.
+        """Abort the connection to `name`. `peer_disconnected` follows, and dialing resumes.
 
-        One that is being made ends, too: this node said its hello there, as of before.
+        A connection that is still being set up is aborted too, because it carried this node's old
+        hello.
         """
         for link in list(self._links):
             if link.name == name and link.state is not LinkState.CLOSED:
                 link.abort(why)
 
-    # --- What links tell (link.LinkKeeper) -----------------------------------------------
+    # --- Callbacks from connections (LinkKeeper) ---
 
     def identify(self, link: Link) -> str:
-        """Return whose end the other is: the peer that was called, or a node of this cluster."""
+        """Return the peer's authenticated name: the dialed peer, or any node of this cluster."""
         if link.called is not None:
             return self._security.identify(link.transport, (link.called,))
         name = self._security.identify_member(link.transport)
@@ -351,7 +361,7 @@ class PeerLinks(Service):
         return name
 
     def link_made(self, link: Link) -> None:
-        """Take a new connection; close it if too many came to nothing yet, or the node stops."""
+        """Register a new connection, or abort it if stopping or if too many lack a valid hello."""
         self._links[link] = None
         if not self.running:
             link.abort("this node stops")
@@ -363,7 +373,7 @@ class PeerLinks(Service):
                 link.abort(f"{unopened} connections without a good hello yet")
 
     def link_greeted(self, link: Link, hello: Hello) -> None:
-        """Open the link, or refuse its peer; an older link of that peer is replaced."""
+        """Check the peer's hello, and open or close the connection. It replaces an older one."""
         name = link.name
         assert name is not None, "greeted before it was proved"
         refusal = objection(self.hello(), hello, name)
@@ -372,47 +382,48 @@ class PeerLinks(Service):
             return
         older = self._open.get(name)
         if older is not None and self._crossed(older, link):
-            self._opened_at_s[link] = self._opened_at_s[older]  # good as well: no complaint is due
+            # Counts as opened, so no warning is logged.
+            self._opened_at_s[link] = self._opened_at_s[older]
             link.close("both sides called, and the other connection stays")
             return
         if older is not None:
             older.abort("replaced by a newer connection")
             self._forget(older)
             if link.state is LinkState.CLOSED:
-                return  # by what the listener did when it heard of the older one
+                return  # closed by the listener while it handled the older one's disconnect
         self._open[name] = link
         self._opened_at_s[link] = self._clock.seconds()
         self._forgive(name)
         link.open()
         dialer = self._dialers.get(name)
         if dialer is not None:
-            dialer.rest()  # if the peer made the link
+            dialer.rest()  # in case the peer dialed
         self.log.info("connected to peer {peer}", peer=name, dialled=link.called is not None)
         self._listener.peer_connected(name, hello)
 
     def _crossed(self, older: Link, link: Link) -> bool:
-        """Return whether both sides called at once, and the older link is the one that both keep."""
+        """Return whether both sides dialed simultaneously and the older connection wins."""
         is_own, was_own = link.called is not None, older.called is not None
         is_lower = self._name < (link.name or "")
         age_s = self._clock.seconds() - self._opened_at_s[older]
         return age_s < SERVED_S and is_own is not was_own and was_own is is_lower
 
     def link_lives(self, link: Link) -> None:
-        """Tell the listener that a large message is on its way."""
+        """Report progress on a large message to the listener."""
         assert link.name is not None, "a message before a name"
         self._listener.peer_lives(link.name)
 
     def link_message(self, link: Link, message: PeerMessage) -> None:
-        """Hand the message on. Plain calls: there are thousands a second."""
+        """Pass a message to the listener by a direct call: there are thousands per second."""
         assert link.name is not None, "a message before a name"
         self._listener.peer_message(link.name, message)
 
     def link_closed(self, link: Link) -> None:
-        """Forget the link in a turn of its own: this may be inside `send`."""
+        """Forget the connection in a later reactor turn, because this may run inside `send`."""
         self._clock.callLater(0, self._forget, link)
 
     def link_lost(self, link: Link) -> None:
-        """Forget the link, and have its peer called if no other is there."""
+        """Forget the connection, and redial the peer if it has no other."""
         self._forget(link)
         opened_at_s = self._opened_at_s.pop(link, None)
         served = opened_at_s is not None and self._clock.seconds() - opened_at_s >= SERVED_S
@@ -420,7 +431,7 @@ class PeerLinks(Service):
         if opened_at_s is None:
             who = link.name or link.called or "a stranger"
             self._complain(who, link.why, _at(link.address))
-        # The dialer of now: the one that made the link may have been stopped, or none made it.
+        # Use the current dialer: the original may have been stopped, or the connection was inbound.
         peer = link.called or link.name or ""
         dialer = self._dialers.get(peer)
         if dialer is not None and not self._linked(peer):
@@ -428,7 +439,7 @@ class PeerLinks(Service):
         self._stop_if_empty()
 
     def _forget(self, link: Link) -> None:
-        """Tell the listener that an open link is gone; once, and only if it is the one."""
+        """Report a disconnect to the listener, once, if `link` is the peer's active connection."""
         name = link.name
         if name is not None and self._open.get(name) is link:
             del self._open[name]
@@ -436,7 +447,7 @@ class PeerLinks(Service):
             self._listener.peer_disconnected(name, link.why)
 
     def _complain(self, who: str, words: str, at: str = "") -> None:
-        """Log why there is no link with `who`; one word of it repeated is not news."""
+        """Log why there is no connection to `who`, demoting recent repeats to debug level."""
         now_s = self._clock.seconds()
         news = now_s - self._said.get((who, words), float("-inf")) >= REPEAT_S
         if news:
@@ -448,7 +459,7 @@ class PeerLinks(Service):
         log("no link with {peer}{at}: {why}", peer=who, at=at, why=words)
 
     def _forgive(self, peer: str) -> None:
-        """Forget what was said of a peer: the next complaint is news."""
+        """Forget the warnings about a peer, so that the next one is logged as a warning again."""
         self._said = {said: at_s for said, at_s in self._said.items() if said[0] != peer}
 
     def _tick(self) -> None:
@@ -457,7 +468,7 @@ class PeerLinks(Service):
 
 
 class Peers(Factory):
-    """Makes links."""
+    """Protocol factory for peer connections."""
 
     noisy = False
 
@@ -465,14 +476,14 @@ class Peers(Factory):
         self._make = make
 
     def buildProtocol(self, addr: IAddress | None) -> Link:  # noqa: N802 - Twisted's
-        """Return the link that a connection becomes."""
+        """Return the protocol for a new connection."""
         link = self._make()
         link.address = addr
         return link
 
 
 def _at(address: Any) -> str:
-    """Return where a connection came from or went to, for a log line."""
+    """Format a connection's remote address for logging."""
     host, port = getattr(address, "host", None), getattr(address, "port", None)
     return "" if host is None else f" at {host}:{port}"
 

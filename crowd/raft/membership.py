@@ -1,25 +1,25 @@
-"""Who counts: a cluster's birth, its roster, and a node's memory of itself.
+"""Cluster membership: bootstrap, the Raft configuration, and which members count as voters.
 
-Decides, from the roster and journal ids, which members vote and count, who founds a cluster,
-and which change of members the leader should propose next. Pure: the engine carries out and
-makes durable what is decided here. Mends D8 and D14 (docs/internals/engine-defects.md); the
-rules for changes are docs/internals/decisions/0009-changing-members.md.
+No I/O: the engine persists and applies the results. Fixes D8 and D14
+(docs/internals/engine-defects.md). The rules for changes are in
+docs/internals/decisions/0009-changing-members.md.
 
-A journal's id is drawn when its directory is made. The roster maps each member's name to its
-address and, if it votes, to the id of the journal that counts. A member that comes back with
-another journal (its directory was deleted or replaced) remembers no vote and no
-acknowledgement of its own, so it is a learner: replicated to, not counted, not asked, until
-committed entries have demoted the old journal and promoted the new one.
+Journal ids: each data directory gets a random id when it is created. The configuration maps each
+member's name to its address and, for a voter, to its journal id. A member that returns with a
+different journal, because its directory was deleted or replaced, has lost its votes and
+acknowledged entries. It is treated as a learner, which receives entries but is not counted or asked
+to vote, until committed entries demote the old journal and promote the new one.
 
-Founding: only the member whose name sorts first founds, and only while every other member is
-connected and says that it holds nothing. It makes the roster durable first; the others take
-it from its hello. Two rosters can therefore not come about at the same time.
+Bootstrap: only the member whose name sorts first bootstraps the cluster, and only while all others
+are connected and report that they are empty. It persists the configuration first, and the others
+adopt it from its hello. Two configurations therefore cannot be created concurrently.
 
-Identity: two clusters can have the same name, certificates, indexes and terms, for example before and
-after a restore. Their rosters tell them apart. A voter's seat holds a random journal id and the index at
-which the member joined, and a restore or recovery replaces every seat. So two nodes belong to the same
-cluster only if they know a common seat (`same_cluster`). This needs neither the log nor a new field in
-the hello, so it works from the first moment of a start and with peers of every version.
+Identity: two clusters can have the same name, certificates, indexes and terms, for example before
+and after a restore. Their configurations tell them apart. A voter's `Seat` holds a random journal
+id and the index at which the member joined, and a restore or recovery replaces all of them. So two
+nodes belong to the same cluster only if they know a common voter (`same_cluster`). This needs
+neither the log nor a new field in the hello, so it works from the start and with peers of every
+version.
 """
 
 from __future__ import annotations
@@ -47,17 +47,17 @@ FOREIGN_CLUSTER: Final = (
 
 
 class MembershipState(enum.Enum):
-    """What this node is in its cluster."""
+    """This node's status in its cluster."""
 
     UNBORN = "unborn"
     VOTER = "voter"
     LEARNER = "learner"
     OUTSIDER = "outsider"
-    """No member yet, or none any more."""
+    """Not yet a member, or removed."""
 
     @property
     def words(self) -> str:
-        """What that means, for an operator."""
+        """The state's name with an explanation for operators."""
         return f"{self.value}{_MEANS[self]}"
 
 
@@ -70,9 +70,10 @@ _MEANS: Final = {
 
 
 class Seat(msgspec.Struct, frozen=True, array_like=True):
-    """One member of the roster. ``journal_id`` is empty for a learner.
+    """One member in a configuration. ``journal_id`` is empty for a learner.
 
-    ``since`` is the index of the change that it joined by, 0 for a founder until the birth.
+    ``since`` is the index of the change that added it. It is 0 for an initial member until the
+    bootstrap entry is applied.
     """
 
     name: str
@@ -82,10 +83,10 @@ class Seat(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Roster(msgspec.Struct, frozen=True):
-    """The members as of the change at ``index``; 0 for those that founded the cluster.
+    """A Raft configuration: the members as of the change at ``index``, which is 0 at bootstrap.
 
-    ``term`` is the term of the entry there, or 0 where it is not known: the two together say
-    which entry it is, and that it is committed.
+    ``term`` is that entry's term, or 0 if it is unknown. Together they identify an entry that is
+    known to be committed.
     """
 
     index: int
@@ -94,23 +95,23 @@ class Roster(msgspec.Struct, frozen=True):
 
     @property
     def names(self) -> frozenset[str]:
-        """All members."""
+        """The names of all members."""
         return frozenset(seat.name for seat in self.seats)
 
     @property
     def voters(self) -> frozenset[str]:
-        """The members that vote."""
+        """The names of the voters."""
         return frozenset(seat.name for seat in self.seats if seat.journal_id)
 
 
 def encode_roster(cluster: str, roster: Roster) -> bytes:
-    """Return the roster's durable form, as it also stands in the hello."""
+    """Encode a configuration as it is stored on disk and sent in the hello."""
     seats = map(msgspec.structs.astuple, roster.seats)
     return pack([_FORMAT, cluster, roster.index, roster.term, *seats])
 
 
 def decode_roster(cluster: str, memory: bytes) -> Roster:
-    """Return the roster that `memory` holds; raise MalformedError if it is none of `cluster`'s."""
+    """Decode a configuration. Raises MalformedError if it is invalid or not that of `cluster`."""
     value: Any = unpack(memory)
     match value:
         case (int(version), str(found), int(index), int(term), *seats) if (
@@ -135,18 +136,20 @@ def _votes(roster: Roster, journal_id: bytes) -> bool:
 
 
 def known_seats(roster: Roster, name: str, journal_id: bytes) -> frozenset[tuple[bytes, int]]:
-    """Return the (journal id, joining index) pairs that identify the cluster of the node with this roster.
+    """Return the (journal id, joining index) pairs that identify a node's cluster.
 
-    They are the voters' and the node's own: a learner may have been promoted without knowing it yet.
+    They are those of the voters and of the node itself, since a learner may have been promoted
+    without knowing it yet.
     """
     voters = {(seat.journal_id, seat.since) for seat in roster.seats if seat.journal_id}
     return frozenset(voters | {(journal_id, s.since) for s in roster.seats if s.name == name})
 
 
 def same_cluster(ours: frozenset[tuple[bytes, int]], theirs: frozenset[tuple[bytes, int]]) -> bool:
-    """Return whether two nodes' `known_seats` have a seat in common.
+    """Return whether two nodes' `known_seats` have a member in common.
 
-    The founders' joining index is 0 until the first entry is applied, so 0 matches any index.
+    The initial members' joining index is 0 until the first entry is applied, so 0 matches any
+    index.
     """
     return any(
         journal_id == other_id and (since == other_since or 0 in {since, other_since})
@@ -156,7 +159,7 @@ def same_cluster(ours: frozenset[tuple[bytes, int]], theirs: frozenset[tuple[byt
 
 
 class Membership:
-    """One node's view of who counts. `configured` are the members of its file, with addresses."""
+    """One node's view of the membership. `configured` maps the members in its file to addresses."""
 
     def __init__(
         self,
@@ -166,9 +169,9 @@ class Membership:
         configured: Mapping[str, str],
         memory: bytes,
     ) -> None:
-        """Take what the node remembers; `memory` is empty in an unborn one.
+        """`memory` is the persisted configuration, or empty before bootstrap.
 
-        Raises DamagedError if `memory` holds something else than this cluster's roster.
+        Raises DamagedError if it is not a valid configuration of this cluster.
         """
         self._cluster = cluster
         self._name = name
@@ -186,11 +189,13 @@ class Membership:
         self.remembered()
 
     def remembered(self) -> None:
-        """Count by the newest roster: `memory` is durable now."""
+        """Activate the newest configuration. Call this once `memory` is durable."""
         self.roster = roster = self._newest
-        """The roster that is on disk, and in force."""
+        """The durable, active configuration."""
         self.is_switching = False
-        """Whether the roster on disk is still another cluster's: no entry may be stored beside it."""
+        """Whether the durable configuration is still another cluster's. No entry may be stored
+        meanwhile.
+        """
         self.voters = roster.voters
         self.followers = roster.names - {self._name}
         self._journals = {seat.name: seat.journal_id for seat in roster.seats}
@@ -205,38 +210,38 @@ class Membership:
 
     @property
     def memory(self) -> bytes:
-        """What to make durable; empty while unborn."""
+        """The encoded newest configuration, to be persisted. Empty before bootstrap."""
         return encode_roster(self._cluster, self._newest) if self._newest.seats else b""
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The members by the roster, or by this node's file before birth, sorted; itself too."""
+        """The sorted member names, including this node's. Taken from its file before bootstrap."""
         known = self.roster.names or self._configured.keys()
         return tuple(sorted({*known, self._name}))
 
     @property
     def addresses(self) -> dict[str, str]:
-        """Where the other members are to be found: a node's own file comes before the roster."""
+        """The other members' addresses. This node's file overrides the replicated configuration."""
         if not self.roster.seats:
             found = dict(self._configured)
         else:
             found = {s.name: self._configured.get(s.name) or s.address for s in self.roster.seats}
-            if self._name not in found:  # it waits to be enrolled, and asks those of its file
+            if self._name not in found:  # not yet added, so also contact the members in its file
                 found = {**self._configured, **found}
         found.pop(self._name, None)
         return {name: address for name, address in sorted(found.items()) if address}
 
     @property
     def dialled(self) -> frozenset[str]:
-        """Whom this node calls: members that joined before it, and of one change the names above.
+        """The peers that this node dials: earlier members, with ties going to the lower name.
 
-        One that joined later surely knows those that were there before. They need not know it
-        yet: a member that was cut off meanwhile could not be brought to know it otherwise. A
-        learner is called by all the same, as it does not know that it was enrolled.
+        The later member dials because it is certain to know the earlier ones, whereas an earlier
+        member that was partitioned may not know it and could not otherwise find out. Every member
+        also dials learners, since a learner does not know that it was added.
         """
         seats = {seat.name: seat for seat in self.roster.seats}
         mine = seats.get(self._name)
-        if mine is None:  # it has nothing, or is no member: whoever is there may know better
+        if mine is None:  # empty or not a member: any peer may have a newer configuration
             return frozenset(self.addresses)
         return frozenset(
             seat.name
@@ -250,13 +255,15 @@ class Membership:
         )
 
     def arrived(self, name: str, hello: Hello, *, is_blank: bool = False) -> bool:
-        """Note a peer's hello. Return True if its roster was taken: make `memory` durable.
+        """Record a peer's hello.
 
-        `is_blank` says that this node has no entries and has not heard from a leader. Its roster is then
-        provisional: it may have come from a leftover node of an earlier cluster, and gives way to the
-        roster of any peer that has data.
+        Return True if its configuration was adopted; then persist `memory`.
+        `is_blank` means that this node has no entries and has not been contacted by a leader. Its
+        configuration is then provisional: it may have come from a leftover node of an earlier
+        cluster, and is replaced by that of any peer that has data.
 
-        Raises MalformedError if the roster is invalid, and PeerRejectedError if it is another cluster's.
+        Raises MalformedError if the peer's configuration is invalid, and PeerRejectedError if it is
+        another cluster's.
         """
         theirs = decode_roster(self._cluster, hello.founding) if hello.founding else None
         seats = frozenset() if theirs is None else known_seats(theirs, name, hello.journal_id)
@@ -266,7 +273,7 @@ class Membership:
             is_peer_provisional = hello.empty and not _votes(theirs, hello.journal_id)
             if is_provisional == is_peer_provisional:
                 raise PeerRejectedError(FOREIGN_CLUSTER)
-            switches = is_provisional  # otherwise the peer switches, or closes the link
+            switches = is_provisional  # otherwise the peer switches or disconnects
         self._present[name] = hello.journal_id
         self._peer_seats[name] = seats
         if hello.empty and theirs is None:
@@ -287,19 +294,20 @@ class Membership:
     def unverified(self) -> list[str]:
         """The connected peers whose hello did not show that they belong to this node's cluster.
 
-        After this node has taken a roster they must reconnect: they may have joined another cluster.
+        They must reconnect after this node adopts a configuration, because they may have joined
+        another cluster.
         """
         ours = self._seats
         return sorted(n for n, seats in self._peer_seats.items() if not same_cluster(ours, seats))
 
     def left(self, name: str) -> None:
-        """Note that the link to a peer is gone."""
+        """Record that a peer disconnected."""
         self._present.pop(name, None)
         self._peer_seats.pop(name, None)
         self._empty.discard(name)
 
     def found(self) -> bool:
-        """Found the cluster if this node may. Return True if it did: make `memory` durable."""
+        """Bootstrap the cluster if this node may. Return True if it did; then persist `memory`."""
         others = self._configured.keys() - {self._name}
         if self._newest.seats or self._empty != others or self._name > min({*others, self._name}):
             return False
@@ -309,28 +317,29 @@ class Membership:
         return True
 
     def follow(self, roster: Roster) -> bool:
-        """Follow what the log says, if it is news. Return True then: make `memory` durable."""
+        """Adopt a newer configuration from the log. Return True if adopted; then persist `memory`."""
         if roster.index <= self._newest.index:
             return False
         self._newest = roster
         return True
 
     def is_voter(self, name: str) -> bool:
-        """Tell whether a member votes and counts: it is there with the journal of the roster."""
+        """Return whether a member is a voter and is connected with its recorded journal id."""
         if name == self._name:
             return self.standing is MembershipState.VOTER
         journal_id = self._present.get(name)
         return journal_id is not None and journal_id == self._journals.get(name)
 
     def is_present(self, name: str) -> bool:
-        """Tell whether a member is connected; this node itself always is."""
+        """Return whether a member is connected. This node itself always is."""
         return name == self._name or name in self._present
 
     @property
     def founded_alone(self) -> int:
-        """The index at which this node founded the cluster and enrolled others as learners, or 0.
+        """The index at which this node became the sole voter of a new cluster with learners, or 0.
 
-        So a copy of a log begins. Its memory says that before it has read the log.
+        A cluster restored from a copy of a log starts this way. The persisted configuration shows
+        it even before the log has been read.
         """
         index, seats = self.roster.index, self.roster.seats
         is_sole = len(seats) > 1 and self.voters == {self._name}
@@ -338,17 +347,18 @@ class Membership:
 
     @property
     def emptied(self) -> list[str]:
-        """The voters that are here without what they had, if those that have it are no majority any more."""
+        """The connected voters that lost their data, if the rest are no majority; otherwise empty."""
         lost = sorted(n for n in self.voters if self.is_present(n) and not self.is_voter(n))
         return lost if 2 * len(lost) >= len(self.voters) else []
 
     def next_change(self, has_everything: Callable[[str], bool]) -> Promote | Demote | None:
-        """Return the change that a leader whose roster is settled should propose, if any.
+        """Return the next membership change that the leader should propose, if any.
 
-        A voter that came back with another journal is demoted, and a learner that has
-        everything is promoted: one at a time, so that any two majorities meet. Both wait
-        until the new journal has everything: until then there is nobody to take the place. A
-        change names the one before it, so there is none before the birth.
+        The previous change must be durable on a majority. A voter that returned with a different
+        journal is demoted, and a learner that has caught up is promoted. Changes are made one at a
+        time so that any two majorities overlap. Both wait until the new journal has caught up,
+        because until then it cannot replace the old one. Each change refers to the previous one, so
+        there are none before bootstrap.
         """
         if not self.roster.index:
             return None

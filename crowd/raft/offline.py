@@ -1,10 +1,11 @@
-"""Offline access to a stopped node's directory, used to found a new cluster from its log.
+"""Offline access to a stopped node's directory, used to start a new cluster from its log.
 
-The node becomes the only voter, so its whole log is committed, including a tail that no quorum is known
-to have stored. The old cluster may have replaced that tail and given the same ids to other messages, so
-the messages in it get ids of the new cluster (`crowd.model.command.RefoundAt`).
+The node becomes the only voter, so its whole log is committed, including a tail that no quorum is
+known to have stored. The old cluster may have replaced that tail and given the same ids to other
+messages, so the messages in it get ids of the new cluster (`crowd.model.command.RefoundAt`).
 
-Order of writes: the data, then the entry that founds the cluster, then the node's roster.
+Order of writes: the data, then the entry that starts the new cluster, then the node's
+configuration.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ REFOUND_AT_FORMAT: Final = 3
 """The log formats that introduced the two commands. The lower one is used where it suffices, so that
 older nodes can still join."""
 READ_BYTES: Final = 1 << 20
-"""How much of the log is in memory while it is applied."""
+"""Bytes of the log read into memory at a time while it is applied."""
 
 
 class LogState(msgspec.Struct, frozen=True):
@@ -72,38 +73,38 @@ class LogState(msgspec.Struct, frozen=True):
 
 
 class InlineWriter:
-    """A `ports.Writer` without a thread: jobs are done at once, and reported by `settle`."""
+    """A synchronous journal writer: jobs run immediately, and `settle` runs their callbacks."""
 
     def __init__(self) -> None:
         self._reports: deque[Callable[[], object]] = deque()
 
     def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
-        """Do `job` now."""
+        """Run `job` now and queue `done` with its result or exception."""
         result: Any
         try:
             result = job()
-        except BaseException as error:  # noqa: BLE001  it is handed on
+        except BaseException as error:  # noqa: BLE001  passed to `done`
             result = error
         self._reports.append(partial(done, result))
 
     def soon(self, call: Callable[[], object]) -> None:
-        """Have `settle` call this."""
+        """Queue `call` for the next `settle`."""
         self._reports.append(call)
 
     def settle(self) -> None:
-        """Report everything, and what comes of that."""
+        """Run all queued callbacks, including those queued meanwhile."""
         while self._reports:
             self._reports.popleft()()
 
     def close(self) -> None:
-        """Do nothing: nothing is under way."""
+        """Do nothing, since no job is ever in flight."""
 
 
 class OfflineNode:
-    """A node's directory. A context in which this process has its lock.
+    """Context manager that opens and locks a stopped node's data directory.
 
-    Entering it raises as `open_storage` does, and makes the directory if there is none. `storage` opens
-    another one than the disk's.
+    Entering creates the directory if necessary and raises the errors of `open_storage`. `storage`
+    replaces the default on-disk storage.
     """
 
     def __init__(
@@ -122,7 +123,7 @@ class OfflineNode:
         )  # fmt: skip
 
     def __enter__(self) -> Self:
-        """Open it."""
+        """Open and lock the directory."""
         storage = self._open(self._writer)
         self.journal, self._letters, self._store = storage.journal, storage.letters, storage.store
         self._restored = storage.restored
@@ -131,7 +132,7 @@ class OfflineNode:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close it."""
+        """Finish pending writes and close the directory."""
         self._writer.settle()
         self._letters.close()
         self._store.close()
@@ -141,22 +142,25 @@ class OfflineNode:
         raise error
 
     def add(self, entries: Iterable[Entry]) -> None:
-        """Append entries, durably."""
+        """Append entries durably."""
         for entry in entries:
             self.journal.add(*entry)
         self._writer.settle()
 
     def keep(self, letters: Iterable[tuple[int, bytes]]) -> None:
-        """Keep letters' bytes, durably."""
+        """Store (letter number, payload) pairs durably."""
         self._letters.change(list(letters), [])
         self._writer.settle()
 
     def commit_all(self) -> None:
-        """Mark every entry as committed: a backup holds no others."""
+        """Mark every entry as committed, as all entries of a backup are."""
         self.journal.setRaftCommitIndex(self.journal.last_index)
 
     def read_state(self) -> LogState:
-        """Apply the log to the newest checkpoint, in memory. Raises CrowdError if it holds no cluster."""
+        """Apply the log to the newest checkpoint, in memory.
+
+        Raises CrowdError if the directory holds no cluster data.
+        """
         journal, ledger = self.journal, Ledger()
         if self._restored is None:
             ledger.skip(Index(1), Term(0))
@@ -184,9 +188,10 @@ class OfflineNode:
         return LogState(ledger, commit_index, confirmed, members, is_voter)
 
     def refound(self, state: LogState, members: Mapping[str, str], tag: str, now_us: int) -> None:
-        """Found a new cluster with `tag`, in which this node is the only voter.
+        """Start a new cluster with `tag`, in which this node is the only voter.
 
-        `state` is from `read_state`. The other `members`, names with addresses, become learners.
+        `state` is the result of `read_state`. The other `members` (addresses by name) become
+        learners.
         """
         journal = self.journal
         term = max(journal.getCurrentTerm(), journal.last_term) + 1

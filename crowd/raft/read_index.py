@@ -1,11 +1,13 @@
 """Linearizable reads on any member: ReadIndex (Ongaro's dissertation, section 6.4).
 
-A member asks its peers for their term and commit index. If a majority of the voters is in no later term
-than the leader, no later leader had been elected when the round began. The leader's commit index then
-covers every write acknowledged before the round, provided that it has committed an entry of its own term.
+A member asks its peers for their term and commit index. If a majority of the voters is in no later
+term than the leader, no later leader had been elected when the round began. The leader's commit
+index then covers every write acknowledged before the round, provided that it has committed an entry
+of its own term.
 
-The question is a `PreVote` that cannot be granted. Every version answers it with exactly these facts and
-changes nothing. Responses carry no request id, so they are matched to requests by their order on the link.
+The probe is a `PreVote` that cannot be granted. Every version responds to it with exactly these
+values and changes no state. Responses carry no request id, so they are matched to requests by their
+order on the connection.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ PROBE: Final = PreVote(term=1, last_index=0, last_term=0, roster=0)
 
 
 class ReadRound:
-    """One round of probes, begun while `leader` led `term` and `voters` voted."""
+    """One round of probes, for the `term`, `leader` and `voters` at its start."""
 
     def __init__(self, term: int, leader: str | None, voters: AbstractSet[str]) -> None:
         self._term = term
@@ -35,7 +37,7 @@ class ReadRound:
         self._leader_commit: int | None = None
 
     def record(self, name: str, response: PreVoteAnswer, *, is_voter: bool) -> None:
-        """Count a member's response; this member responds to itself in the same way."""
+        """Count a member's response. This member records its own state in the same way."""
         if is_voter and response.term <= self._term:
             self._in_term.add(name)
         if name == self._leader and response.term == response.commit_term == self._term:
@@ -43,26 +45,29 @@ class ReadRound:
 
     @property
     def index(self) -> int | None:
-        """An index that covers all writes acknowledged before the round; None until that is proven."""
+        """An index covering all writes acknowledged before the round, or None until confirmed."""
         has_quorum = 2 * len(self._in_term & self._voters) > len(self._voters)
         return self._leader_commit if has_quorum else None
 
 
 class PendingPreVotes:
-    """The unanswered `PreVote`s on each link, in order. A silent link is closed, which limits them."""
+    """The outstanding `PreVote` requests on each connection, in order.
+
+    The queues are bounded because an unresponsive connection is closed.
+    """
 
     def __init__(self) -> None:
         self._by_peer: dict[str, deque[ReadRound | None]] = {}
 
     def sent(self, name: str, round_: ReadRound | None) -> None:
-        """Note a request: a probe of `round_`, or with None an election's pre-vote."""
+        """Record a request: a probe of `round_`, or an election's pre-vote if it is None."""
         self._by_peer.setdefault(name, deque()).append(round_)
 
     def answered(self, name: str) -> ReadRound | None:
-        """Return the round that the peer's next response belongs to; None for an election's."""
+        """Return the round of the peer's next response, or None for an election's pre-vote."""
         pending = self._by_peer.get(name)
         return pending.popleft() if pending else None
 
     def reset(self, name: str) -> None:
-        """Forget the requests on a link that was closed or replaced."""
+        """Forget the requests on a connection that was closed or replaced."""
         self._by_peer.pop(name, None)

@@ -1,13 +1,11 @@
-"""What peers say to each other: typed messages, and the hello that comes before them.
+"""Message types of the peer protocol, and the hello that starts each connection.
 
-Decides the kinds, their fields and bounds, and whether two hellos fit. Leaves framing to
-``frames``, connections to ``links``, and the meaning of Raft's messages to the engine. A
-message is one CBOR array ``[kind, field, ...]``; what does not decode to exactly one of
-the kinds below is refused whole, so nothing past this module looks at raw values (I6).
+A message is one CBOR array ``[kind, field, ...]``. Anything that does not decode to exactly one of
+the types below is rejected, so no other module handles unvalidated values (I6).
 
-The first five kinds are those of the Raft paper (figure 2, and section 3.10 of Ongaro's
-dissertation for ``TimeoutNow``) in the shape that pysyncobj gives them; pre-vote is
-section 9.6 of the dissertation. ``docs/internals/peer-protocol.md`` has every field.
+The first five types are those of the Raft paper (figure 2; ``TimeoutNow`` is from section 3.10 of
+Ongaro's dissertation), in the form that pysyncobj uses. Pre-vote is from section 9.6 of the
+dissertation. ``docs/internals/peer-protocol.md`` documents every field.
 """
 
 from __future__ import annotations
@@ -32,47 +30,47 @@ from crowd.model.value import (
 )
 
 PROTOCOL: Final = 1
-"""The version of everything in this module; two versions do not talk to each other."""
+"""Version of the peer protocol. Nodes with different versions refuse to connect."""
 
 MAGIC: Final = "crowd-peer"
-"""A hello's first field, so that a connection to the wrong port says so."""
+"""First field of a hello, so that a connection to the wrong port gives a clear error."""
 
 ROSTER_MEMBERS_MAX: Final = 32
-"""Raft clusters have 3 to 7 members; learners and a margin fit in 32."""
+"""Raft clusters have 3 to 7 members; 32 leaves room for learners and a margin."""
 
 NAME_LENGTH_MAX: Final = 63
-"""A node's name is a DNS label (RFC 1035, 2.3.4), as it stands in its certificate."""
+"""A node name is a DNS label (RFC 1035, 2.3.4), because it appears in the node's certificate."""
 
 FOUNDING_BYTES_MAX: Final = 16 * 1024
-"""32 members of 63 + 16 bytes need 3 KiB."""
+"""Maximum size of an encoded configuration. 32 members of 63 + 16 bytes need 3 KiB."""
 
 SNAPSHOT_PIECE_BYTES_MAX: Final = 256 * 1024
-"""A piece is a millisecond of a disk, and four of them are under way at most."""
+"""Maximum size of a snapshot chunk: about a millisecond of disk I/O. At most four are in flight."""
 
 WITHIN_MS_MAX: Final = 60_000
-"""The longest that a producer may wait for a consumer's answer (`crowd.config.policy_kinds.WAIT`)."""
+"""Maximum time a producer may wait for a consumer's response (`crowd.config.policy_kinds.WAIT`)."""
 
 ANSWER_FIELDS_MAX: Final = 256
 ANSWER_BYTES_MAX: Final = 1 << 20
-"""What is passed back of a consumer's answer (`crowd.delivery.awaited`)."""
+"""Limits on a consumer's response in one `AwaitEnded` (see `crowd.delivery.awaited`)."""
 
 ANSWER_BYTES_BEFORE: Final = 64 << 10
-"""What a node takes of its body that knows no log format above 1: 0.1.0."""
+"""Maximum response body accepted by a node that supports only log format 1 (version 0.1.0)."""
 
 RESPONSE_BYTES_MAX: Final = 16 << 20
 """Largest response body that is returned to a waiting client, in parts."""
 
 TOLD_BYTES_MAX: Final = 2 << 20
-"""What a leader tells at once: 1 024 consumers with 2 KiB each, though each may have longer words."""
+"""Maximum size of a status response: 2 KiB for each of 1,024 consumers, though one may use more."""
 
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_LENGTH_MAX)]
 
 
 class AppendEntries(Value, frozen=True, tag=1):
-    """The leader's entries after (`prev_index`, `prev_term`), or its heartbeat without any.
+    """The leader's entries after (`prev_index`, `prev_term`), or a heartbeat if there are none.
 
-    Each entry is (command, index, term); indices follow `prev_index` without a gap and
-    terms never fall. `stamp` is the leader's, and comes back in the answer.
+    Each entry is (command, index, term). Indices are consecutive from `prev_index`, and terms never
+    decrease. `stamp` is the leader's timestamp, which the response echoes.
     """
 
     term: Amount
@@ -84,10 +82,10 @@ class AppendEntries(Value, frozen=True, tag=1):
 
 
 class NextIndex(Value, frozen=True, tag=2):
-    """A follower's answer to AppendEntries: where the leader should go on, and its `stamp`.
+    """Response to AppendEntries: the next index that the leader should send, and its `stamp`.
 
-    `roster` is the index of the last change of members that is on the follower's disk, and
-    `whole` says that it has the bytes of every letter of its ledger.
+    `roster` is the index of the follower's last durable configuration change. `whole` means that it
+    stores the payload of every letter in its ledger.
     """
 
     term: Amount
@@ -100,9 +98,9 @@ class NextIndex(Value, frozen=True, tag=2):
 
 
 class RequestVote(Value, frozen=True, tag=3):
-    """A candidate asks for a vote in `term`; its log ends at (`last_index`, `last_term`).
+    """A candidate's vote request for `term`. Its log ends at (`last_index`, `last_term`).
 
-    `roster` is the index of the last change of members that it counts by.
+    `roster` is the index of the candidate's active configuration.
     """
 
     term: Amount
@@ -112,19 +110,19 @@ class RequestVote(Value, frozen=True, tag=3):
 
 
 class ResponseVote(Value, frozen=True, tag=4):
-    """A vote given in `term`. A vote refused is not sent, as in pysyncobj."""
+    """A vote granted in `term`. As in pysyncobj, denials are not sent."""
 
     term: Amount
 
 
 class TimeoutNow(Value, frozen=True, tag=5):
-    """The leader of `term` hands over: the receiver stands for election at once."""
+    """Leadership transfer by the leader of `term`: the receiver campaigns immediately."""
 
     term: Amount
 
 
 class PreVote(Value, frozen=True, tag=6):
-    """Would the receiver vote for the sender in `term`? Changes nothing on either side."""
+    """Asks whether the receiver would vote for the sender in `term`, without changing any state."""
 
     term: Amount
     last_index: Amount
@@ -133,10 +131,10 @@ class PreVote(Value, frozen=True, tag=6):
 
 
 class PreVoteAnswer(Value, frozen=True, tag=7):
-    """The answer to a PreVote for `term`.
+    """Response to a PreVote for `term`.
 
-    All up to the entry (`commit_index`, `commit_term`) is committed: one whose log has that
-    entry may believe it, and so learns of a change of members that it has not applied yet.
+    The entry (`commit_index`, `commit_term`) is committed. A receiver whose log contains it may
+    commit up to there, and so learns of a configuration change that it has not yet applied.
     """
 
     term: Amount
@@ -146,25 +144,25 @@ class PreVoteAnswer(Value, frozen=True, tag=7):
 
 
 class Offer(Value, frozen=True, tag=8):
-    """A node offers the leader a command for the log. No answer: the ledger is the answer."""
+    """A command forwarded to the leader. There is no response: the sender watches its own ledger."""
 
     command: bytes
 
 
 class WallClock(Value, frozen=True, tag=9):
-    """The sender's wall clock, in microseconds since 1970: the first message, and again before a vote.
+    """The sender's wall clock in microseconds since 1970, sent on connecting and before each vote.
 
-    Only to who knows format 2 of the log: older nodes take it for a mistake.
+    Sent only to peers that support log format 2; older nodes treat it as a protocol error.
     """
 
     wall_us: Amount
 
 
 class SnapshotPiece(Value, frozen=True, tag=16):
-    """A piece of the leader's checkpoint at (`index`, `index_term`), for one too far behind.
+    """A chunk of the leader's checkpoint at (`index`, `index_term`), for a lagging follower.
 
-    The checkpoint is known by `digest`, the SHA-256 that its `total` bytes end with; `data`
-    stands at `offset` in them, and does not reach beyond them.
+    The checkpoint has `total` bytes and is identified by `digest`, the SHA-256 that it ends with.
+    `data` starts at `offset` and does not extend beyond `total`.
     """
 
     term: Amount
@@ -177,7 +175,7 @@ class SnapshotPiece(Value, frozen=True, tag=16):
 
 
 class SnapshotWanted(Value, frozen=True, tag=17):
-    """What the receiver of a snapshot has up to `offset`, on its disk or on the way there."""
+    """Acknowledges a snapshot up to `offset`. The data is on disk or being written."""
 
     term: Amount
     digest: Bytes32
@@ -185,13 +183,13 @@ class SnapshotWanted(Value, frozen=True, tag=17):
 
 
 class Fetch(Value, frozen=True, tag=18):
-    """A request for the receiver's copy of a committed entry; the sender's own is damaged."""
+    """Requests the receiver's copy of a committed entry, because the sender's is corrupt."""
 
     index: Amount
 
 
 class Fetched(Value, frozen=True, tag=19):
-    """The committed entry at `index` that was asked for."""
+    """Response to `Fetch`: the committed entry at `index`."""
 
     command: bytes
     index: Amount
@@ -199,23 +197,23 @@ class Fetched(Value, frozen=True, tag=19):
 
 
 class FetchLetter(Value, frozen=True, tag=20):
-    """A request for the bytes of a letter, which the sender lacks; `sha256` is their hash."""
+    """Requests the payload of a letter that the sender is missing. `sha256` is its hash."""
 
     number: Amount
     sha256: Bytes32
 
 
 class LetterFetched(Value, frozen=True, tag=21):
-    """The bytes of the letter that was asked for; none if the sender does not have them."""
+    """Response to `FetchLetter`: the payload, or empty if the sender does not have it."""
 
     number: Amount
     message: bytes
 
 
 class Await(Value, frozen=True, tag=32):
-    """A producer of the sender's waits for what `consumer` answers to the message at `position`.
+    """Requests the response of `consumer` to the message at `position`, for a waiting producer.
 
-    For `within_ms` from now on. Clocks differ, so it is no time of day. With 0 none waits any more.
+    `within_ms` is relative, because clocks differ. A value of 0 cancels the request.
     """
 
     position: Amount
@@ -224,9 +222,9 @@ class Await(Value, frozen=True, tag=32):
 
 
 class AwaitEnded(Value, frozen=True, tag=33):
-    """How the message that was asked for ended; ``rejected`` is sent only with format 3.
+    """Response to `Await`: the message's final state. ``rejected`` requires log format 3.
 
-    `status` is 0 where no answer of the consumer's is passed back, and the rest is empty then.
+    If no consumer response is passed back, `status` is 0 and `headers` and `body` are empty.
     """
 
     position: Amount
@@ -252,11 +250,12 @@ class AwaitPart(Await, frozen=True, tag=41):
 
 
 class Ask(Value, frozen=True, tag=34):
-    """Somebody asks the sender what the leader knows of the message at `position`; 0: of all consumers.
+    """Queries the leader for the delivery status of the message at `position`.
 
-    `INTEGER_MAX` asks any member how it is itself.
+    A `position` of 0 requests the status of all consumers. `INTEGER_MAX` requests the receiver's
+    own status and may be sent to any member.
 
-    Only to who knows format 2 of the log, as `Told` is.
+    `Ask` and `Told` are sent only to peers that support log format 2.
     """
 
     number: Amount
@@ -264,7 +263,7 @@ class Ask(Value, frozen=True, tag=34):
 
 
 class Told(Value, frozen=True, tag=35):
-    """The answer to the `Ask` of this number: JSON for people, and nothing from who does not lead."""
+    """Response to the `Ask` with this `number`: JSON for display, or empty from a non-leader."""
 
     number: Amount
     document: Annotated[bytes, Meta(max_length=TOLD_BYTES_MAX)]
@@ -293,19 +292,20 @@ PeerMessage = (
     | Ask
     | Told
 )
-"""Every kind of message between two peers that said hello."""
+"""Every message type that may follow the hello."""
 
 _KINDS: Final = by_kind(PeerMessage)
 
 
 class Hello(Value, frozen=True):
-    """The first frame in each direction: who the sender is, and what it knows of the cluster.
+    """The first frame in each direction: the sender's identity and its view of the cluster.
 
-    `format` is the newest ledger format that the sender can apply. `roster` holds the
-    sorted names of all members, the sender among them, as of the change of members at index
-    `roster_index`; before birth that is 0, and they are the configured ones. `founding` is
-    the sender's durable record of the members, opaque here, ``b""`` while there is none.
-    `empty` says that its journal holds nothing yet.
+    - `format` is the newest log format that the sender supports.
+    - `roster` holds the sorted names of all members, including the sender, as of the configuration
+      change at `roster_index`. Before bootstrap the index is 0 and the names come from the
+      configuration file.
+    - `founding` is the sender's persisted configuration, opaque here, or ``b""`` if it has none.
+    - `empty` means that its journal has no data yet.
     """
 
     protocol: Amount
@@ -320,14 +320,14 @@ class Hello(Value, frozen=True):
 
 
 def encode_peer_message(message: PeerMessage) -> bytes:
-    """Return the message's CBOR. It must be one that `decode_peer_message` would take."""
+    """Encode a message as CBOR. The caller must ensure that it is valid."""
     return encode_value(message)
 
 
 def decode_peer_message(data: bytes) -> PeerMessage:
-    """Return the message in `data`; raise MalformedFrameError if it is anything else.
+    """Decode and validate a peer's message.
 
-    The error says in words what is wrong, for a log line.
+    Raises MalformedFrameError, with an explanation suitable for logging, if it is invalid.
     """
     message: PeerMessage = decode_value(data, _KINDS, "a peer's message")
     if type(message) is AppendEntries:
@@ -339,7 +339,7 @@ def decode_peer_message(data: bytes) -> PeerMessage:
 
 
 def _check_entries(message: AppendEntries) -> None:
-    """Raise MalformedFrameError unless indices follow one another and terms never fall."""
+    """Raise MalformedFrameError unless indices are consecutive and terms never decrease."""
     index, term = message.prev_index, 0
     for _, entry_index, entry_term in message.entries:
         index += 1
@@ -353,15 +353,15 @@ def _check_entries(message: AppendEntries) -> None:
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """Return the hello's CBOR: the magic, then its fields."""
+    """Encode a hello as CBOR: `MAGIC`, followed by its fields."""
     return pack([MAGIC, *msgspec.to_builtins(hello, builtin_types=PLAIN)])
 
 
 def decode_hello(data: bytes) -> Hello:
-    """Return the hello in `data`.
+    """Decode a hello.
 
-    Raises MalformedFrameError if it is none, and PeerRejectedError if it is one of another
-    protocol version, whose other fields may be anything.
+    Raises MalformedFrameError if it is invalid. Raises PeerRejectedError if it has a different
+    protocol version, whatever its other fields are.
     """
     try:
         value: Any = unpack(data)
@@ -378,14 +378,15 @@ def decode_hello(data: bytes) -> Hello:
 
 
 def objection(own: Hello, found: Hello, name: str) -> str | None:
-    """Return why a node with hello `own` must not talk to `found`, or None.
+    """Return why the peer's hello `found` is incompatible with this node's `own`, or None.
 
-    `name` is the peer's name, proved by its certificate. Both sides decide alike, as the
-    comparison is symmetric, so both logs say why. The members may differ only while one of
-    the two has not heard of the last change of them, and is still a member itself. The other
-    one need not be: in a cluster of two, who was expelled is the only one that can tell the
-    last member so. Differing formats, journal ids and foundings are no objection here: the
-    engine decides what follows from them.
+    `name` is the name in the peer's certificate. The comparison is symmetric, so both sides reach
+    the same result and log the reason.
+
+    The member lists may differ only if one node has missed the latest configuration change and is
+    still a member. The other need not be: in a two-node cluster, only the removed node can inform
+    the remaining one. Differences in format, journal id or persisted configuration are left to the
+    engine.
     """
     checks = (
         ("node name", found.node, name),

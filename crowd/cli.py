@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd import __version__
 from crowd.model.errors import ConfigurationError, CrowdError, UsageError
-from crowd.tools.terminal import complain
+from crowd.tools.terminal import print_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -59,18 +59,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         status: int = options.run(options)
     except (UsageError, ValueError) as error:  # both mean an invalid argument
-        complain(str(error))
+        print_error(str(error))
         return 2
     except ConfigurationError as error:
         for problem in error.problems:
-            complain(problem)
+            print_error(problem)
         return 1
     except BrokenPipeError:
         # The reader closed the pipe (`| head`). Redirect stdout so that the flush at exit succeeds.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except (CrowdError, OSError) as error:
-        complain(str(error))
+        print_error(str(error))
         return 1
     except KeyboardInterrupt:
         return INTERRUPTED

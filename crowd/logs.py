@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 
     from twisted.logger import LogEvent
 
-_NOT_SHOWN = {"time", "system", "message", "isError", "format", "printed", "why", "failure"}
+_OMITTED_FIELDS = {"time", "system", "message", "isError", "format", "printed", "why", "failure"}
 
 
 def line(event: LogEvent) -> str:
     """Format an event as one line of JSON, without the newline."""
-    shown: dict[str, Any] = {
+    record: dict[str, Any] = {
         "time": datetime.fromtimestamp(event["log_time"], UTC).isoformat(timespec="milliseconds"),
         "level": event["log_level"].name if event.get("log_level") is not None else "info",
         "source": event.get("log_namespace", event.get("system", "-")),
@@ -39,21 +39,21 @@ def line(event: LogEvent) -> str:
     }
     failure = event.get("log_failure")
     if failure is not None:
-        shown["failure"] = failure.getTraceback()
+        record["failure"] = failure.getTraceback()
     for key, value in event.items():
-        if not key.startswith("log_") and key not in _NOT_SHOWN and key not in shown:
+        if not key.startswith("log_") and key not in _OMITTED_FIELDS and key not in record:
             plain = isinstance(value, (str, int, float, bool, type(None)))
-            shown[key] = value if plain else str(value)
-    return msgspec.json.encode(shown).decode()
+            record[key] = value if plain else str(value)
+    return msgspec.json.encode(record).decode()
 
 
-def log_from(level: str) -> None:
+def set_log_level(level: str) -> None:
     """Filter out events below `level` for all current log observers. Call it only once."""
-    is_told: Any = LogLevelFilterPredicate(defaultLogLevel=LogLevel.levelWithName(level))
+    is_enabled: Any = LogLevelFilterPredicate(defaultLogLevel=LogLevel.levelWithName(level))
     for observer in list(globalLogPublisher._observers):  # noqa: SLF001  twistd does not expose its observer
         globalLogPublisher.removeObserver(observer)
-        told: Any = FilteringLogObserver(observer, [is_told])
-        globalLogPublisher.addObserver(told)
+        filtered: Any = FilteringLogObserver(observer, [is_enabled])
+        globalLogPublisher.addObserver(filtered)
 
 
 def json_lines(stream: TextIO | None = None) -> Callable[[LogEvent], None]:

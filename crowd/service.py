@@ -46,12 +46,12 @@ from crowd.admin.why import EngineWhy
 from crowd.config import options
 from crowd.config.file import definitions, load_file, single_node
 from crowd.config.kinds import admin_url, is_shared, split_address, split_port
-from crowd.delivery.courier import make_courier
-from crowd.delivery.couriers import courier_to
+from crowd.delivery.courier import make_sender
+from crowd.delivery.couriers import create_sender
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.http.server.tls import ProducerTLS
-from crowd.ledger.unclaimed import loose_ends
-from crowd.logs import log_from
+from crowd.ledger.unclaimed import config_warnings
+from crowd.logs import set_log_level
 from crowd.model.command import Define
 from crowd.model.errors import (
     ConfigurationError,
@@ -61,21 +61,21 @@ from crowd.model.errors import (
     SecretUnreadableError,
 )
 from crowd.node import garbage, polling
-from crowd.node.agreement import agreement, difference, overruled
+from crowd.node.agreement import agreement, difference, overridden_consumers
 from crowd.node.announcements import Announcements
 from crowd.node.consumer_warnings import ConsumerWarnings
 from crowd.node.history import History
-from crowd.node.leftovers import PidFile, free_socket
+from crowd.node.leftovers import PidFile, remove_stale_socket
 from crowd.node.messages import EngineMessageLog, EngineStandings
 from crowd.node.notices import Notices
 from crowd.node.peer_files import PeerFiles
 from crowd.node.reload import Reload
 from crowd.node.systemd import Systemd
 from crowd.node.waits import EngineWaits
-from crowd.producers.checks import starter
+from crowd.producers.checks import make_spawner
 from crowd.producers.ingress import Behind, OwnIngress, keyrings, utc_now, wall_us
 from crowd.raft import guard
-from crowd.raft.dialer import way_to
+from crowd.raft.dialer import client_endpoint
 from crowd.raft.engine import Engine
 from crowd.raft.journal import DiskFileSystem, ThreadWriter
 from crowd.raft.letters import LetterStore, SqliteShelf
@@ -83,8 +83,8 @@ from crowd.raft.links import PeerLinks
 from crowd.raft.seams import Bounds, Identity, Seams, Space
 from crowd.raft.storage import open_storage
 from crowd.sockets.descriptors import raise_limit
-from crowd.sockets.lookups import look_up_apart
-from crowd.sockets.words import reason_words
+from crowd.sockets.lookups import install_threaded_resolver
+from crowd.sockets.words import describe_failure
 from crowd.workers.crew import Crew
 from crowd.workers.process import Spawner
 from crowd.workers.state import state_of
@@ -103,7 +103,7 @@ LISTEN_QUEUE: Final = 4096
 client's SYN is dropped and the client waits a second.
 """
 
-NOT_READ: Final = (
+RELOAD_FAILED: Final = (
     "the file was changed and is wrong, so the node goes on with what it has, and would not start: "
     "`crowd check FILE` says why"
 )
@@ -154,7 +154,7 @@ class Options(UsageOptions):
             twistd["pidfile"] = ""  # twistd would mistake a reused PID for a running node
 
 
-def _dashboard(endpoint: str) -> str:
+def _dashboard_url(endpoint: str) -> str:
     """Return the dashboard's URL, or the endpoint itself if it has none."""
     try:
         return admin_url(endpoint)
@@ -233,25 +233,25 @@ class Node(Service):
         self._configuration = configuration
         self._peer_files = peer_files
         self._pid_file = pid_file
-        self._chance = random.Random()  # noqa: S311  chance, not secrets: jitter, timeouts, ids
+        self._rng = random.Random()  # noqa: S311  chance, not secrets: jitter, timeouts, ids
         # By default callLater follows the wall clock, so a backward step would delay every
         # heartbeat.
         reactor.seconds = time.monotonic
-        look_up_apart(reactor)
+        install_threaded_resolver(reactor)
         self._writer = ThreadWriter(reactor, "crowd-journal")
         self._background = ThreadWriter(reactor, "crowd-background")
         self._letters = ThreadWriter(reactor, "crowd-letters")
         self._filesystem = DiskFileSystem()
-        self._leads = False
+        self._is_leader = False
         self.engine = self._make_engine()
         self.dispatcher = self._make_dispatcher()
         self._deliveries = Deliveries(reactor, self.engine, self.dispatcher.progress)
         self._waits = EngineWaits(reactor, self.engine, self.dispatcher.awaited)
         self._admin_port: Any = None
         self._searches: Searches | None = None
-        self._operator_commands = OperatorCommands(self.engine, reactor.seconds, self._chance)
-        self._orders = Orders(reactor, self._operator_commands)
-        self._notices = self._make_notices()
+        self._operator_commands = OperatorCommands(self.engine, reactor.seconds, self._rng)
+        self._letter_jobs = Orders(reactor, self._operator_commands)
+        self._notifier = self._make_notifier()
         self._history = History(
             reactor, wall_us, self.engine.ledger, lambda: self.engine.proposer.has_session
         )
@@ -264,13 +264,13 @@ class Node(Service):
                 reactor,
                 path,
                 configuration,
-                self._use,
-                self._files_again,
-                self._away,
-                lambda: overruled(self._configuration, self.engine.ledger),
+                self._apply_configuration,
+                self._reload_credentials,
+                self._run_in_thread,
+                lambda: overridden_consumers(self._configuration, self.engine.ledger),
             )
         )
-        self.engine.applied_hooks.append(self._follow_definitions)
+        self.engine.applied_hooks.append(self._sync_definitions)
         self._within_s = configuration.limits.acknowledge_within_s
 
     # --- Lifecycle ---
@@ -286,10 +286,10 @@ class Node(Service):
         if self._reload is not None:
             self._reload.start()
         node = self._configuration.node
-        log_from(options.LOG_LEVEL.of(node))
+        set_log_level(options.LOG_LEVEL.of(node))
         raise_limit()
         try:
-            guard.install(time.monotonic, self._chance)
+            guard.install(time.monotonic, self._rng)
             self.engine.startService()
             token = open_token(node.directory)
         except FatalError as error:
@@ -297,20 +297,20 @@ class Node(Service):
         if self._pid_file is not None:
             self._pid_file.write()
         for text in (node.admin, *(split_port(text).endpoint for text in node.http)):
-            free_socket(text)
+            remove_stale_socket(text)
         self.dispatcher.startService()  # type: ignore[no-untyped-call]  # Twisted's
         self._consumer_warnings = ConsumerWarnings(node.directory, self.engine.ledger)
         self.engine.define_hooks.append(self._consumer_warnings.on_define)
         self._listen(node.admin, token)
-        self.ingress.listening.addErrback(self._cannot_listen, ", ".join(node.http))
-        self.ingress.listening.addCallback(self._announcements.listening)
+        self.ingress.listening.addErrback(self._on_listen_failed, ", ".join(node.http))
+        self.ingress.listening.addCallback(self._readiness_reporter.listening)
         self.ingress.startService()
-        if self._notices is not None:
-            self._notices.start()
+        if self._notifier is not None:
+            self._notifier.start()
         self._history.start()
         sys.setswitchinterval(polling.SWITCH_INTERVAL_S)
         garbage.settle()
-        polling.call_directly(self._reactor)
+        polling.patch_reactor_dispatch(self._reactor)
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
         """Shut down gracefully, starting with the ingress."""
@@ -319,13 +319,13 @@ class Node(Service):
 
     async def _stop(self) -> None:
         self._log.info("stops: no new requests from here on")
-        self._announcements.stop()
+        self._readiness_reporter.stop()
         if self._reload is not None:
             self._reload.stop()
-        if self._notices is not None:
-            self._notices.stop()
+        if self._notifier is not None:
+            self._notifier.stop()
         self._history.stop()
-        self._orders.close()
+        self._letter_jobs.close()
         if self._searches is not None:
             self._searches.close()
         self._waits.drain()
@@ -355,63 +355,67 @@ class Node(Service):
             utc_now,
         )
         view.told = self._deliveries.progress
-        view.loose_ends = self._loose_ends
+        view.config_warnings = self._config_warnings
         view.own_routes = self._own_routes
-        view.agreement = self._agreement
+        view.agreement = self._describe_drift
         if self._peer_files is not None:
             security = self._peer_files.security
-            view.peer_certificate_ends = lambda: security.expires
+            view.peer_certificate_expiry = lambda: security.expires
         systemd = Systemd(os.environ, os.getpid())
-        self._announcements = Announcements(
-            self._reactor, systemd, view.readiness, self._loose_ends, self._greet
+        self._readiness_reporter = Announcements(
+            self._reactor, systemd, view.readiness, self._config_warnings, self._log_ready
         )
-        self._announcements.start()
+        self._readiness_reporter.start()
         overview = Overview(
             self._reactor, self.engine, self._deliveries, self._history, view.readiness,
-            lambda: [*difference(self._configuration, self.engine.ledger), *self._loose_ends()],
+            lambda: [*difference(self._configuration, self.engine.ledger), *self._config_warnings()],
             lambda: self.ingress.connections,
         )  # fmt: skip
         node, cluster = self._configuration.node, self._configuration.cluster
         host = "localhost" if cluster is None else split_address(cluster.peers[node.name])[0]
         last_backup = LastBackup(node.directory)
         view.last_backup_s = last_backup.timestamp_s
-        site = admin_site(view, self._operators(overview, last_backup), token, self._away, host)
+        site = admin_site(
+            view, self._make_operators(overview, last_backup), token, self._run_in_thread, host
+        )
         self._access_check = site.access_check
         opening = self._endpoint(admin).listen(site)
-        opening.addCallbacks(self._administers, self._cannot_listen, errbackArgs=(admin,))
+        opening.addCallbacks(self._on_admin_listening, self._on_listen_failed, errbackArgs=(admin,))
 
-    def _greet(self) -> None:
+    def _log_ready(self) -> None:
         """Log that the node is ready, with its addresses."""
         node = self._configuration.node
         self._log.info(
             "ready: takes requests on {http}; the dashboard is {dashboard}",
-            http=", ".join(node.http), dashboard=_dashboard(node.admin),
+            http=", ".join(node.http), dashboard=_dashboard_url(node.admin),
         )  # fmt: skip
 
-    def _agreement(self) -> str:
+    def _describe_drift(self) -> str:
         """Describe configuration drift between nodes, with a warning if the last reload failed."""
-        words = agreement(self._configuration, self.engine.ledger)
+        detail = agreement(self._configuration, self.engine.ledger)
         if self._reload is not None and self._reload.problems:
-            return f"WARNING: {NOT_READ}; {words}"
-        return words
+            return f"WARNING: {RELOAD_FAILED}; {detail}"
+        return detail
 
     def _own_routes(self) -> list[str]:
         return [route.path for route in self._configuration.routes]
 
-    def _loose_ends(self) -> list[LooseEnd]:
+    def _config_warnings(self) -> list[LooseEnd]:
         """Return warnings about mismatched routes and consumers."""
         own, ledger = self._configuration, self.engine.ledger
         if ledger.file_hashes.get(own.node.name) != own.file_hash:
             return []  # this node's consumer definitions are not in the log yet
-        return [*loose_ends(ledger, own.routes), *self._consumer_warnings.find(own)]
+        return [*config_warnings(ledger, own.routes), *self._consumer_warnings.find(own)]
 
-    def _administers(self, port: Any) -> None:
+    def _on_admin_listening(self, port: Any) -> None:
         self._admin_port = port
 
-    def _operators(self, overview: Overview, last_backup: LastBackup) -> Operators:
+    def _make_operators(self, overview: Overview, last_backup: LastBackup) -> Operators:
         node = self._configuration.node.name
-        letters = EngineLetters(self._reactor, self.engine, self._operator_commands, self._orders)
-        start = starter(self._reactor, "crowd.admin.searcher")
+        letters = EngineLetters(
+            self._reactor, self.engine, self._operator_commands, self._letter_jobs
+        )
+        start = make_spawner(self._reactor, "crowd.admin.searcher")
         self._searches = Searches(self._reactor, self.engine, letters, start)
         return Operators(
             EngineMembers(self.engine),
@@ -426,39 +430,39 @@ class Node(Service):
                 BackupPages,
                 self._reactor,
                 self.engine,
-                record=partial(self._away, last_backup.record),
+                record=partial(self._run_in_thread, last_backup.record),
             ),
             partial(ClusterPages, overview),
             EngineReplays(
                 self.engine,
                 self._operator_commands,
                 self._deliveries.progress,
-                self._chance,
+                self._rng,
                 self._searches,
             ),
             self._deliveries.heard,
         )
 
-    def _away(self, call: Callable[..., Any], *arguments: object) -> Deferred[Any]:
+    def _run_in_thread(self, call: Callable[..., Any], *arguments: object) -> Deferred[Any]:
         """Run a slow call in the thread pool. It is pure Python, so the reactor still gets the GIL."""
         return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), call, *arguments)
 
-    async def _use(self, configuration: Configuration) -> None:
+    async def _apply_configuration(self, configuration: Configuration) -> None:
         """Apply a reloaded configuration: switch the ingress, then propose the definitions.
 
         A new route responds 503 until it is in the log. Raises ConfigurationError, without changing
         anything, if the configuration cannot be used.
         """
-        await self._away(_check_secrets, configuration, self._reactor.seconds)
-        use = await self._away(self.ingress.prepare, configuration)
-        if objection := self.engine.formats.objection(_file(configuration)):
+        await self._run_in_thread(_check_secrets, configuration, self._reactor.seconds)
+        use = await self._run_in_thread(self.ingress.prepare, configuration)
+        if objection := self.engine.formats.objection(_define_command(configuration)):
             raise ConfigurationError((objection,))
         use()
         self._waits.first = [consumer.name for consumer in configuration.consumers]
         self._configuration = configuration
-        self._want_definitions(self.engine)
+        self._ensure_definitions(self.engine)
 
-    def _files_again(self) -> None:
+    def _reload_credentials(self) -> None:
         """Reload the certificates and the admin token. Invalid files are logged and ignored."""
         self.ingress.again()
         if self._peer_files is not None:
@@ -471,17 +475,17 @@ class Node(Service):
         if self._access_check.renew(token):
             self._log.info("token read again: it is another one")
 
-    def _cannot_listen(self, failure: Any, endpoint: str) -> None:
-        words = f"cannot listen on {endpoint}: {reason_words(failure)}"
+    def _on_listen_failed(self, failure: Any, endpoint: str) -> None:
+        detail = f"cannot listen on {endpoint}: {describe_failure(failure)}"
         if "tcp6:" in endpoint and "tcp:" in endpoint:
-            words += " (a tcp6: port takes IPv4 too, and needs no tcp: port beside it)"
-        self._end(FatalError(words))
+            detail += " (a tcp6: port takes IPv4 too, and needs no tcp: port beside it)"
+        self._end(FatalError(detail))
 
     def _end(self, error: FatalError) -> None:
         """Log a fatal error and exit the process immediately (I8)."""
-        words = last_words(error, self._configuration.node.directory)
-        self._log.critical("the node ends: {words}", words=words)
-        sys.stderr.write(f"crowd: {words}\n")
+        detail = last_words(error, self._configuration.node.directory)
+        self._log.critical("the node ends: {words}", words=detail)
+        sys.stderr.write(f"crowd: {detail}\n")
         sys.stderr.flush()
         sys.stdout.flush()
         os._exit(1)
@@ -493,7 +497,7 @@ class Node(Service):
         cluster = configuration.cluster
         peers = cluster.peers if cluster is not None else {}
         limits = configuration.limits
-        seams = Seams(
+        dependencies = Seams(
             open_storage=lambda: open_storage(
                 node.directory,
                 cluster=configuration.cluster_name,
@@ -503,16 +507,16 @@ class Node(Service):
                 background=self._background,
                 letters=lambda: LetterStore(SqliteShelf(node.directory), self._letters),
             ),
-            make_links=self._links_of() if cluster is not None else None,
-            space=self._space,
+            make_links=self._make_links() if cluster is not None else None,
+            space=self._disk_space,
             on_fatal=self._end,
         )
         engine = Engine(
             self._reactor,
             wall_us,
-            self._chance,
+            self._rng,
             Identity(node.name, configuration.cluster_name, peers),
-            seams,
+            dependencies,
             Bounds(
                 limits.acknowledge_within_s,
                 limits.backlog_bytes,
@@ -521,19 +525,19 @@ class Node(Service):
                 retention_bytes=options.RETAIN.of(node) or 0,
             ),
         )
-        self._want_definitions(engine)
+        self._ensure_definitions(engine)
         return engine
 
-    def _want_definitions(self, engine: Engine) -> None:
+    def _ensure_definitions(self, engine: Engine) -> None:
         """Propose this node's routes, consumers and idempotency limits until the log has them."""
         configuration, name = self._configuration, self._configuration.node.name
         engine.want(
             "configuration",
             lambda ledger: ledger.file_hashes.get(name) == configuration.file_hash,
-            lambda: _file(configuration),
+            lambda: _define_command(configuration),
         )
 
-    def _follow_definitions(self) -> None:
+    def _sync_definitions(self) -> None:
         """Propose this node's configuration again if the ledger lacks it; otherwise allow delivery.
 
         The ledger drops it when the member is removed, and the member may be added again. An older
@@ -544,27 +548,27 @@ class Node(Service):
         if self.engine.ledger.file_hashes.get(own.node.name) == own.file_hash:
             self._deliver()
         else:
-            self._want_definitions(self.engine)
+            self._ensure_definitions(self.engine)
 
-    def _leading(self, leads: bool) -> None:  # noqa: FBT001  the shape of the engine's hook
+    def _on_leadership(self, is_leader: bool) -> None:  # noqa: FBT001  the shape of the engine's hook
         """Start or stop delivery when leadership changes.
 
         A new leader first waits for its configuration to be applied, because a consumer's address
         may have changed while the cluster was down. It waits at most `FILE_WITHIN_S`, because the
         log may be full or a member too old for that configuration.
         """
-        self._leads = leads
-        if leads:
+        self._is_leader = is_leader
+        if is_leader:
             self._reactor.callLater(FILE_WITHIN_S, self._deliver)
-            self._follow_definitions()
+            self._sync_definitions()
         else:
-            self.dispatcher.unlead()
+            self.dispatcher.step_down()
 
     def _deliver(self) -> None:
-        if self._leads:
+        if self._is_leader:
             self.dispatcher.lead()
 
-    def _links_of(self) -> Callable[[Engine, Callable[[], Hello]], PeerLinks]:
+    def _make_links(self) -> Callable[[Engine, Callable[[], Hello]], PeerLinks]:
         node, reactor = self._configuration.node, self._reactor
         assert self._peer_files is not None
         security = self._peer_files.security
@@ -576,11 +580,11 @@ class Node(Service):
                 reactor,
                 name=node.name,
                 hello=hello,
-                dial=lambda address: way_to(reactor, address),
+                dial=lambda address: client_endpoint(reactor, address),
                 accept=accept,
                 security=security,
                 listener=engine,
-                chance=self._chance.random,
+                chance=self._rng.random,
             )
 
         return make
@@ -588,33 +592,33 @@ class Node(Service):
     def _make_dispatcher(self) -> Dispatcher:
         engine, reactor = self.engine, self._reactor
 
-        def courier(definition: Any) -> Any:
+        def sender(definition: Any) -> Any:
             options.CONSUMER.check(definition)  # a ValueError suspends delivery, with its reason
-            return courier_to(reactor, definition, engine.may_attempt, dispatcher.spent)
+            return create_sender(reactor, definition, engine.may_attempt, dispatcher.spent)
 
         dispatcher = Dispatcher(
             reactor,
-            self._chance,
+            self._rng,
             engine.ledger,
             engine,
-            courier,
+            sender,
             lambda: engine.producers_wait,
             self._end,
             time.thread_time,
         )
-        engine.applied_hooks.append(dispatcher.advanced)
-        engine.leading_hooks.append(self._leading)
+        engine.applied_hooks.append(dispatcher.on_entries_applied)
+        engine.leading_hooks.append(self._on_leadership)
         engine.leaving_hooks.append(dispatcher.report)
-        engine.letter_hooks.append(dispatcher.letters_came)
+        engine.letter_hooks.append(dispatcher.on_letters_received)
         dispatcher.memory.limit_bytes = options.DELIVERY_MEMORY.of(self._configuration.limits)
         return dispatcher
 
-    def _make_notices(self) -> Notices | None:
+    def _make_notifier(self) -> Notices | None:
         notify, reactor = self._configuration.notify, self._reactor
         if notify is None:
             return None
-        courier = make_courier(reactor, notify, lambda: True, lambda _: None)
-        return Notices(reactor, wall_us, self.engine, self.dispatcher, courier)
+        sender = make_sender(reactor, notify, lambda: True, lambda _: None)
+        return Notices(reactor, wall_us, self.engine, self.dispatcher, sender)
 
     def _make_ingress(self) -> Ingress:
         """Return an in-process ingress, or a worker supervisor if workers are configured."""
@@ -622,7 +626,7 @@ class Node(Service):
         endpoints = [self._endpoint(split_port(text).endpoint) for text in configuration.node.http]
         # Identifies this node in the Crowd-Through header of proxied reads. It may change on
         # restart.
-        name = b"%016x" % self._chance.getrandbits(64)
+        name = b"%016x" % self._rng.getrandbits(64)
         self._waits.first = [consumer.name for consumer in configuration.consumers]
         seen = EngineStandings(engine)
         if not configuration.node.workers:
@@ -645,12 +649,12 @@ class Node(Service):
             text = f"{text}:backlog={LISTEN_QUEUE}"
         return make(self._reactor, text)
 
-    def _space(self) -> Space:
+    def _disk_space(self) -> Space:
         room = os.statvfs(self._configuration.node.directory)
         return Space(room.f_bavail * room.f_frsize, room.f_blocks * room.f_frsize)
 
 
-def _file(configuration: Configuration) -> Define:
+def _define_command(configuration: Configuration) -> Define:
     """Return the `Define` command for a node's configuration."""
     routes, consumers = definitions(configuration)
     return Define(

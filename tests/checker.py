@@ -26,7 +26,7 @@ from crowd.tools.admin_port import ports_of, status_of
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-CLOCKS_S = 0.1
+CLOCK_TOLERANCE_S = 0.1
 """Tolerance between timestamps in two logs, which two processes read from the same clock."""
 
 
@@ -47,13 +47,13 @@ class Outage:
         """Return whether a failed request overlapped this outage, counting from its due time."""
         return (
             answer["url"].startswith(self.url)
-            and answer["time"] - answer["latency"] <= self.until + CLOCKS_S
-            and answer["time"] >= self.since - CLOCKS_S
+            and answer["time"] - answer["latency"] <= self.until + CLOCK_TOLERANCE_S
+            and answer["time"] >= self.since - CLOCK_TOLERANCE_S
             and (self.statuses is None or answer["status"] in self.statuses)
         )
 
 
-def failures_on_the_living(load: Iterable[str], outages: Sequence[Outage]) -> list[dict[str, Any]]:
+def unexpected_failures(load: Iterable[str], outages: Sequence[Outage]) -> list[dict[str, Any]]:
     """Return the failed requests that no outage explains."""
     return [
         answer

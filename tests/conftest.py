@@ -2,8 +2,8 @@
 
 from hypothesis import HealthCheck, settings
 
-HOWEVER_SLOW = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
+NO_TIME_LIMITS = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 
-settings.register_profile("same-cases", derandomize=True, **HOWEVER_SLOW)
-settings.register_profile("new-cases", derandomize=False, **HOWEVER_SLOW)  # for tests/new-cases
+settings.register_profile("same-cases", derandomize=True, **NO_TIME_LIMITS)
+settings.register_profile("new-cases", derandomize=False, **NO_TIME_LIMITS)  # for tests/new-cases
 settings.load_profile("same-cases")

@@ -145,17 +145,19 @@ def written(page):
     parts = re.split(r"^(?=## )", page, flags=re.MULTILINE)
     parts = [re.split(r"^### ", part, maxsplit=1, flags=re.MULTILINE)[0] for part in parts]
     order = [match[1] if (match := re.match(r"## `\[+(\w+)", part)) else "" for part in parts]
-    told = {}  # a description shared by several keys appears under the last one
+    key_by_description = {}  # a description shared by several keys appears under the last one
     for key in sorted(keys, key=lambda key: order.index(key.split(".")[0])):
-        told[keys[key][0].about] = key
+        key_by_description[keys[key][0].about] = key
     for number, table in enumerate(order):
         of_table = [key for key in keys if key.split(".")[0] == table]
-        for is_told, group in groupby(of_table, lambda key: told[keys[key][0].about] == key):
-            if is_told:
+        for has_description, group in groupby(
+            of_table, lambda key: key_by_description[keys[key][0].about] == key
+        ):
+            if has_description:
                 parts[number] += "".join(f"{heading(key)}{text_of(keys[key])}\n\n" for key in group)
                 continue
             same = list(group)
-            links = ", ".join(link(told[keys[key][0].about]) for key in same)
+            links = ", ".join(link(key_by_description[keys[key][0].about]) for key in same)
             parts[number] += f"{''.join(map(heading, same))}As {links}.\n\n"
     return "".join(parts).rstrip() + "\n"
 

@@ -51,8 +51,8 @@ def options_of(command):
 def shared_options():
     """Return the options shared by many commands as (syntax, help) pairs."""
     shown, changing = argparse.ArgumentParser(), argparse.ArgumentParser()
-    arguments.add_where(shown)
-    arguments.add_shown(shown)
+    arguments.add_node_options(shown)
+    arguments.add_output_options(shown)
     arguments.add_wait(changing)
     arguments.add_yes(changing)
     return [*options_of(shown).items(), *options_of(changing).items()]
@@ -81,7 +81,7 @@ def usage_of(command):
     return f"`{' '.join([command.prog, *words])}`"
 
 
-def commands_written(page):
+def render_commands(page):
     """Return commands.md with its tables regenerated."""
     for name in COMMANDS:
         section = re.compile(
@@ -92,7 +92,7 @@ def commands_written(page):
     return page
 
 
-def metrics_written(page, *, of_engine):
+def render_metrics(page, *, of_engine):
     """Return a page with its metrics table regenerated."""
     before, rest = page.split(METRIC_HEAD)
     rows = "".join(
@@ -105,9 +105,9 @@ def metrics_written(page, *, of_engine):
 
 
 PAGES = {
-    "commands.md": commands_written,
-    "metrics.md": partial(metrics_written, of_engine=False),
-    "../internals/metrics.md": partial(metrics_written, of_engine=True),
+    "commands.md": render_commands,
+    "metrics.md": partial(render_metrics, of_engine=False),
+    "../internals/metrics.md": partial(render_metrics, of_engine=True),
 }
 
 if __name__ == "__main__":

@@ -50,14 +50,14 @@ _HEADERS: Final = (
     (b"Content-Type", JSON + b";charset=UTF-8"),
     (b"Cache-Control", b"no-store"),
 )
-HIDDEN: Final = "… (shown with the token)"
+REDACTED: Final = "… (shown with the token)"
 """Placeholder for a value that may contain a secret."""
 
-_SHOWN_MAX: Final = 80
+_QUOTED_MAX: Final = 80
 """Maximum characters of untrusted input echoed in a response, so that it fits on one line."""
 
 
-_OF_ERRORS: Final[tuple[tuple[type[ChangeRefusedError], Problem], ...]] = (
+_PROBLEM_BY_ERROR: Final[tuple[tuple[type[ChangeRefusedError], Problem], ...]] = (
     (UnknownMemberError, UNKNOWN_MEMBER),
     (UnknownConsumerError, UNKNOWN_CONSUMER),
     (UnknownLetterError, UNKNOWN_LETTER),
@@ -121,7 +121,7 @@ class AccessCheck:
         Raises AskedWrongError if either step fails. `example` is a valid body for the error text.
         """
         self.check(request)
-        return _decoded(request, request.content.read(), kind, example)
+        return _decode_body(request, request.content.read(), kind, example)
 
     def words(self, request: Any, kind: type[T]) -> T:
         """Act like `body`, but treat an empty body as ``{}``, whatever its content type."""
@@ -129,10 +129,10 @@ class AccessCheck:
         text = request.content.read()
         if not text:
             return msgspec.convert({}, kind)
-        return _decoded(request, text, kind, "{}")
+        return _decode_body(request, text, kind, "{}")
 
 
-def openly(consumer: dict[str, Any]) -> dict[str, Any]:
+def redact_consumer(consumer: dict[str, Any]) -> dict[str, Any]:
     """Redact a consumer's description for an unauthenticated client.
 
     The URL is reduced to its origin. The path, the user name and a replay's search text are hidden.
@@ -141,11 +141,11 @@ def openly(consumer: dict[str, Any]) -> dict[str, Any]:
     if "url" in seen:
         seen["url"] = origin_of(seen["url"])
     if "definition" in seen:
-        seen["definition"] = definition = openly(seen["definition"])
+        seen["definition"] = definition = redact_consumer(seen["definition"])
         if definition.get("path") is not None:
-            definition["path"] = HIDDEN
+            definition["path"] = REDACTED
         for name in definition.get("options", {}).keys() & {"auth.user", "replay.text"}:
-            definition["options"] = definition["options"] | {name: HIDDEN}
+            definition["options"] = definition["options"] | {name: REDACTED}
     return seen
 
 
@@ -168,7 +168,7 @@ def answered(make: Callable[[], Reply], problem: Problem = BAD_CHANGE) -> Reply:
     except ValueError as error:
         return wrong(problem, str(error)).reply
     except ChangeRefusedError as error:
-        kind = next(kind for known, kind in _OF_ERRORS if isinstance(error, known))
+        kind = next(kind for known, kind in _PROBLEM_BY_ERROR if isinstance(error, known))
         facts = {"backlog": error.backlog} if isinstance(error, BacklogLeftError) else {}
         return wrong(kind, str(error), **facts).reply
 
@@ -181,15 +181,15 @@ def told(status: int, value: Any) -> Reply:
 def shown(value: str | bytes) -> str:
     """Quote, escape and truncate untrusted input for use in a one-line message."""
     text = value.decode("utf-8", "replace") if isinstance(value, bytes) else value
-    return ascii(text if len(text) <= _SHOWN_MAX else text[:_SHOWN_MAX] + "…")
+    return ascii(text if len(text) <= _QUOTED_MAX else text[:_QUOTED_MAX] + "…")
 
 
-def _decoded(request: Any, text: bytes, kind: type[T], example: str) -> T:
-    named = (request.getHeader(b"Content-Type") or b"").partition(b";")[0].strip().lower()
-    if named != JSON:
-        raise wrong(NOT_JSON, f"found Content-Type {shown(named)}; expected {JSON.decode()}")
+def _decode_body(request: Any, text: bytes, kind: type[T], example: str) -> T:
+    media_type = (request.getHeader(b"Content-Type") or b"").partition(b";")[0].strip().lower()
+    if media_type != JSON:
+        raise wrong(NOT_JSON, f"found Content-Type {shown(media_type)}; expected {JSON.decode()}")
     try:
         return msgspec.json.decode(text, type=kind)
     except (msgspec.MsgspecError, RecursionError) as error:
-        words = str(error) or "found too many brackets"
-        raise wrong(BAD_CHANGE, f"{words}; expected an object such as {example}") from None
+        detail = str(error) or "found too many brackets"
+        raise wrong(BAD_CHANGE, f"{detail}; expected an object such as {example}") from None

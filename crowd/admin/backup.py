@@ -23,7 +23,7 @@ from crowd.admin.access_check import AskedWrongError, told, wrong
 from crowd.admin.query import Query
 from crowd.http.server.problems import BAD_QUERY, CHANGE_REFUSED, NOT_HERE
 from crowd.model.errors import CrowdError, DamagedEntryError
-from crowd.model.quantity import plain_time
+from crowd.model.quantity import format_utc_time
 from crowd.model.value import INTEGER_MAX, Counted
 from crowd.raft.frames import encode_frame
 
@@ -45,14 +45,14 @@ _pack = msgspec.msgpack.Encoder().encode
 _END: Final[Any] = object()
 
 
-LETTER_S: Final = 10.0
+LETTER_TIMEOUT_S: Final = 10.0
 """How long to wait for a missing letter to be fetched from a peer before aborting the backup."""
 AGAIN_S: Final = 0.005
 IDLE_S: Final = 60.0
 """A client that reads nothing for this long is disconnected, so that compaction can resume."""
-CONFIRM_S: Final = 5.0
+CONFIRM_TIMEOUT_S: Final = 5.0
 """How long a node tries to prove that it is current: enough for an election."""
-ROUND_S: Final = 0.5
+PROBE_ROUND_S: Final = 0.5
 """A round of probes that has not succeeded by then is joined by another: the leader may have changed."""
 POLL_S: Final = 0.01
 
@@ -78,8 +78,8 @@ async def confirm_current(clock: Clock, engine: Engine) -> None:
     """Wait until this node has all writes that were acknowledged before the call. Raises NotHereError."""
     began_s = clock.seconds()
     rounds: list[tuple[int, ReadRound]] = []
-    while (waited_s := clock.seconds() - began_s) < CONFIRM_S:
-        if waited_s >= len(rounds) * ROUND_S:
+    while (waited_s := clock.seconds() - began_s) < CONFIRM_TIMEOUT_S:
+        if waited_s >= len(rounds) * PROBE_ROUND_S:
             rounds.append((engine.roster_index(), engine.raft.begin_read()))
         last_index = min(engine.raft.applied_index, engine.journal.durable_index)
         for roster_index, round_ in rounds:
@@ -91,10 +91,10 @@ async def confirm_current(clock: Clock, engine: Engine) -> None:
         clock.callLater(POLL_S, pause.callback, None)
         await pause
     is_behind = any(round_.index is not None for _, round_ in rounds)
-    why = "is still catching up" if is_behind else "cannot reach a leader and a quorum"
+    reason = "is still catching up" if is_behind else "cannot reach a leader and a quorum"
     newest_us = engine.ledger.log_time_us
-    age = f"; its newest entry is from {plain_time(newest_us)}" if newest_us else ""
-    raise NotHereError(f"node {engine.member.node} {why}, so its data may be stale{age}")
+    age = f"; its newest entry is from {format_utc_time(newest_us)}" if newest_us else ""
+    raise NotHereError(f"node {engine.member.node} {reason}, so its data may be stale{age}")
 
 
 class BackupSource:
@@ -193,8 +193,8 @@ class BackupAnswer:
     def __init__(self, request: Any, source: BackupSource, engine: Engine, clock: Clock) -> None:
         self.done: Deferred[None] = Deferred()
         self._request, self._source, self._engine, self._clock = request, source, engine, clock
-        self._pieces = source.pieces()
-        self._waits_since_s: float | None = None
+        self._chunks = source.pieces()
+        self._waiting_since_s: float | None = None
         self._idle: Timer | None = None
 
     def begin(self) -> None:
@@ -209,45 +209,45 @@ class BackupAnswer:
             return  # the response ended while waiting for a letter
         if self._idle is not None:
             self._idle.cancel()
-        self._idle = self._clock.callLater(IDLE_S, self._cut, "nobody reads it")
+        self._idle = self._clock.callLater(IDLE_S, self._abort, "nobody reads it")
         sent = bytearray()
         try:
             while len(sent) < PIECE_BYTES:
-                piece = next(self._pieces, _END)
-                if piece is _END:
+                chunk = next(self._chunks, _END)
+                if chunk is _END:
                     self._request.write(bytes(sent))
                     self._end()
                     return
-                if piece is None:
-                    self._wait()
+                if chunk is None:
+                    self._poll_letter()
                     break
-                self._waits_since_s = None
-                sent += encode_frame(_pack(piece))
+                self._waiting_since_s = None
+                sent += encode_frame(_pack(chunk))
         except CrowdError as error:
             if isinstance(error, DamagedEntryError):
                 self._engine.damaged(error)  # repaired from a peer, so a retry can succeed
-            self._cut(str(error))
+            self._abort(str(error))
             return
         except IndexError:
-            self._cut("the log was cut there meanwhile")
+            self._abort("the log was cut there meanwhile")
             return
         if sent:
             self._request.write(bytes(sent))
 
-    def _wait(self) -> None:
-        """Poll for a letter again shortly. Raises NotHereError after `LETTER_S`."""
+    def _poll_letter(self) -> None:
+        """Poll for a letter again shortly. Raises NotHereError after `LETTER_TIMEOUT_S`."""
         now_s = self._clock.seconds()
-        if self._waits_since_s is None:
-            self._waits_since_s = now_s
-        elif now_s - self._waits_since_s > LETTER_S:
+        if self._waiting_since_s is None:
+            self._waiting_since_s = now_s
+        elif now_s - self._waiting_since_s > LETTER_TIMEOUT_S:
             raise NotHereError(
                 "a dead letter's message is not at hand, on no node that can be reached"
             )
         self._clock.callLater(AGAIN_S, self.resumeProducing)
 
-    def _cut(self, why: str) -> None:
+    def _abort(self, reason: str) -> None:
         """Abort the response. The client detects the missing end frame and retries."""
-        self._log.error("a backup ends early: {why}", why=why)
+        self._log.error("a backup ends early: {why}", why=reason)
         request = self._request
         self.stopProducing()
         request.transport.loseConnection()

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.admin.access_check import JSON, openly
+from crowd.admin.access_check import JSON, redact_consumer
 from crowd.http.server.reply import make_reply
 
 if TYPE_CHECKING:
@@ -29,20 +29,20 @@ class ClusterPages:
 
     def show(self, request: Any) -> Deferred[Reply]:
         """Handle ``GET /api/cluster``."""
-        return self._overview.heard().addCallback(self._shown, request)
+        return self._overview.heard().addCallback(self._render, request)
 
-    def _shown(self, _heard: None, request: Any) -> Reply:
+    def _render(self, _refreshed: None, request: Any) -> Reply:
         found = self._overview.describe()
         if not self._access_check.knows(request):
-            found["consumers"] = [openly(each) for each in found["consumers"]]
-        return _told(found)
+            found["consumers"] = [redact_consumer(each) for each in found["consumers"]]
+        return _json_response(found)
 
     def history(self, _request: Any) -> Reply:
         """Handle ``GET /api/history``."""
-        return _told(self._overview.plots())
+        return _json_response(self._overview.plots())
 
 
-def _told(found: dict[str, Any]) -> Reply:
+def _json_response(found: dict[str, Any]) -> Reply:
     """Return `found` as a JSON response.
 
     The dashboard polls every second; msgspec takes 1 ms for the maximum number of consumers.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from crowd.admin.access_check import answered, openly, told, wrong
+from crowd.admin.access_check import answered, redact_consumer, told, wrong
 from crowd.http.server.problems import NOT_FOUND
 from crowd.model.value import INTEGER_MAX
 
@@ -58,7 +58,7 @@ class ConsumerPages:
         """Handle ``GET /api/consumers``. Without the token, possible secrets are redacted."""
         consumers = self._consumers.describe()
         if not self._access_check.knows(request):
-            consumers = [openly(consumer) for consumer in consumers]
+            consumers = [redact_consumer(consumer) for consumer in consumers]
         return told(200, {"consumers": consumers})
 
     def apply(self, request: Any) -> Reply:
@@ -88,13 +88,13 @@ class ConsumerPages:
         return {}
 
     def _skip(self, request: Any, name: str) -> dict[str, Any]:
-        wanted = self._access_check.words(request, Skipping)
-        return {"through": self._consumers.skip(name, wanted.through)}
+        body = self._access_check.words(request, Skipping)
+        return {"through": self._consumers.skip(name, body.through)}
 
     def _remove(self, request: Any, name: str) -> dict[str, Any]:
-        wanted = self._access_check.words(request, Removal)
-        self._consumers.remove(name, drop=wanted.backlog == "drop")
-        return {} if wanted.backlog is None else {"backlog": wanted.backlog}
+        body = self._access_check.words(request, Removal)
+        self._consumers.remove(name, drop=body.backlog == "drop")
+        return {} if body.backlog is None else {"backlog": body.backlog}
 
     def _answer(self, change: str, make: Callable[[], dict[str, Any]]) -> Reply:
         """Call `make` to propose a change; return 202, or the error response."""

@@ -53,7 +53,7 @@ class EngineConsumers:
         delivering = {progress.consumer: progress for progress in self._progress()}
         ledger = self._operator_commands.ledger
         return [
-            shown_consumer(ledger, consumer, delivering.get(consumer.id))
+            describe_consumer(ledger, consumer, delivering.get(consumer.id))
             | {"definition": plain(consumer.definition)}
             for consumer in ledger.consumers.values()
         ]
@@ -68,14 +68,14 @@ class EngineConsumers:
         _ = self._operator_commands.consumers  # raises until the cluster is bootstrapped
         definition = read_consumer(table, SOURCE, self._operator_commands.ledger.routes)
         name, ledger = definition.name, self._operator_commands.ledger
-        asked: dict[str, Any] = {"name": name}
+        change: dict[str, Any] = {"name": name}
         if ledger.consumer_id(name) is None:
-            asked["left_behind"] = left_behind(ledger, definition)
+            change["left_behind"] = left_behind(ledger, definition)
         if unserved := sorted({*definition.routes}.difference(self._own_routes())):
-            asked["unserved"] = unserved
+            change["unserved"] = unserved
         command = Define(node=self._node, file_hash=NO_FILE, routes=(), consumers=(definition,))
         self._operator_commands.ask(f"definition of {name}", command)
-        return asked
+        return change
 
     def control(self, name: str, action: Literal["pause", "resume"]) -> None:
         """Propose pausing or resuming delivery to a consumer."""
@@ -85,10 +85,10 @@ class EngineConsumers:
     def skip(self, name: str, through: int | None) -> int:
         """Propose skipping messages through a position (default: the last); return it."""
         consumer = self._consumer(name)
-        tip = self._operator_commands.ledger.tip
-        last = tip if through is None else through
-        if last > tip:
-            raise ChangeRefusedError(f"found position {last}; expected {tip} at most")
+        last_position = self._operator_commands.ledger.tip
+        last = last_position if through is None else through
+        if last > last_position:
+            raise ChangeRefusedError(f"found position {last}; expected {last_position} at most")
         if last <= consumer.watermark:
             raise ChangeRefusedError(
                 f"found nothing to skip: {name} needs no message up to {consumer.watermark}"
@@ -130,7 +130,7 @@ def consumer_of(ledger: Ledger, name: str) -> ConsumerId:
     return found
 
 
-def shown_consumer(
+def describe_consumer(
     ledger: Ledger, consumer: Consumer, progress: DeliveryProgress | None
 ) -> dict[str, Any]:
     """Return a consumer's state and delivery progress as a JSON-ready dict."""
@@ -141,25 +141,25 @@ def shown_consumer(
         "backlog": consumer.backlog,
         "paused": consumer.paused,
         "replay_of": consumer.replay_of,
-        "letters": letter_figures(ledger, consumer),
+        "letters": undelivered_counts(ledger, consumer),
         "delivery": None if progress is None else msgspec.to_builtins(progress),
     }
 
 
-def letter_figures(ledger: Ledger, consumer: Consumer) -> dict[str, int]:
+def undelivered_counts(ledger: Ledger, consumer: Consumer) -> dict[str, int]:
     """Return the counts of a consumer's undelivered messages, by category.
 
     ``dead``, ``parked`` and ``replay`` count current letters, and ``bytes`` is their size.
     ``purged``, ``expired`` and ``skipped`` are totals since the consumer was created.
     """
-    counts, tally = ledger.letter_counts(consumer.id), ledger.letter_tally(consumer.id)
+    counts, totals = ledger.letter_counts(consumer.id), ledger.letter_counters(consumer.id)
     return {
         "dead": counts["dead"],
         "parked": counts["parked"],
         "replay": counts["replay"],
         "bytes": ledger.dead_bytes(consumer.id),
-        "purged": tally.purged,
-        "expired": tally.expired,
+        "purged": totals.purged,
+        "expired": totals.expired,
         "skipped": consumer.skipped,
     }
 

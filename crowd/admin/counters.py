@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd import __version__
-from crowd.admin.consumers import letter_figures
+from crowd.admin.consumers import undelivered_counts
 from crowd.delivery.trouble import KINDS
 from crowd.ledger.backlog import backlog_of
 
@@ -26,7 +26,7 @@ _TOTALS: Final = {
     "purged": "crowd_consumer_letters_purged_total",
     "expired": "crowd_consumer_letters_expired_total",
 }
-"""Metric names for the keys of `letter_figures` that are not letter states."""
+"""Metric names for the keys of `undelivered_counts` that are not letter states."""
 
 
 def _letters(name: str, counts: Mapping[str, int]) -> dict[str, float]:
@@ -42,9 +42,9 @@ def _letters(name: str, counts: Mapping[str, int]) -> dict[str, float]:
 def of_node(engine: Engine, producers: Mapping[str, float]) -> dict[str, float | Timings]:
     """Return the engine's metrics, merged with the ingress's counters in `producers`."""
     ledger, journal = engine.ledger, engine.journal
-    store, scrub = engine.store, journal.upkeep_counters
+    store, scrub = engine.store, journal.maintenance_counters
     votes = [member.votes for member in ledger.members.values()]
-    keys, space = ledger.key_tally, engine.room.space
+    keys, space = ledger.key_counters, engine.room.space
     backlog = backlog_of(ledger)
     values: dict[str, float | Timings] = {
         f'crowd_build_info{{version="{__version__}"}}': 1,
@@ -66,7 +66,7 @@ def of_node(engine: Engine, producers: Mapping[str, float]) -> dict[str, float |
         "crowd_journal_first_index": journal.first_index,
         "crowd_journal_stored_bytes": journal.stored_bytes,
         "crowd_journal_damaged_entries": engine.repairs.holes,
-        "crowd_journal_mended_entries_total": engine.repairs.mended_entries,
+        "crowd_journal_mended_entries_total": engine.repairs.repaired_entries,
         "crowd_journal_mended_total": scrub.mended,
         "crowd_letters": len(ledger.letters),
         "crowd_letters_lacking": engine.letters.lacking,
@@ -86,8 +86,8 @@ def of_node(engine: Engine, producers: Mapping[str, float]) -> dict[str, float |
         "crowd_backlog_bytes": backlog.size_bytes,
         "crowd_backlog_messages": backlog.messages,
         "crowd_retry_after_seconds": engine.proposer.retry_after_s,
-        "crowd_idempotency_keys": ledger.keys_held,
-        "crowd_idempotency_keys_max": ledger.key_bounds.count_max,
+        "crowd_idempotency_keys": ledger.key_count,
+        "crowd_idempotency_keys_max": ledger.key_limits.count_max,
         "crowd_idempotency_evicted_total": keys.evicted,
         "crowd_idempotency_mismatches_total": keys.mismatches,
         "crowd_idempotency_replays_total": keys.replays,
@@ -103,7 +103,7 @@ def of_node(engine: Engine, producers: Mapping[str, float]) -> dict[str, float |
     return values
 
 
-def of_waits(waits: EngineWaits) -> dict[str, float]:
+def wait_metrics(waits: EngineWaits) -> dict[str, float]:
     """Return the metrics of producers that wait for a consumer's response."""
     ends = msgspec.structs.asdict(waits.tally).items()
     values = {f'crowd_waits_total{{end="{end}"}}': count for end, count in ends}
@@ -127,18 +127,18 @@ def of_consumers(
         values["crowd_consumer_watermark" + label] = consumer.watermark
         values["crowd_consumer_paused" + label] = consumer.paused
         values["crowd_consumer_settled_total" + label] = consumer.done
-        values |= _letters(consumer.definition.name, letter_figures(engine.ledger, consumer))
-    for told in dispatcher.progress():
-        label = f'{{consumer="{told.name}"}}'
-        values["crowd_consumer_in_flight" + label] = told.in_flight
-        values["crowd_consumer_attempts_total" + label] = told.attempts
-        values["crowd_consumer_delivered_total" + label] = told.delivered
+        values |= _letters(consumer.definition.name, undelivered_counts(engine.ledger, consumer))
+    for progress in dispatcher.progress():
+        label = f'{{consumer="{progress.name}"}}'
+        values["crowd_consumer_in_flight" + label] = progress.in_flight
+        values["crowd_consumer_attempts_total" + label] = progress.attempts
+        values["crowd_consumer_delivered_total" + label] = progress.delivered
         for kind in KINDS:
-            trouble = f'crowd_consumer_trouble{{consumer="{told.name}",kind="{kind}"}}'
-            values[trouble] = kind in told.troubles
-    for lane in dispatcher.lanes():
-        label = f'{{consumer="{lane.definition.name}"}}'
-        values["crowd_consumer_held_seconds" + label] = lane.held_s
-        values["crowd_consumer_attempt_seconds" + label] = lane.times.attempts
-        values["crowd_consumer_delay_seconds" + label] = lane.times.delays
+            trouble = f'crowd_consumer_trouble{{consumer="{progress.name}",kind="{kind}"}}'
+            values[trouble] = kind in progress.troubles
+    for pipeline in dispatcher.pipelines():
+        label = f'{{consumer="{pipeline.definition.name}"}}'
+        values["crowd_consumer_held_seconds" + label] = pipeline.breaker_open_s
+        values["crowd_consumer_attempt_seconds" + label] = pipeline.times.attempts
+        values["crowd_consumer_delay_seconds" + label] = pipeline.times.delays
     return values

@@ -16,10 +16,10 @@ from msgspec import Meta
 
 from crowd.admin.access_check import AskedWrongError, answered, shown, told, wrong
 from crowd.admin.letters import Reason, Selection
-from crowd.admin.query import Query, asked_period
+from crowd.admin.query import Query, parse_period
 from crowd.admin.sought import State
 from crowd.http.server.problems import BAD_QUERY, NOT_HERE
-from crowd.model.body_text import DECODED_BYTES_MAX, coding_of
+from crowd.model.body_text import DECODED_BYTES_MAX, content_encoding_of
 from crowd.model.coding import TooLargeError, pieces
 from crowd.model.command import LETTERS_MAX
 from crowd.model.errors import MalformedMessageError, UnknownLetterError
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 PAGE_MAX: Final = 1_000
 """Maximum letters per response: at most 0.5 MB of JSON, encoded in a few milliseconds."""
 PAGE_DEFAULT: Final = 100
-BODY_SHOWN_MAX: Final = 1 << 20
+BODY_PREVIEW_BYTES_MAX: Final = 1 << 20
 """Maximum body bytes shown. A body can have 16 MiB, and more than twice that as JSON."""
 RATE_MAX: Final = 1_000_000.0
 """Maximum rate of a job, in letters per second. No log is faster than this."""
@@ -77,7 +77,7 @@ class DeadPages:
 
     def listing(self, request: Any) -> Reply:
         """Handle ``GET /api/dead``."""
-        return answered(lambda: told(200, self._page(request)), BAD_QUERY)
+        return answered(lambda: told(200, self._list_page(request)), BAD_QUERY)
 
     def show(self, request: Any, number: int) -> Reply | Deferred[Reply]:
         """Handle ``GET /api/dead/N``."""
@@ -87,7 +87,7 @@ class DeadPages:
             return self._letters.show(number)
 
         def show(stored: bytes | None) -> Reply:
-            return answered(lambda: _whole(letter(), stored))
+            return answered(lambda: _letter_response(letter(), stored))
 
         try:
             letter()
@@ -122,56 +122,64 @@ class DeadPages:
         """Handle ``POST /api/dead/purge``."""
         return answered(lambda: self._order(request, "purge"))
 
-    def _page(self, request: Any) -> dict[str, Any]:
+    def _list_page(self, request: Any) -> dict[str, Any]:
         self._access_check.check(request)
-        asked = Query(request.args)
-        wanted = self._selection(
-            asked.text("consumer"),
-            asked.one_of("reason", get_args(Reason)),
-            asked.one_of("state", get_args(State)),
-            asked.text("since"),
-            asked.text("until"),
+        query = Query(request.args)
+        selection = self._selection(
+            query.text("consumer"),
+            query.one_of("reason", get_args(Reason)),
+            query.one_of("state", get_args(State)),
+            query.text("since"),
+            query.text("until"),
         )
-        after = asked.number("after", 0, 0, INTEGER_MAX)
-        limit = asked.number("limit", PAGE_DEFAULT, 1, PAGE_MAX)
-        asked.close()
-        letters, following = self._letters.page(wanted, after, limit)
+        after = query.number("after", 0, 0, INTEGER_MAX)
+        limit = query.number("limit", PAGE_DEFAULT, 1, PAGE_MAX)
+        query.close()
+        letters, following = self._letters.page(selection, after, limit)
         return {"letters": letters, "next": following}
 
     def _selection(
         self, consumer: str | None, reason: Reason | None, state: State | None,
         since: str | None, until: str | None,
     ) -> Selection:  # fmt: skip
-        period = asked_period(since, until, self._letters.position_of)
+        period = parse_period(since, until, self._letters.position_of)
         return Selection(consumer, reason, state, **msgspec.structs.asdict(period))
 
-    def _meant(self, wanted: OrderBody) -> tuple[int, ...] | Selection:
+    def _select_letters(self, selection: OrderBody) -> tuple[int, ...] | Selection:
         """Return the letter numbers or the selection; raise ValueError for both or neither."""
-        filters = (wanted.consumer, wanted.reason, wanted.state, wanted.since, wanted.until)
-        if wanted.letters is not None:
-            if wanted.all or any(each is not None for each in filters):
+        filters = (
+            selection.consumer,
+            selection.reason,
+            selection.state,
+            selection.since,
+            selection.until,
+        )
+        if selection.letters is not None:
+            if selection.all or any(each is not None for each in filters):
                 raise ValueError("found numbers and a selection; expected one of the two")
-            return tuple(sorted(set(wanted.letters)))
-        if not wanted.all or wanted.consumer is None:
+            return tuple(sorted(set(selection.letters)))
+        if not selection.all or selection.consumer is None:
             raise ValueError(f"found no letters; expected {_EXAMPLE}")
         return self._selection(*filters)
 
     def _order(self, request: Any, kind: str) -> Reply:
-        wanted = self._access_check.body(request, OrderBody, _EXAMPLE)
-        letters = self._meant(wanted)
-        rate = None if wanted.rate is None else rate_per_s(wanted.rate)
+        selection = self._access_check.body(request, OrderBody, _EXAMPLE)
+        letters = self._select_letters(selection)
+        rate = None if selection.rate is None else rate_per_s(selection.rate)
         if rate is not None and rate > RATE_MAX:
-            raise ValueError(f"rate: found {shown(wanted.rate or '')}; expected 1000000/s at most")
+            raise ValueError(
+                f"rate: found {shown(selection.rate or '')}; expected 1000000/s at most"
+            )
         if kind == "replay":
-            order = self._letters.replay(letters, to=wanted.to, rate=rate)
-        elif wanted.to is not None:
+            order = self._letters.replay(letters, to=selection.to, rate=rate)
+        elif selection.to is not None:
             raise ValueError("to: found it; expected it with a replay alone")
         else:
             order = self._letters.purge(letters, rate=rate)
         return told(202, {"asked": kind, "order": order})
 
 
-def _whole(letter: dict[str, Any], stored: bytes | None) -> Reply:
+def _letter_response(letter: dict[str, Any], stored: bytes | None) -> Reply:
     """Return a response with a letter and its message.
 
     Raises AskedWrongError if this node's copy of the message is missing or malformed.
@@ -181,22 +189,22 @@ def _whole(letter: dict[str, Any], stored: bytes | None) -> Reply:
             NOT_HERE, f"found no copy of letter {letter['number']} on this node yet; try again"
         )
     try:
-        return told(200, {"letter": letter, "message": shown_message(stored)})
+        return told(200, {"letter": letter, "message": describe_message(stored)})
     except MalformedMessageError as error:
         raise wrong(NOT_HERE, f"{error}; ask another node") from None
 
 
-def shown_message(stored: bytes) -> dict[str, Any]:
+def describe_message(stored: bytes) -> dict[str, Any]:
     """Decode a stored message into a JSON-ready dict. Raises MalformedMessageError.
 
-    ``body`` is the first `BODY_SHOWN_MAX` bytes in base64, and ``body_bytes`` the full size.
+    ``body`` is the first `BODY_PREVIEW_BYTES_MAX` bytes in base64, and ``body_bytes`` the full size.
     ``text`` is added if the body is UTF-8 without control characters, and ``decoded`` if a
     compressed body decompresses to such text. The request line and headers are decoded as Latin-1.
     crowd's internal headers (`MARKS`) are omitted.
     """
     message = decode_message(stored)
     fields = [field for field in message.headers if field[0] not in MARKS]
-    body = message.body[:BODY_SHOWN_MAX]
+    body = message.body[:BODY_PREVIEW_BYTES_MAX]
     fact: dict[str, Any] = {
         "method": message.method.decode("latin-1"),
         "target": message.target.decode("latin-1"),
@@ -207,27 +215,29 @@ def shown_message(stored: bytes) -> dict[str, Any]:
         "body_bytes": len(message.body),
         "body": base64.b64encode(body).decode("ascii"),
     }
-    if (coding := coding_of(message)) and (decoded := _decoded(message.body, coding)) is not None:
+    if (coding := content_encoding_of(message)) and (
+        decoded := _decompress_text(message.body, coding)
+    ) is not None:
         fact["decoded"] = decoded
-    text = _text_of(message.body) if len(message.body) <= BODY_SHOWN_MAX else None
+    text = _text_of(message.body) if len(message.body) <= BODY_PREVIEW_BYTES_MAX else None
     return fact if text is None else fact | {"text": text}
 
 
-def _decoded(body: bytes, coding: bytes) -> dict[str, Any] | None:
-    """Decompress up to `BODY_SHOWN_MAX` bytes of a body as text; None if that fails.
+def _decompress_text(body: bytes, coding: bytes) -> dict[str, Any] | None:
+    """Decompress up to `BODY_PREVIEW_BYTES_MAX` bytes of a body as text; None if that fails.
 
     ``is_whole`` in the result is false if the text was truncated.
     """
     found = b""
     try:
-        for piece in pieces(body, coding, DECODED_BYTES_MAX):
-            found += piece
-            if len(found) > BODY_SHOWN_MAX:
+        for chunk in pieces(body, coding, DECODED_BYTES_MAX):
+            found += chunk
+            if len(found) > BODY_PREVIEW_BYTES_MAX:
                 break
     except (TooLargeError, ValueError):
         return None
-    is_whole = len(found) <= BODY_SHOWN_MAX
-    text = _text_of(found[:BODY_SHOWN_MAX], is_whole=is_whole)
+    is_whole = len(found) <= BODY_PREVIEW_BYTES_MAX
+    text = _text_of(found[:BODY_PREVIEW_BYTES_MAX], is_whole=is_whole)
     coded = {"coding": coding.decode("ascii"), "is_whole": is_whole}
     return None if text is None else coded | {"text": text}
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 LETTERS_MAX: Final = 200
 """Letters sampled per consumer, which takes 2 ms. The first ones are usually representative."""
 
-LOOKS_MAX: Final = 8
+SAMPLES_MAX: Final = 8
 """Maximum consumers sampled per call. The others are sampled by later calls."""
 
 
@@ -21,23 +21,23 @@ class DeadReasons:
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._known: dict[ConsumerId, tuple[Any, list[dict[str, Any]]]] = {}
+        self._cache: dict[ConsumerId, tuple[Any, list[dict[str, Any]]]] = {}
 
     def all(self) -> dict[ConsumerId, list[dict[str, Any]]]:
         """Return each consumer's reasons, with a `count` and counts by status (`answers`)."""
-        ledger, looks, found = self._ledger, LOOKS_MAX, {}
+        ledger, samples_left, found = self._ledger, SAMPLES_MAX, {}
         for consumer in ledger.consumers:
-            tally = ledger.letter_tally(consumer), ledger.letter_counts(consumer)
-            known = self._known.get(consumer)
-            if looks and (known is None or known[0] != tally):
-                looks -= 1
-                known = tally, self._look(consumer) if tally[1]["dead"] else []
+            cache_key = ledger.letter_counters(consumer), ledger.letter_counts(consumer)
+            known = self._cache.get(consumer)
+            if samples_left and (known is None or known[0] != cache_key):
+                samples_left -= 1
+                known = cache_key, self._sample(consumer) if cache_key[1]["dead"] else []
             if known is not None:
                 found[consumer] = known
-        self._known = found
+        self._cache = found
         return {consumer: reasons for consumer, (_, reasons) in found.items()}
 
-    def _look(self, consumer: ConsumerId) -> list[dict[str, Any]]:
+    def _sample(self, consumer: ConsumerId) -> list[dict[str, Any]]:
         letters = self._ledger.letters
         answers: dict[str, Counter[str]] = defaultdict(Counter)
         for number in self._ledger.letters_of(consumer, 0, LETTERS_MAX):

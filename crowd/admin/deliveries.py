@@ -17,7 +17,7 @@ from twisted.logger import Logger
 from crowd.delivery.dispatcher import DeliveryProgress
 from crowd.model.message import Position
 from crowd.model.value import INTEGER_MAX
-from crowd.raft.wire import TOLD_BYTES_MAX, Ask, Told
+from crowd.raft.wire import STATUS_REPLY_BYTES_MAX, Ask, Told
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -30,22 +30,22 @@ if TYPE_CHECKING:
 EVERY_S: Final = 1.0
 """Minimum interval between progress queries. It matches the dashboard's polling interval."""
 
-ANSWER_S: Final = 1.0
+REPLY_TIMEOUT_S: Final = 1.0
 """Timeout of a query, and so the longest that a client waits. Replies take milliseconds."""
 
-OLD_S: Final = 3.0
+STALE_AFTER_S: Final = 3.0
 """Age at which progress is shown as stale: three polls of the dashboard."""
 
 ASKED_MAX: Final = 256
 """Maximum queries in flight. Each belongs to an admin connection, and there are few of those."""
 
-SINCE: Final = 2
+FORMAT_MIN: Final = 2
 """First format version whose nodes support the query (docs/internals/peer-protocol.md)."""
 
-_ALL: Final = Position(0)
+_PROGRESS_QUERY: Final = Position(0)
 """Reserved position that requests the progress of all consumers. No message has it."""
 
-OF_NODE: Final = Position(INTEGER_MAX)
+NODE_REPORT_QUERY: Final = Position(INTEGER_MAX)
 """Reserved position that requests a node's status. An older node treats it as an unknown message.
 """
 
@@ -71,61 +71,63 @@ class Deliveries:
         self, clock: Clock, engine: Engine, own: Callable[[], Iterable[DeliveryProgress]]
     ) -> None:
         self.explain: Callable[[Position], Deferred[dict[str, Any]]] = lambda _: succeed({})
-        self.own_word: Callable[[], bytes] = lambda: b""
+        self.own_report: Callable[[], bytes] = lambda: b""
         """Returns this node's encoded status for peers. Set by `NodeWords`."""
         self._clock = clock
         self._engine = engine
-        self._own = own
+        self._local_progress = own
         self._number = 0
-        self._asked: dict[int, tuple[Deferred[bytes], Timer]] = {}
-        self._looking: list[Deferred[None]] = []
-        self._last = ("", float("-inf"))  # target and time of the last progress query
-        self._told: dict[int, DeliveryProgress] = {}
-        self._told_s = float("-inf")
+        self._pending: dict[int, tuple[Deferred[bytes], Timer]] = {}
+        self._waiters: list[Deferred[None]] = []
+        self._last_query = ("", float("-inf"))  # target and time of the last progress query
+        self._leader_progress: dict[int, DeliveryProgress] = {}
+        self._received_s = float("-inf")
         engine.ask_hooks.append(self._said)
 
     # --- Progress
     # -----------------------------------------------------------------------------------
 
     def heard(self) -> Deferred[None]:
-        """Refresh `progress` from the leader if needed; fire within `ANSWER_S`."""
+        """Refresh `progress` from the leader if needed; fire within `REPLY_TIMEOUT_S`."""
         leader, now_s = self._engine.raft.leader, self._clock.seconds()
-        asked, at_s = self._last
-        is_new = asked == leader and now_s < at_s + EVERY_S and not self._looking
+        pending, at_s = self._last_query
+        is_new = pending == leader and now_s < at_s + EVERY_S and not self._waiters
         if self._engine.raft.is_leader or leader is None or is_new:
             return succeed(None)
         looking: Deferred[None] = Deferred()
-        self._looking.append(looking)
-        if len(self._looking) == 1:
-            self._last = leader, now_s
-            self._ask(_ALL).addCallback(self._take).addErrback(self._failed).addCallback(
-                self._tell_all
-            )
+        self._waiters.append(looking)
+        if len(self._waiters) == 1:
+            self._last_query = leader, now_s
+            self._query_leader(_PROGRESS_QUERY).addCallback(self._store_progress).addErrback(
+                self._failed
+            ).addCallback(self._wake_waiters)
         return looking
 
     def progress(self) -> tuple[DeliveryProgress, ...]:
         """Return each consumer's progress as the leader last reported it, with its age."""
-        own, node = tuple(self._own()), self._engine.member.node
+        own, node = tuple(self._local_progress()), self._engine.member.node
         if self._engine.raft.is_leader:
             return tuple(replace(each, leader=node, age_s=0.0) for each in own)
-        age_s, silence = self._clock.seconds() - self._told_s, self.silence
-        is_old = silence.kind == "no_majority" or age_s > OLD_S
-        return tuple(self._shown(each, age_s, silence if is_old else None) for each in own)
+        age_s, silence = self._clock.seconds() - self._received_s, self.silence
+        is_old = silence.kind == "no_majority" or age_s > STALE_AFTER_S
+        return tuple(self._annotate(each, age_s, silence if is_old else None) for each in own)
 
-    def _shown(
+    def _annotate(
         self, own: DeliveryProgress, age_s: float, silence: Silence | None
     ) -> DeliveryProgress:
-        told = self._told.get(own.consumer)
-        if told is None:  # the consumer is new, or did not fit in the leader's reply
+        reports = self._leader_progress.get(own.consumer)
+        if reports is None:  # the consumer is new, or did not fit in the leader's reply
             why = (
-                silence.why if silence else f"{self._last[0]} leads, and has told nothing of it yet"
+                silence.why
+                if silence
+                else f"{self._last_query[0]} leads, and has told nothing of it yet"
             )
             return replace(own, troubles={"unknown": why})
         if silence is None:
-            return replace(told, age_s=age_s)
-        words = f"{silence.why}; {age_s:.0f} s ago it was: "
-        before = "; ".join(told.troubles.values()) or told.held or "delivering"
-        return replace(told, age_s=age_s, troubles={"unknown": words + before})
+            return replace(reports, age_s=age_s)
+        detail = f"{silence.why}; {age_s:.0f} s ago it was: "
+        before = "; ".join(reports.troubles.values()) or reports.held or "delivering"
+        return replace(reports, age_s=age_s, troubles={"unknown": detail + before})
 
     @property
     def silence(self) -> Silence:
@@ -135,28 +137,28 @@ class Deliveries:
         if leader is None:
             membership = engine.membership
             names = sorted(engine.ledger.members) or list(membership.names)
-            gone = [name for name in names if not membership.is_present(name)]
+            absent = [name for name in names if not membership.is_present(name)]
             why = "no node leads, so nothing is delivered"
             if emptied := membership.emptied:
                 return Silence(
                     "no_majority",
-                    f"{why}: {_listed(emptied)} came back without their data, and the others are no majority",
+                    f"{why}: {_join_names(emptied)} came back without their data, and the others are no majority",
                     "Give them their old disks again. If those are lost for ever, stop all nodes, and go on with one "
                     "that has its data: `crowd recover`",
                 )
-            if not gone:
+            if not absent:
                 return Silence(
                     "no_majority", why, "Wait a moment: the members are choosing a leader"
                 )
             return Silence(
                 "no_majority",
-                f"{why}: {engine.member.node} is not connected with {_listed(gone)}",
-                f"Start {_listed(gone)}, or mend the network between them: a majority of "
-                f"{_listed(names)} has to be connected",
+                f"{why}: {engine.member.node} is not connected with {_join_names(absent)}",
+                f"Start {_join_names(absent)}, or mend the network between them: a majority of "
+                f"{_join_names(names)} has to be connected",
             )
         if not engine.membership.is_present(leader):
             why = f"{leader} led when {engine.member.node} last heard of it, and is not connected with it"
-        elif not engine.formats.knows(leader, SINCE):
+        elif not engine.formats.knows(leader, FORMAT_MIN):
             why = f"{leader} leads, and runs an older crowd, which tells other nodes nothing"
         else:
             why = f"{leader} leads, and does not answer {engine.member.node}"
@@ -169,13 +171,15 @@ class Deliveries:
         """Fire with the leader's explanation of a message, falling back to this node's."""
         if self._engine.raft.is_leader:
             return self.explain(position)
-        return Deferred.fromCoroutine(self._explained(position))
+        return Deferred.fromCoroutine(self._explain(position))
 
-    async def _explained(self, position: Position) -> dict[str, Any]:
-        found: dict[str, Any] | None = self._read(await self._ask(position), dict[str, Any])
+    async def _explain(self, position: Position) -> dict[str, Any]:
+        found: dict[str, Any] | None = self._decode(
+            await self._query_leader(position), dict[str, Any]
+        )
         return found or await self.explain(position)
 
-    def _ask(self, position: Position) -> Deferred[bytes]:
+    def _query_leader(self, position: Position) -> Deferred[bytes]:
         """Query the leader; fire with its reply, or ``b""`` if there is none in time."""
         leader = self._engine.raft.leader
         return succeed(b"") if leader is None else self.ask(leader, position)
@@ -183,38 +187,38 @@ class Deliveries:
     def ask(self, name: str, position: Position) -> Deferred[bytes]:
         """Query a peer; fire with its reply, or ``b""`` if there is none in time."""
         number = self._number = self._number + 1
-        if len(self._asked) >= ASKED_MAX or not self._engine.formats.knows(name, SINCE):
+        if len(self._pending) >= ASKED_MAX or not self._engine.formats.knows(name, FORMAT_MIN):
             return succeed(b"")
         if not self._engine.send(name, Ask(number, position)):
             return succeed(b"")
-        answered: Deferred[bytes] = Deferred()
-        timer = self._clock.callLater(ANSWER_S, self._answered, number, b"")
-        self._asked[number] = answered, timer
-        return answered
+        reply: Deferred[bytes] = Deferred()
+        timer = self._clock.callLater(REPLY_TIMEOUT_S, self._answered, number, b"")
+        self._pending[number] = reply, timer
+        return reply
 
     def _answered(self, number: int, document: bytes) -> None:
         """Complete a query. A reply that arrives after the timeout is ignored."""
-        asked = self._asked.pop(number, None)
-        if asked is not None:
-            answered, timer = asked
+        pending = self._pending.pop(number, None)
+        if pending is not None:
+            reply, timer = pending
             if timer.active():
                 timer.cancel()
-            answered.callback(document)
+            reply.callback(document)
 
-    def _take(self, document: bytes) -> None:
+    def _store_progress(self, document: bytes) -> None:
         """Cache the leader's progress report."""
-        told = self._read(document, tuple[DeliveryProgress, ...])
-        if told is not None:
-            self._told = {each.consumer: each for each in told}
-            self._told_s = self._clock.seconds()
+        reports = self._decode(document, tuple[DeliveryProgress, ...])
+        if reports is not None:
+            self._leader_progress = {each.consumer: each for each in reports}
+            self._received_s = self._clock.seconds()
 
-    def _tell_all(self, _taken: None) -> None:
+    def _wake_waiters(self, _result: None) -> None:
         """Wake all callers that wait for the progress query."""
-        looking, self._looking = self._looking, []
+        looking, self._waiters = self._waiters, []
         for each in looking:
             each.callback(None)
 
-    def _read(self, document: bytes, kind: Any) -> Any:
+    def _decode(self, document: bytes, kind: Any) -> Any:
         """Decode the leader's reply; None if it is empty or from an incompatible version."""
         try:
             return msgspec.json.decode(document, type=kind) if document else None
@@ -230,18 +234,18 @@ class Deliveries:
             self._answered(message.number, message.document)
         else:
             # Use a separate reactor turn, so that an error is logged and does not stop the node.
-            self._clock.callLater(0, self._tell, name, message)
+            self._clock.callLater(0, self._send, name, message)
 
-    def _tell(self, name: str, message: Ask) -> None:
+    def _send(self, name: str, message: Ask) -> None:
         def send(document: bytes) -> None:
             self._engine.send(name, Told(message.number, document))
 
-        if message.position == OF_NODE:
-            send(self.own_word())
+        if message.position == NODE_REPORT_QUERY:
+            send(self.own_report())
         elif not self._engine.raft.is_leader:
             send(b"")
-        elif message.position == _ALL:
-            send(self._all())
+        elif message.position == _PROGRESS_QUERY:
+            send(self._encode_progress())
         else:
             explained = self.explain(Position(message.position)).addCallback(msgspec.json.encode)
             explained.addCallback(send).addErrback(self._failed)
@@ -249,14 +253,14 @@ class Deliveries:
     def _failed(self, failure: Failure) -> None:
         self._log.failure("a question about deliveries failed", failure)
 
-    def _all(self) -> bytes:
-        """Encode the progress of as many consumers as fit in `TOLD_BYTES_MAX`."""
-        told = self.progress()
-        while len(document := msgspec.json.encode(told)) > TOLD_BYTES_MAX:
-            told = told[: len(told) // 2]  # the omitted consumers are shown as unknown
+    def _encode_progress(self) -> bytes:
+        """Encode the progress of as many consumers as fit in `STATUS_REPLY_BYTES_MAX`."""
+        reports = self.progress()
+        while len(document := msgspec.json.encode(reports)) > STATUS_REPLY_BYTES_MAX:
+            reports = reports[: len(reports) // 2]  # the omitted consumers are shown as unknown
         return document
 
 
-def _listed(names: list[str]) -> str:
+def _join_names(names: list[str]) -> str:
     """Join names as in "a, b and c"."""
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))

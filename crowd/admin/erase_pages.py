@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from crowd.admin.access_check import answered, told, wrong
 from crowd.http.server.problems import NOT_FOUND
-from crowd.model.command import ERASED_AT_ONCE, Erase
+from crowd.model.command import ERASE_BATCH_MAX, Erase
 from crowd.model.errors import ChangeRefusedError
 
 if TYPE_CHECKING:
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
     from crowd.raft.engine import Engine
 
 _EXAMPLE: Final = '{"messages": ["5f0c21aa-00000000000004d2"]}'
-_NAMED: Final = 20
+_CONSUMERS_LISTED_MAX: Final = 20
 """Maximum consumers listed per message."""
 
 
 class EraseRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of ``POST /api/erase``."""
 
-    messages: Annotated[list[str], Meta(min_length=1, max_length=ERASED_AT_ONCE)]
+    messages: Annotated[list[str], Meta(min_length=1, max_length=ERASE_BATCH_MAX)]
 
 
 def is_erasing(engine: Engine) -> bool:
@@ -56,8 +56,8 @@ class ErasePages:
         """Handle ``POST /api/erase``. A 202 response means proposed, not yet committed."""
 
         def ask() -> Reply:
-            wanted = self._access_check.body(request, EraseRequest, _EXAMPLE).messages
-            positions = sorted({self._position(name) for name in wanted})
+            erasure = self._access_check.body(request, EraseRequest, _EXAMPLE).messages
+            positions = sorted({self._position(name) for name in erasure})
             if not self._engine.ledger.can_erase:
                 raise ChangeRefusedError(
                     "found too many erased messages that the log still has; expected fewer: they go as it is released"
@@ -83,7 +83,7 @@ class ErasePages:
             return wrong(
                 NOT_FOUND, "found no such order; expected one that POST /api/erase named"
             ).reply
-        is_heard = self._engine.ledger.has_heard(name)
+        is_heard = self._engine.ledger.has_applied_request(name)
         return told(200, {
             "heard": is_heard,
             "entries_left": self._engine.erasing.entries_left,
@@ -127,4 +127,4 @@ class ErasePages:
             known.definition.name
             for known in ledger.consumers.values()
             if not ledger.is_settled(known.id, position) or ledger.is_letter(known.id, position)
-        ][:_NAMED]
+        ][:_CONSUMERS_LISTED_MAX]

@@ -14,8 +14,8 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from crowd.admin.access_check import answered, told, wrong
-from crowd.admin.dead_pages import shown_message
-from crowd.admin.query import Query, asked_period
+from crowd.admin.dead_pages import describe_message
+from crowd.admin.query import Query, parse_period
 from crowd.admin.sought import State, Wanted
 from crowd.http.server.problems import BAD_QUERY, NOT_HERE, TOO_MANY_READS, UNKNOWN_MESSAGE
 from crowd.model.blank import is_blank
@@ -34,7 +34,7 @@ LIMIT_MAX: Final = 1_000_000
 WITHIN_S: Final = 60.0
 WITHIN_S_MAX: Final = 3_600.0
 
-_LINES: Final = (
+_NDJSON_HEADERS: Final = (
     (b"Content-Type", b"application/x-ndjson"),
     (b"Cache-Control", b"no-store"),
     (b"X-Accel-Buffering", b"no"),  # or nginx would buffer the stream
@@ -53,7 +53,7 @@ class _Answer:
     def begin(self, search: EngineSearch) -> None:
         """Set the response headers and register for flow control."""
         self.search = search
-        for name, value in _LINES:
+        for name, value in _NDJSON_HEADERS:
             self._request.setHeader(name, value)
         self._request.registerProducer(self, True)
 
@@ -98,8 +98,8 @@ class FindPages:
 
         def begin() -> Reply:
             self._access_check.check(request)
-            wanted, limit, within_s = self._asked(request)
-            search = self._searches.begin(wanted, limit, within_s, going_on.say)
+            criteria, limit, within_s = self._parse_query(request)
+            search = self._searches.begin(criteria, limit, within_s, going_on.say)
             if search is None:
                 raise wrong(TOO_MANY_READS, "found other searches under way; try again in a moment")
             going_on.begin(search)
@@ -108,29 +108,29 @@ class FindPages:
         reply = answered(begin, BAD_QUERY)
         return reply if going_on.search is None else going_on.done
 
-    def _asked(self, request: Any) -> tuple[Wanted, int, float]:
-        asked = Query(request.args)
-        after = asked.text("after")
-        period = asked_period(asked.text("since"), asked.text("until"), self._position)
-        wanted = Wanted(
-            text=asked.text("text") or "",
-            header=asked.text("header") or "",
-            path=asked.text("path") or "",
-            key=asked.text("key") or "",
+    def _parse_query(self, request: Any) -> tuple[Wanted, int, float]:
+        query = Query(request.args)
+        after = query.text("after")
+        period = parse_period(query.text("since"), query.text("until"), self._position)
+        criteria = Wanted(
+            text=query.text("text") or "",
+            header=query.text("header") or "",
+            path=query.text("path") or "",
+            key=query.text("key") or "",
             since_us=period.since_us,
             until_us=period.until_us,
-            state=asked.one_of("state", get_args(State)),
-            consumer=asked.text("consumer"),
+            state=query.one_of("state", get_args(State)),
+            consumer=query.text("consumer"),
             after=max(period.first - 1, 0 if after is None else self._position(after)),
             before=period.end,
         )
-        limit = asked.number("limit", LIMIT_DEFAULT, 1, LIMIT_MAX)
-        within = asked.text("within")
+        limit = query.number("limit", LIMIT_DEFAULT, 1, LIMIT_MAX)
+        within = query.text("within")
         within_s = WITHIN_S if within is None else duration_us(within) / 1e6
         if within_s > WITHIN_S_MAX:
             raise ValueError(f"within: found {within_s:g} s; expected {WITHIN_S_MAX:g} s at most")
-        asked.close()
-        return wanted, limit, within_s
+        query.close()
+        return criteria, limit, within_s
 
     def _position(self, text: str) -> Position:
         position = self._searches.ids.position(text)
@@ -153,7 +153,7 @@ class FindPages:
             if is_blank(found[1]):
                 return wrong(UNKNOWN_MESSAGE, f"message {message} was erased").reply
             return answered(
-                lambda: told(200, {"found": found[0], "message": shown_message(found[1])})
+                lambda: told(200, {"found": found[0], "message": describe_message(found[1])})
             )
 
         reply = answered(look, UNKNOWN_MESSAGE)

@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId
     from crowd.raft.engine import Engine
 
-LOOKED_MAX: Final = 1_000
+SCANNED_MAX: Final = 1_000
 """Maximum letters examined per page, at about 10 microseconds each."""
 
-FETCH_S: Final = 3.0
+FETCH_TIMEOUT_S: Final = 3.0
 """How long a request waits for a letter's payload from the disk or from a peer."""
 
 
@@ -76,30 +76,30 @@ class EngineLetters:
         self._operator_commands = operator_commands
         self._engine = engine
         self._ledger = engine.ledger
-        self._orders = orders
+        self._jobs = orders
         self._waiting: list[Callable[[], None]] = []
-        engine.letter_hooks.append(self._arrived)
+        engine.letter_hooks.append(self._on_payload)
 
     # --- Reading ------------------------------------------------------------------------------
 
     def page(
-        self, wanted: Selection, after: int, limit: int
+        self, selection: Selection, after: int, limit: int
     ) -> tuple[list[dict[str, Any]], int | None]:
         """Return up to `limit` JSON-ready letters numbered above `after`, and a cursor.
 
         Letters are in ascending order. The cursor is the next `after`, or None at the end. A short
         or empty page can still have a cursor. Raises UnknownConsumerError.
         """
-        fits = self._fitting(wanted)
+        fits = self._predicate(selection)
         found: list[dict[str, Any]] = []
-        numbers = self._ledger.letters_after(after, LOOKED_MAX)
+        numbers = self._ledger.letters_after(after, SCANNED_MAX)
         for number in numbers:
             letter = self._ledger.letters[number]
             if fits(letter):
-                found.append(self._described(letter))
+                found.append(self._describe(letter))
                 if len(found) == limit:
                     return found, number
-        return found, numbers[-1] if len(numbers) == LOOKED_MAX else None
+        return found, numbers[-1] if len(numbers) == SCANNED_MAX else None
 
     def position_of(self, message_id: str) -> int | None:
         """Return a message's position; None if the id is of another cluster."""
@@ -107,17 +107,17 @@ class EngineLetters:
 
     def show(self, number: int) -> dict[str, Any]:
         """Return one letter. Raises UnknownLetterError."""
-        return self._described(self._letter(number))
+        return self._describe(self._letter(number))
 
     def message(self, number: int) -> Deferred[bytes | None]:
         """Fire with a letter's encoded message, or None if this node does not have it.
 
-        Waits up to `FETCH_S` for a read from the disk or a fetch from a peer.
+        Waits up to `FETCH_TIMEOUT_S` for a read from the disk or a fetch from a peer.
         """
         stored = self._engine.letter(number)
         if stored is not None or len(self._waiting) >= WAITING_MAX:
             return succeed(stored)
-        came: Deferred[bytes | None] = Deferred()
+        fetched: Deferred[bytes | None] = Deferred()
 
         def look() -> None:
             message = self._engine.letter(number)
@@ -125,18 +125,18 @@ class EngineLetters:
                 self._waiting.remove(look)
                 if timer.active():
                     timer.cancel()
-                came.callback(message)
+                fetched.callback(message)
 
-        until_s = self._clock.seconds() + FETCH_S
+        until_s = self._clock.seconds() + FETCH_TIMEOUT_S
         self._waiting.append(look)
-        timer = self._clock.callLater(FETCH_S, look)
-        return came
+        timer = self._clock.callLater(FETCH_TIMEOUT_S, look)
+        return fetched
 
-    def _arrived(self) -> None:
-        for look in list(self._waiting):
-            look()
+    def _on_payload(self) -> None:
+        for waiter in list(self._waiting):
+            waiter()
 
-    def _described(self, letter: Letter) -> dict[str, Any]:
+    def _describe(self, letter: Letter) -> dict[str, Any]:
         return {
             "number": letter.number,
             "consumer": self._name(letter.consumer),
@@ -171,18 +171,18 @@ class EngineLetters:
 
     # --- Selecting ----------------------------------------------------------------------------
 
-    def _fitting(self, wanted: Selection) -> Callable[[Letter], bool]:
+    def _predicate(self, selection: Selection) -> Callable[[Letter], bool]:
         """Return a predicate for the selection. Raises UnknownConsumerError."""
-        whose = None if wanted.consumer is None else self._ids(wanted.consumer)
+        whose = None if selection.consumer is None else self._ids(selection.consumer)
 
         def fits(letter: Letter) -> bool:
             return (
                 (whose is None or letter.consumer in whose)
-                and wanted.reason in {None, letter.reason}
-                and wanted.state
+                and selection.reason in {None, letter.reason}
+                and selection.state
                 in {None, letter.state, "dead" if letter.state == "dead" else "waiting"}
-                and wanted.first <= letter.position < wanted.end
-                and wanted.since_us <= letter.buried_us < wanted.until_us
+                and selection.first <= letter.position < selection.end
+                and selection.since_us <= letter.buried_us < selection.until_us
             )
 
         return fits
@@ -213,7 +213,7 @@ class EngineLetters:
             for number in letters:
                 self._check_replay(self._letter(number), target, consumers)
         work = _Replaying(self._source(letters), self._ledger, target)
-        return self._orders.begin("replay", work, rate=rate)
+        return self._jobs.begin("replay", work, rate=rate)
 
     def purge(self, letters: tuple[int, ...] | Selection, *, rate: float | None) -> int:
         """Start a job that permanently deletes letters; return its number."""
@@ -222,15 +222,15 @@ class EngineLetters:
             for number in letters:
                 self._letter(number)
         work = _Purging(self._source(letters), self._ledger)
-        return self._orders.begin("purge", work, rate=rate)
+        return self._jobs.begin("purge", work, rate=rate)
 
     def orders(self) -> list[dict[str, Any]]:
         """Return JSON-ready descriptions of this node's jobs, oldest first."""
-        return self._orders.describe()
+        return self._jobs.describe()
 
     def stop(self, order: int) -> None:
         """Stop a job without undoing its work. Raises UnknownOrderError."""
-        self._orders.stop(order)
+        self._jobs.stop(order)
 
     def _check_replay(
         self, letter: Letter, target: ConsumerId | None, consumers: Mapping[ConsumerId, object]
@@ -246,13 +246,13 @@ class EngineLetters:
                 'removed; expected "to" with another consumer'
             )
 
-    def _check_name(self, wanted: Selection) -> None:
+    def _check_name(self, selection: Selection) -> None:
         """Refuse to replay to a consumer that was removed."""
-        assert wanted.consumer is not None
-        self._ids(wanted.consumer)
-        if self._ledger.consumer_id(wanted.consumer) is None:
+        assert selection.consumer is not None
+        self._ids(selection.consumer)
+        if self._ledger.consumer_id(selection.consumer) is None:
             raise ChangeRefusedError(
-                f'found {wanted.consumer} removed; expected "to" with another consumer'
+                f'found {selection.consumer} removed; expected "to" with another consumer'
             )
 
     def _source(self, letters: tuple[int, ...] | Selection) -> _Source:
@@ -260,10 +260,10 @@ class EngineLetters:
             known = ((self._letter(number).position, number) for number in letters)
             return _Source(self._ledger, [number for _, number in sorted(known)])
         # Default to dead letters, so that those still awaiting delivery are left alone.
-        wanted = msgspec.structs.replace(letters, state=letters.state or "dead")
-        assert wanted.consumer is not None, "an order is about one consumer's letters"
-        numbers = self._ledger.letters_in_order(self._ids(wanted.consumer))
-        return _Source(self._ledger, numbers, self._fitting(wanted))
+        selection = msgspec.structs.replace(letters, state=letters.state or "dead")
+        assert selection.consumer is not None, "an order is about one consumer's letters"
+        numbers = self._ledger.letters_in_order(self._ids(selection.consumer))
+        return _Source(self._ledger, numbers, self._predicate(selection))
 
 
 class _Source:
@@ -278,7 +278,7 @@ class _Source:
     ) -> None:  # fmt: skip
         self._ledger = ledger
         self._numbers = numbers
-        self._fits = fits
+        self._matches = fits
 
     def slice(self, after: int, limit: int) -> tuple[Slice, int | None]:
         """Return the next slice of letters; see `crowd.admin.orders.OrderWork.slice`."""
@@ -286,7 +286,7 @@ class _Source:
         found = (
             (number, self._ledger.letters.get(number)) for number in self._numbers[after:through]
         )
-        meant = {number: letter for number, letter in found if letter and self._fits(letter)}
+        meant = {number: letter for number, letter in found if letter and self._matches(letter)}
         return meant, through if through < len(self._numbers) else None
 
 

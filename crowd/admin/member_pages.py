@@ -38,9 +38,9 @@ class MemberPages:
         """Handle ``POST /api/members``."""
 
         def add() -> Reply:
-            wanted = self._access_check.body(request, Enrollment, _EXAMPLE)
-            _check(wanted)
-            return self._ask("enroll", wanted.name, wanted.address)
+            member = self._access_check.body(request, Enrollment, _EXAMPLE)
+            _check(member)
+            return self._propose("enroll", member.name, member.address)
 
         return answered(add)
 
@@ -49,7 +49,7 @@ class MemberPages:
 
         def remove() -> Reply:
             self._access_check.check(request)
-            return self._ask("expel", name)
+            return self._propose("expel", name)
 
         return answered(remove)
 
@@ -63,21 +63,25 @@ class MemberPages:
 
         return answered(ask)
 
-    def _ask(self, change: str, name: str, *address: str) -> Reply:
+    def _propose(self, change: str, name: str, *address: str) -> Reply:
         getattr(self._members, change)(name, *address)
-        asked = {"asked": change, "name": name, **({"address": address[0]} if address else {})}
-        return told(202, asked)
+        change_json = {
+            "asked": change,
+            "name": name,
+            **({"address": address[0]} if address else {}),
+        }
+        return told(202, change_json)
 
 
-def _check(wanted: Enrollment) -> None:
+def _check(member: Enrollment) -> None:
     """Raise ValueError if the name or the address is invalid."""
     try:
-        NAME.parse(wanted.name)
+        NAME.parse(member.name)
     except ValueError:
-        raise ValueError(f"name: found {shown(wanted.name)}; expected {NAME.expected}") from None
-    if not _is_address(wanted.address):
+        raise ValueError(f"name: found {shown(member.name)}; expected {NAME.expected}") from None
+    if not _is_address(member.address):
         raise ValueError(
-            f"address: found {shown(wanted.address)}; expected host:port, at most "
+            f"address: found {shown(member.address)}; expected host:port, at most "
             f"{ADDRESS_CHARACTERS_MAX} characters"
         )
 

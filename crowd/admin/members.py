@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from crowd.ledger.members import MemberState
     from crowd.raft.engine import Engine
 
-_UNBORN: Final = "the cluster is not born yet; expected a leader, and its log"
+_NOT_BOOTSTRAPPED: Final = "the cluster is not born yet; expected a leader, and its log"
 
 
 class EngineMembers:
@@ -73,7 +73,7 @@ class EngineMembers:
         """
         engine, formats = self._engine, self._engine.formats
         if engine.ledger.tag is None:
-            raise ChangeRefusedError(_UNBORN)
+            raise ChangeRefusedError(_NOT_BOOTSTRAPPED)
         command = RaiseFormat(formats.newest)
         if objection := formats.objection(command):
             raise ChangeRefusedError(objection)
@@ -90,5 +90,5 @@ class EngineMembers:
                 "found a node on its own; expected one with [cluster] in its configuration"
             )
         if self._engine.ledger.tag is None:
-            raise ChangeRefusedError(_UNBORN)
+            raise ChangeRefusedError(_NOT_BOOTSTRAPPED)
         return self._engine.ledger.members

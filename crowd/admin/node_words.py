@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from twisted.internet.defer import Deferred, gatherResults, succeed
 
-from crowd.admin.deliveries import EVERY_S, OF_NODE
+from crowd.admin.deliveries import EVERY_S, NODE_REPORT_QUERY
 from crowd.node.alerts import Alert  # noqa: TC001  msgspec resolves the types of `NodeWord`
 
 if TYPE_CHECKING:
@@ -49,10 +49,10 @@ class NodeWords:
         self._clock = clock
         self._engine = engine
         self._deliveries = deliveries
-        self._own = own
+        self._own_report = own
         self._heard: dict[str, tuple[float, NodeWord]] = {}
         self._asked_s = float("-inf")
-        deliveries.own_word = lambda: msgspec.json.encode(own())
+        deliveries.own_report = lambda: msgspec.json.encode(own())
 
     def heard(self) -> Deferred[None]:
         """Query connected peers, at most once a second; fire when all reply or time out."""
@@ -61,14 +61,14 @@ class NodeWords:
             return succeed(None)
         self._asked_s = now_s
         membership = self._engine.membership
-        asked = [
-            self._deliveries.ask(name, OF_NODE).addCallback(self._take, name)
+        queries = [
+            self._deliveries.ask(name, NODE_REPORT_QUERY).addCallback(self._store_report, name)
             for name in membership.names
             if name != self._engine.member.node and membership.is_present(name)
         ]
-        return gatherResults(asked).addCallback(lambda _: None)
+        return gatherResults(queries).addCallback(lambda _: None)
 
-    def _take(self, document: bytes, name: str) -> None:
+    def _store_report(self, document: bytes, name: str) -> None:
         try:
             self._heard[name] = self._clock.seconds(), msgspec.json.decode(document, type=NodeWord)
         except msgspec.MsgspecError:
@@ -78,6 +78,6 @@ class NodeWords:
     def last(self, name: str) -> tuple[float | None, NodeWord | None]:
         """Return the age in seconds and a node's latest status, or ``(None, None)``."""
         if name == self._engine.member.node:
-            return 0.0, self._own()
-        at_s, word = self._heard.get(name, (None, None))
-        return None if at_s is None else self._clock.seconds() - at_s, word
+            return 0.0, self._own_report()
+        at_s, report = self._heard.get(name, (None, None))
+        return None if at_s is None else self._clock.seconds() - at_s, report

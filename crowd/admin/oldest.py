@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.model.command import Index, open_entry
+from crowd.model.command import Index, split_entry
 from crowd.model.errors import DamagedEntryError
 from crowd.model.message import Position
 from crowd.raft.ports import REGULAR
@@ -55,7 +55,7 @@ class Oldest:
                 time_us = self._times_us.get(index) or before.get(index)
                 if time_us is None and reads:
                     reads -= 1
-                    time_us = self._read(index)
+                    time_us = self._read_time_us(index)
                 if time_us is None:
                     continue
                 self._times_us[index] = time_us
@@ -63,7 +63,7 @@ class Oldest:
             found[consumer.definition.name] = (now_us - min(times_us)) / 1e6
         return found
 
-    def _read(self, index: Index) -> int | None:
+    def _read_time_us(self, index: Index) -> int | None:
         journal = self._engine.journal
         if index < journal.first_index:
             return None  # this node started from a later snapshot
@@ -72,7 +72,7 @@ class Oldest:
         except DamagedEntryError as error:
             self._engine.damaged(error)
             return None
-        return open_entry(command, len(REGULAR))[0]
+        return split_entry(command, len(REGULAR))[0]
 
     def _parked_us(self, consumer: Consumer) -> int | None:
         """Return the time of the first attempt of a consumer's first parked letter, if any."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.ledger.heard import ORDER_BYTES
+from crowd.ledger.heard import REQUEST_ID_BYTES
 from crowd.model.command import Once, decode_command, encode_command
 from crowd.model.errors import ChangeRefusedError, MalformedError
 
@@ -36,7 +36,7 @@ class OperatorCommands:
         self._engine = engine
         self.ledger = engine.ledger
         self._seconds = seconds
-        self._chance = chance
+        self._rng = chance
 
     @property
     def consumers(self) -> Mapping[ConsumerId, Consumer]:
@@ -49,15 +49,15 @@ class OperatorCommands:
         self,
         name: str,
         command: Define | Control | Replay | Purge | Dismiss | Skip | Erase,
-        needless: Callable[[], bool] = lambda: False,
+        is_redundant: Callable[[], bool] = lambda: False,
     ) -> bytes:
-        """Propose `command` until it is applied, `needless` is true or `PATIENCE_S` passes.
+        """Propose `command` until it is applied, `is_redundant` is true or `PATIENCE_S` passes.
 
-        Returns the request id, for `Ledger.has_heard`. Replaces any pending proposal with the same
+        Returns the request id, for `Ledger.has_applied_request`. Replaces any pending proposal with the same
         `name`. Raises ChangeRefusedError if the command is invalid, or a member would not
         understand it.
         """
-        once = Once(self._chance.randbytes(ORDER_BYTES), command)
+        once = Once(self._rng.randbytes(REQUEST_ID_BYTES), command)
         try:
             decode_command(encode_command(once))
         except MalformedError as error:
@@ -67,7 +67,11 @@ class OperatorCommands:
         until_s = self._seconds() + PATIENCE_S
 
         def done(ledger: Ledger) -> bool:
-            return ledger.has_heard(once.order) or self._seconds() >= until_s or needless()
+            return (
+                ledger.has_applied_request(once.order)
+                or self._seconds() >= until_s
+                or is_redundant()
+            )
 
         self._engine.want(name, done, lambda: once)
         return once.order

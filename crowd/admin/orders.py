@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 SLICE_MAX: Final = 500
 """Maximum letters per slice. A slice takes one reactor turn, about 10 microseconds per letter."""
 
-ORDERS_MAX: Final = 16
+JOBS_MAX: Final = 16
 """Maximum running jobs, and also the number of finished jobs that are kept for display."""
 
 LOOK_S: Final = 0.1
@@ -84,24 +84,24 @@ class Orders:
     def __init__(self, clock: Clock, operator_commands: OperatorCommands) -> None:
         self._clock = clock
         self._operator_commands = operator_commands
-        self._orders: dict[int, _Order] = {}
-        self._last = 0
+        self._jobs: dict[int, _Order] = {}
+        self._last_number = 0
 
     def begin(self, kind: str, work: OrderWork, *, rate: float | None) -> int:
         """Start a job, limited to `rate` letters per second; return its number.
 
-        Raises ChangeRefusedError if `ORDERS_MAX` jobs are running.
+        Raises ChangeRefusedError if `JOBS_MAX` jobs are running.
         """
-        working = [order for order in self._orders.values() if not order.ended]
-        if len(working) >= ORDERS_MAX:
+        working = [job for job in self._jobs.values() if not job.ended]
+        if len(working) >= JOBS_MAX:
             raise ChangeRefusedError(f"found {len(working)} orders under way; expected fewer")
-        ended = [order.number for order in self._orders.values() if order.ended]
-        for number in ended[: max(0, len(ended) - ORDERS_MAX + 1)]:
-            del self._orders[number]
-        self._last += 1
-        order = self._orders[self._last] = _Order(self._last, kind, work, rate)
-        self._go_on(order)
-        return order.number
+        ended = [job.number for job in self._jobs.values() if job.ended]
+        for number in ended[: max(0, len(ended) - JOBS_MAX + 1)]:
+            del self._jobs[number]
+        self._last_number += 1
+        job = self._jobs[self._last_number] = _Order(self._last_number, kind, work, rate)
+        self._advance(job)
+        return job.number
 
     def describe(self) -> list[dict[str, Any]]:
         """Return JSON-ready descriptions of the jobs, oldest first."""
@@ -114,78 +114,76 @@ class Orders:
                 "ended": order.ended,
                 "problem": order.problem,
             }
-            for order in self._orders.values()
+            for order in self._jobs.values()
         ]
 
     def stop(self, number: int) -> None:
         """Stop a job without undoing its work. Raises UnknownOrderError."""
-        order = self._orders.get(number)
-        if order is None:
+        job = self._jobs.get(number)
+        if job is None:
             raise UnknownOrderError(f"found no order {number} here; expected one of this node's")
-        if not order.ended:
-            self._end(order, "stopped")
+        if not job.ended:
+            self._end(job, "stopped")
 
     def close(self) -> None:
         """Stop all jobs at shutdown."""
-        for order in self._orders.values():
-            if not order.ended:
-                self._end(order, "the node stops")
+        for job in self._jobs.values():
+            if not job.ended:
+                self._end(job, "the node stops")
 
-    def _go_on(self, order: _Order) -> None:
+    def _advance(self, job: _Order) -> None:
         """Propose the next command, schedule the next slice, or finish the job."""
-        order.timer = None
-        if not order.commands and order.after is not None:
-            limit = SLICE_MAX if order.rate is None else max(1, min(SLICE_MAX, int(order.rate)))
-            part, order.after = order.work.slice(order.after, limit)
-            order.commands.extend(order.work.commands(part))
-        if order.commands:
-            self._ask(order, order.commands.popleft())
-        elif order.after is None:
-            self._end(order, order.work.problem)
+        job.timer = None
+        if not job.commands and job.after is not None:
+            limit = SLICE_MAX if job.rate is None else max(1, min(SLICE_MAX, int(job.rate)))
+            part, job.after = job.work.slice(job.after, limit)
+            job.commands.extend(job.work.commands(part))
+        if job.commands:
+            self._propose(job, job.commands.popleft())
+        elif job.after is None:
+            self._end(job, job.work.problem)
         else:
-            order.timer = self._clock.callLater(0, self._go_on, order)
+            job.timer = self._clock.callLater(0, self._advance, job)
 
-    def _ask(self, order: _Order, command: Replay | Purge) -> None:
+    def _propose(self, job: _Order, command: Replay | Purge) -> None:
         def is_done() -> bool:
-            return all(order.work.is_done(command, number) for number in command.letters)
+            return all(job.work.is_done(command, number) for number in command.letters)
 
         try:
-            name = f"order {order.number}"
-            self._operator_commands.ask(name, command, lambda: order.ended or is_done())
+            name = f"order {job.number}"
+            self._operator_commands.ask(name, command, lambda: job.ended or is_done())
         except ChangeRefusedError as error:
-            self._end(order, str(error))
+            self._end(job, str(error))
             return
-        self._look(order, command, is_done, self._clock.seconds())
+        self._poll(job, command, is_done, self._clock.seconds())
 
-    def _look(
-        self, order: _Order, command: Replay | Purge, is_done: Callable[[], bool], asked_s: float
+    def _poll(
+        self, job: _Order, command: Replay | Purge, is_done: Callable[[], bool], proposed_s: float
     ) -> None:
-        """Poll until the command proposed at `asked_s` takes effect; then continue at the rate."""
-        waited_s = self._clock.seconds() - asked_s
+        """Poll until the command proposed at `proposed_s` takes effect; then continue at the rate."""
+        waited_s = self._clock.seconds() - proposed_s
         count = len(command.letters)
         if is_done():
-            order.done += count
-            pace_s = 0.0 if order.rate is None else count / order.rate
-            order.timer = self._clock.callLater(max(0.0, pace_s - waited_s), self._go_on, order)
+            job.done += count
+            pace_s = 0.0 if job.rate is None else count / job.rate
+            job.timer = self._clock.callLater(max(0.0, pace_s - waited_s), self._advance, job)
         elif (
             isinstance(command, Replay)
             and command.consumer not in self._operator_commands.consumers
         ):
-            self._end(order, "the consumer was removed")
+            self._end(job, "the consumer was removed")
         elif waited_s >= PATIENCE_S:
-            self._end(order, f"not done within {PATIENCE_S:g} s; ask again")
+            self._end(job, f"not done within {PATIENCE_S:g} s; ask again")
         else:
-            order.timer = self._clock.callLater(
-                LOOK_S, self._look, order, command, is_done, asked_s
-            )
+            job.timer = self._clock.callLater(LOOK_S, self._poll, job, command, is_done, proposed_s)
 
-    def _end(self, order: _Order, problem: str | None) -> None:
-        order.ended, order.problem = True, problem
-        if order.timer is not None and order.timer.active():
-            order.timer.cancel()
-        order.timer = None
+    def _end(self, job: _Order, problem: str | None) -> None:
+        job.ended, job.problem = True, problem
+        if job.timer is not None and job.timer.active():
+            job.timer.cancel()
+        job.timer = None
         self._log.info(
             "order {order} ends: {kind} of {done} letters{problem}",
-            order=order.number, kind=order.kind, done=order.done,
+            order=job.number, kind=job.kind, done=job.done,
             problem="" if problem is None else f"; {problem}",
         )  # fmt: skip

@@ -18,14 +18,14 @@ from crowd.admin.node_words import NodeWord, NodeWords
 from crowd.admin.oldest import Oldest
 from crowd.node.alerts import (
     Alert,
-    forgotten_keys,
-    of_absent,
-    of_consumer,
-    of_loose_ends,
+    absent_member_alert,
+    config_alerts,
+    consumer_alerts,
+    evicted_keys_alerts,
+    no_leader_alert,
+    non_member_alert,
     of_node,
-    of_outsider,
     refused,
-    without_leader,
     worst_first,
 )
 from crowd.raft.membership import MembershipState
@@ -45,30 +45,30 @@ if TYPE_CHECKING:
 class Overview:
     """Builds the JSON-ready cluster overview. Read-only; reactor thread only.
 
-    `readiness` returns the checks of ``/readyz``, `loose_ends` the warnings about mismatched routes
+    `readiness` returns the checks of ``/readyz``, `config_warnings` the warnings about mismatched routes
     and consumers, and `connections` the number of producer connections.
     """
 
     def __init__(
         self, clock: Clock, engine: Engine, deliveries: Deliveries, history: History,
         readiness: Callable[[], list[tuple[str, bool, str]]],
-        loose_ends: Callable[[], list[LooseEnd]], connections: Callable[[], int],
+        config_warnings: Callable[[], list[LooseEnd]], connections: Callable[[], int],
     ) -> None:  # fmt: skip
         self._clock = clock
         self._engine = engine
         self._deliveries = deliveries
         self._history = history
         self._readiness = readiness
-        self._loose_ends = loose_ends
+        self._config_warnings = config_warnings
         self._connections = connections
-        self._nodes = NodeWords(clock, engine, deliveries, self._own_word)
+        self._nodes = NodeWords(clock, engine, deliveries, self._own_report)
         self._oldest = Oldest(engine)
         self._reasons = DeadReasons(engine.ledger)
 
     def heard(self) -> Deferred[None]:
         """Refresh the peers' statuses and the leader's progress; fire when both are done."""
-        asked = gatherResults([self._deliveries.heard(), self._nodes.heard()])
-        return asked.addCallback(lambda _: None)
+        refreshed = gatherResults([self._deliveries.heard(), self._nodes.heard()])
+        return refreshed.addCallback(lambda _: None)
 
     def plots(self) -> dict[str, Any]:
         """Return this node's time series for the last few hours."""
@@ -81,8 +81,8 @@ class Overview:
         consumers, of_consumers = self._consumers(rates)
         nodes, of_nodes = self._members()
         alerts = [
-            *forgotten_keys(ledger),
-            *of_loose_ends(self._loose_ends()),
+            *evicted_keys_alerts(ledger),
+            *config_alerts(self._config_warnings()),
             *of_consumers,
             *of_nodes,
         ]
@@ -106,14 +106,14 @@ class Overview:
         """Return a description of each consumer, and the consumers' alerts."""
         ledger, ages_s = self._engine.ledger, self._oldest.ages_s()
         reasons = self._reasons.all()
-        told = {each.consumer: each for each in self._deliveries.progress()}
+        by_consumer = {each.consumer: each for each in self._deliveries.progress()}
         found: list[dict[str, Any]] = []
-        held = {each.name: each.do for each in told.values() if "held" in each.troubles}
+        held = {each.name: each.do for each in by_consumer.values() if "held" in each.troubles}
         alerts = refused(self._engine, held)
         for consumer in ledger.consumers.values():
             name, letters = consumer.definition.name, ledger.letter_counts(consumer.id)
-            progress, oldest_s = told[consumer.id], ages_s.get(name)
-            alerts += of_consumer(progress, dead=letters["dead"], oldest_s=oldest_s or 0.0)
+            progress, oldest_s = by_consumer[consumer.id], ages_s.get(name)
+            alerts += consumer_alerts(progress, dead=letters["dead"], oldest_s=oldest_s or 0.0)
             in_per_s, out_per_s = rates.get(consumer.id, (0.0, 0.0))
             found.append({
                 "name": name,
@@ -141,21 +141,21 @@ class Overview:
         names = membership.names
         if membership.standing is MembershipState.OUTSIDER:
             names = (engine.member.node,)  # a non-member's list of members is outdated
-            alerts.append(of_outsider(engine.member.node))
+            alerts.append(non_member_alert(engine.member.node))
         elif engine.raft.leader is None:
             silence = self._deliveries.silence
-            alerts.append(without_leader(engine, silence.why, silence.do))
+            alerts.append(no_leader_alert(engine, silence.why, silence.do))
         for name in names:
             is_here = membership.is_present(name)
-            age_s, word = self._nodes.last(name)
+            age_s, report = self._nodes.last(name)
             member = engine.ledger.members.get(name)
             address = member.address if member is not None else ""
             left_s = None if is_here else engine.left_s.get(name)
             away_s = None if left_s is None else self._clock.seconds() - left_s
             if is_here:
-                alerts += () if word is None else word.alerts
+                alerts += () if report is None else report.alerts
             elif engine.raft.leader is not None:
-                alerts.append(of_absent(name, address, away_s))
+                alerts.append(absent_member_alert(name, address, away_s))
             found.append({
                 "name": name,
                 "address": address,
@@ -164,19 +164,19 @@ class Overview:
                 "away_s": away_s,
                 "leads": name == engine.raft.leader,
                 "age_s": age_s,
-                "said": None if word is None else msgspec.to_builtins(word),
+                "said": None if report is None else msgspec.to_builtins(report),
             })  # fmt: skip
         return found, alerts
 
-    def _own_word(self) -> NodeWord:
+    def _own_report(self) -> NodeWord:
         """Return this node's status report."""
         engine, space = self._engine, self._engine.room.space
-        parts = {part: (well, words) for part, well, words in self._readiness()}
+        parts = {part: (is_ok, detail) for part, is_ok, detail in self._readiness()}
         return NodeWord(
             name=engine.member.node,
             version=__version__,
             role=engine.role,
-            ready=all(well for well, _ in parts.values()),
+            ready=all(is_ok for is_ok, _ in parts.values()),
             alerts=() if engine.raft.leader is None else tuple(of_node(engine, parts)),
             applied_index=engine.raft.applied_index,
             connections=self._connections(),

@@ -22,11 +22,11 @@ class Query:
 
     def __init__(self, values: dict[bytes, list[bytes]]) -> None:
         self._values = dict(values)
-        self._known: list[str] = []
+        self._read_keys: list[str] = []
 
     def text(self, key: str) -> str | None:
         """Return a parameter, or None if it is absent; raise ValueError if it is repeated."""
-        self._known.append(key)
+        self._read_keys.append(key)
         values = self._values.pop(key.encode("ascii"), [])
         if len(values) > 1:
             raise ValueError(f"{key}: found {len(values)} of them; expected 1")
@@ -39,21 +39,21 @@ class Query:
             raise ValueError(f"{key}: found {shown(text)}; expected one of {', '.join(known)}")
         return text
 
-    def number(self, key: str, default: int, least: int, most: int) -> int:
-        """Return an integer parameter between `least` and `most`, inclusive."""
+    def number(self, key: str, default: int, minimum: int, maximum: int) -> int:
+        """Return an integer parameter between `minimum` and `maximum`, inclusive."""
         text = self.text(key)
         if text is None:
             return default
         # Check the length first: int() rejects thousands of digits with an error text of its own.
         good = text.isascii() and text.isdecimal() and len(text) <= 19
-        if not good or not least <= int(text) <= most:
-            raise ValueError(f"{key}: found {shown(text)}; expected from {least} to {most}")
+        if not good or not minimum <= int(text) <= maximum:
+            raise ValueError(f"{key}: found {shown(text)}; expected from {minimum} to {maximum}")
         return int(text)
 
     def close(self) -> None:
         """Raise ValueError if any parameter has not been read."""
         for key in self._values:
-            known = ", ".join(self._known)
+            known = ", ".join(self._read_keys)
             raise ValueError(f"{shown(key)}: found an unknown key; expected one of {known}")
 
 
@@ -66,7 +66,7 @@ class Period(msgspec.Struct, frozen=True):
     end: int
 
 
-def asked_period(
+def parse_period(
     since: str | None, until: str | None, position_of: Callable[[str], int | None]
 ) -> Period:
     """Parse ``since`` and ``until``, each a time or a message id. Raises ValueError."""
@@ -75,7 +75,7 @@ def asked_period(
         try:
             parse_message_id(text or "")
         except ValueError:
-            return asked_time_us(key, text, default), default
+            return parse_time_us(key, text, default), default
         position = position_of(text or "")
         if position is None:
             raise ValueError(f"{key}: found {text}; expected the id of a message of this cluster")
@@ -88,7 +88,7 @@ def asked_period(
     return Period(since_us, until_us, first, end)
 
 
-def asked_time_us(key: str, text: str | None, default: int) -> int:
+def parse_time_us(key: str, text: str | None, default: int) -> int:
     """Parse an ISO 8601 time with a zone into microseconds since 1970. Raises ValueError."""
     if text is None:
         return default

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.logger import Logger
 
-from crowd.admin.access_check import HIDDEN, answered, told, wrong
+from crowd.admin.access_check import REDACTED, answered, told, wrong
 from crowd.admin.consumer_pages import Nothing
 from crowd.admin.replays import ReplayRequest
 from crowd.http.server.problems import NOT_FOUND
@@ -36,7 +36,7 @@ class ReplayPages:
         found = self._replays.describe()
         if not self._access_check.knows(request):
             for replay in found["replays"]:
-                replay["text"] = replay["text"] and HIDDEN
+                replay["text"] = replay["text"] and REDACTED
         return told(200, found)
 
     def count(self, request: Any) -> Reply | Deferred[Reply]:
@@ -54,10 +54,10 @@ class ReplayPages:
         """Handle ``POST /api/replays``."""
 
         def ask() -> Reply:
-            begun = self._replays.begin(self._wanted(request))
-            public = {name: value for name, value in begun.items() if name != "text"}
+            started = self._replays.begin(self._wanted(request))
+            public = {name: value for name, value in started.items() if name != "text"}
             self._log.info("an operator asks: replay {begun}", begun=public)
-            return told(202, {"asked": "replay", **begun})
+            return told(202, {"asked": "replay", **started})
 
         return answered(ask)
 

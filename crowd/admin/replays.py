@@ -19,10 +19,10 @@ from crowd.admin.sought import Wanted
 from crowd.config import options
 from crowd.config.options import TEXT_MAX
 from crowd.config.replays import new_replay
-from crowd.model.command import NO_FILE, Control, Define, Dismiss, open_entry
+from crowd.model.command import NO_FILE, Control, Define, Dismiss, split_entry
 from crowd.model.errors import ChangeRefusedError, DamagedEntryError, UnknownConsumerError
 from crowd.model.message import Position
-from crowd.model.quantity import plain_rate, rate_per_s, time_us
+from crowd.model.quantity import canonical_rate, rate_per_s, time_us
 from crowd.raft.ports import REGULAR
 
 if TYPE_CHECKING:
@@ -39,15 +39,15 @@ if TYPE_CHECKING:
 RATE: Final = "100/s"
 """Default rate, unless the consumer's own limit is lower. Most services have this much to spare."""
 
-MARK: Final = ".replay-"
+NAME_INFIX: Final = ".replay-"
 """Part of every replay's name. It cannot collide: configured consumers' names contain no dot."""
 
-ENDED_SHOWN: Final = 10
+ENDED_LISTED_MAX: Final = 10
 
 COUNT_WITHIN_S: Final = 3.0
 """Time limit for counting a text filter's matches. After it the count is reported as unknown."""
 
-LOOKED_THROUGH_PER_S: Final = 10_000
+SCANNED_PER_S: Final = 10_000
 """Messages per second that a replay's filter scans on a busy leader. Used for time estimates."""
 
 COUNTED_MAX: Final = 10_000
@@ -86,32 +86,32 @@ class EngineReplays:
         self._engine = engine
         self._operator_commands = operator_commands
         self._progress = progress
-        self._chance = chance
+        self._rng = chance
 
     # --- Requests
     # -----------------------------------------------------------------------------------
 
-    def count(self, wanted: ReplayRequest) -> dict[str, Any]:
+    def count(self, request: ReplayRequest) -> dict[str, Any]:
         """Preview a replay: its message count, its risks, and how far back the log goes."""
-        return self._foreseen(wanted, self._definition(wanted))
+        return self._preview(request, self._definition(request))
 
-    def counted(self, wanted: ReplayRequest) -> Deferred[dict[str, Any]]:
+    def counted(self, request: ReplayRequest) -> Deferred[dict[str, Any]]:
         """Fire with the preview of `count`, narrowed to the text's matches if found in time."""
-        definition = self._definition(wanted)
-        found = self._foreseen(wanted, definition)
-        if wanted.text is None or not found["messages"]:
+        definition = self._definition(request)
+        found = self._preview(request, definition)
+        if request.text is None or not found["messages"]:
             return succeed(found)
 
         def with_matches(matches: list[int] | None) -> dict[str, Any]:
-            if matches is None or self._engine.ledger.consumer_id(wanted.consumer) is None:
+            if matches is None or self._engine.ledger.consumer_id(request.consumer) is None:
                 return found
             sending_s = len(matches) / rate_per_s(found["rate"])
-            return found | self._risks(wanted, definition, matches) | {
+            return found | self._risks(request, definition, matches) | {
                 "meant": len(matches),
-                "takes_s": max(sending_s, found["messages"] / LOOKED_THROUGH_PER_S),
+                "takes_s": max(sending_s, found["messages"] / SCANNED_PER_S),
             }  # fmt: skip
 
-        return self._matches(definition, wanted.text).addCallback(with_matches)
+        return self._matches(definition, request.text).addCallback(with_matches)
 
     def _matches(self, definition: ConsumerDefinition, text: str) -> Deferred[list[int] | None]:
         """Fire with the positions of a replay that contain a text; None if the search does not finish in time."""
@@ -127,33 +127,35 @@ class EngineReplays:
             if line is None:
                 done.callback(matches if is_whole else None)
                 return
-            told = json.loads(line)
-            looked = told.get("looked")
-            if looked is not None:
-                is_whole = looked["end"] == "all" and not looked["unread"]
-            elif told["position"] <= last and told["route"] is not None:  # letters have no route
-                is_taken = not routes or told["route"] in routes
-                if is_taken and not ledger.is_rejected(told["position"]):
-                    matches.append(told["position"])
+            record = json.loads(line)
+            coverage = record.get("looked")
+            if coverage is not None:
+                is_whole = coverage["end"] == "all" and not coverage["unread"]
+            elif (
+                record["position"] <= last and record["route"] is not None
+            ):  # letters have no route
+                is_taken = not routes or record["route"] in routes
+                if is_taken and not ledger.is_rejected(record["position"]):
+                    matches.append(record["position"])
 
         until_us = self._accepted_us(last) + 1
-        sought = Wanted(text=text, until_us=until_us, after=after)
+        criteria = Wanted(text=text, until_us=until_us, after=after)
         searches = self._searches
-        if searches is None or not searches.begin(sought, COUNTED_MAX, COUNT_WITHIN_S, say):
+        if searches is None or not searches.begin(criteria, COUNTED_MAX, COUNT_WITHIN_S, say):
             return succeed(None)
         return done
 
-    def begin(self, wanted: ReplayRequest) -> dict[str, Any]:
+    def begin(self, request: ReplayRequest) -> dict[str, Any]:
         """Propose a replay; return its name and its preview."""
-        definition = self._definition(wanted)
+        definition = self._definition(request)
         if self._engine.room.is_tight:
             raise ChangeRefusedError(
                 "found the disk nearly full; expected room, as the log keeps what is still to be replayed"
             )
-        foreseen = self._foreseen(wanted, definition)
+        foreseen = self._preview(request, definition)
         if not foreseen["messages"]:
             raise ChangeRefusedError(
-                f"found no message of that period that {wanted.consumer} is done with, and the log still has"
+                f"found no message of that period that {request.consumer} is done with, and the log still has"
             )
         command = Define(self._engine.member.node, NO_FILE, (), (definition,))
         self._operator_commands.ask(f"definition of {definition.name}", command)
@@ -177,7 +179,7 @@ class EngineReplays:
             "again": {
                 "consumer": replay.replay_of,
                 "since": self._id(replay.watermark + 1),
-                "until": self._id(_last(replay) + 1),
+                "until": self._id(_last_position(replay) + 1),
                 "routes": replay.definition.routes,
                 "rate": replay.definition.rate,
                 "text": options.REPLAY_TEXT.of(replay.definition),
@@ -185,50 +187,50 @@ class EngineReplays:
         }
 
     def _replay(self, name: str) -> Consumer:
-        found = {known.definition.name: known for known in self._all()}
+        found = {known.definition.name: known for known in self._all_replays()}
         if name not in found:
             names = ", ".join(found) or "none"
             raise UnknownConsumerError(f"found no replay {name[:80]!a}; expected one of {names}")
         return found[name]
 
-    def _all(self) -> list[Consumer]:
+    def _all_replays(self) -> list[Consumer]:
         known = self._operator_commands.consumers.values()
         return [each for each in known if each.replay_of is not None]
 
     # --- Selecting messages
     # -------------------------------------------------------------------------
 
-    def _definition(self, wanted: ReplayRequest) -> ConsumerDefinition:
+    def _definition(self, request: ReplayRequest) -> ConsumerDefinition:
         ledger = self._engine.ledger
-        of = self._operator_commands.consumers[consumer_of(ledger, wanted.consumer)]
+        of = self._operator_commands.consumers[consumer_of(ledger, request.consumer)]
         if of.replay_of is not None:
             raise ChangeRefusedError(f"found a replay; expected its consumer, {of.replay_of}")
         takes = set()
-        for path in wanted.routes:
+        for path in request.routes:
             number = ledger.route_id(path)
             if number is None:
                 raise ChangeRefusedError(f"found {path[:80]!a}; expected a route of the cluster")
             takes.add(of.routes >> number & 1)
         if len(takes) > 1:
             raise ChangeRefusedError(
-                f"found routes that {wanted.consumer} takes and others; expected a replay for each kind"
+                f"found routes that {request.consumer} takes and others; expected a replay for each kind"
             )
         first = (
-            ledger.replayable_after + 1 if wanted.since is None else self._position(wanted.since)
+            ledger.replayable_after + 1 if request.since is None else self._position(request.since)
         )
         # Stop before the pending messages, which are delivered anyway, unless the routes are ones
         # that the consumer does not subscribe to.
         last = int(ledger.tip if takes == {0} else of.last_settled)
-        if wanted.until is not None:
-            last = min(last, self._position(wanted.until) - 1)
+        if request.until is not None:
+            last = min(last, self._position(request.until) - 1)
         if last < 1:
             first, last = 2, 1  # an empty range
-        routes = tuple(wanted.routes) or of.definition.routes
+        routes = tuple(request.routes) or of.definition.routes
         own = of.definition.rate or RATE
-        rate = plain_rate(wanted.rate) if wanted.rate else min(own, RATE, key=rate_per_s)
+        rate = canonical_rate(request.rate) if request.rate else min(own, RATE, key=rate_per_s)
         return new_replay(
-            of.definition, self._new_name(wanted.consumer), routes, rate, Position(max(1, first)),
-            Position(last), _checked(wanted.text),
+            of.definition, self._new_name(request.consumer), routes, rate, Position(max(1, first)),
+            Position(last), _validate_text(request.text),
         )  # fmt: skip
 
     def _new_name(self, consumer: str) -> str:
@@ -236,11 +238,11 @@ class EngineReplays:
         ledger = self._engine.ledger
         known = {each.name for each in ledger.gone.values()}
         while True:
-            name = f"{consumer}{MARK}{self._chance.randrange(16**4):04x}"
+            name = f"{consumer}{NAME_INFIX}{self._rng.randrange(16**4):04x}"
             if name not in known and ledger.consumer_id(name) is None:
                 return name
 
-    def _foreseen(self, wanted: ReplayRequest, definition: ConsumerDefinition) -> dict[str, Any]:
+    def _preview(self, request: ReplayRequest, definition: ConsumerDefinition) -> dict[str, Any]:
         ledger = self._engine.ledger
         replay, rate = ledger.foreseen(definition), definition.rate or RATE
         is_any = bool(replay.backlog)
@@ -255,28 +257,28 @@ class EngineReplays:
             "first": self._id(replay.watermark + 1) if is_any else None,
             "first_us": self._accepted_us(replay.watermark + 1) if is_any else None,
             "log_from_us": self._log_from_us,
-            **self._risks(wanted, definition),
+            **self._risks(request, definition),
         }
 
     def _risks(
         self,
-        wanted: ReplayRequest,
+        request: ReplayRequest,
         definition: ConsumerDefinition,
         matches: list[int] | None = None,
     ) -> dict[str, Any]:
         """Return a replay's `ReplayRisks`, ready for JSON. `matches` are the positions that contain its text."""
         ledger = self._engine.ledger
-        of = ledger.consumers[consumer_of(ledger, wanted.consumer)]
+        of = ledger.consumers[consumer_of(ledger, request.consumer)]
         last = options.REPLAY_THROUGH.of(definition) or 0
         first = matches[0] if matches else ledger.foreseen(definition).watermark + 1
 
         def replayed_through(position: int) -> int:
             if matches is not None:
                 return bisect_right(matches, position)
-            return self._replayable(of, definition.routes, first, min(position, last))
+            return self._count_replayable(of, definition.routes, first, min(position, last))
 
         # `_definition` allows only routes that the consumer takes, or only others.
-        is_foreign = bool(wanted.routes) and not of.routes & ledger.mask_of(wanted.routes)
+        is_foreign = bool(request.routes) and not of.routes & ledger.mask_of(request.routes)
         replayed = replayed_through(last)
         before_it_existed = replayed_through(of.from_position)
         maybe_new = (
@@ -284,24 +286,26 @@ class EngineReplays:
         )
         new = replayed - maybe_new if is_foreign else before_it_existed
         own_first = max(first, of.from_position + 1)
-        had = self._replayable(of, of.definition.routes, own_first, of.last_settled)
+        had = self._count_replayable(of, of.definition.routes, own_first, of.last_settled)
         risks = ReplayRisks(
             new=new,
             maybe_new=maybe_new,
             later=had - (0 if is_foreign else replayed - before_it_existed) if replayed else 0,
-            is_estimate=wanted.text is not None and matches is None,
+            is_estimate=request.text is not None and matches is None,
             is_ordered=of.definition.order != "none",
-            is_truncated=self._starts_before_log(wanted.since),
+            is_truncated=self._starts_before_log(request.since),
         )
         return {
             "new": risks.new,
             "maybe_new": risks.maybe_new,
             "later": risks.later,
             "truncated": risks.is_truncated,
-            "warnings": risks.warnings(wanted.consumer) if replayed else [],
+            "warnings": risks.warnings(request.consumer) if replayed else [],
         }
 
-    def _replayable(self, of: Consumer, routes: tuple[str, ...], first: int, last: int) -> int:
+    def _count_replayable(
+        self, of: Consumer, routes: tuple[str, ...], first: int, last: int
+    ) -> int:
         """Return how many messages from `first` to `last`, on `routes`, are neither erased nor rejected."""
         if first > last:
             return 0
@@ -353,7 +357,7 @@ class EngineReplays:
             raise ChangeRefusedError(
                 "found a damaged entry, which a peer is asked for; ask again in a moment"
             ) from None
-        return open_entry(command, len(REGULAR))[0]
+        return split_entry(command, len(REGULAR))[0]
 
     def _id(self, position: int) -> str:
         return self._engine.ledger.ids.of(Position(position))
@@ -366,23 +370,23 @@ class EngineReplays:
         delivering = {progress.consumer: progress for progress in self._progress()}
         ledger = self._engine.ledger
         there = [each for each in ledger.consumers.values() if each.replay_of is not None]
-        ended = [each for each in ledger.gone.values() if MARK in each.name]
+        ended = [each for each in ledger.gone.values() if NAME_INFIX in each.name]
         return {
-            "replays": [self._described(each, delivering.get(each.id)) for each in there],
+            "replays": [self._describe(each, delivering.get(each.id)) for each in there],
             "ended": [
                 {"name": each.name, "left": each.dropped, "ended_us": each.log_time_us}
-                for each in reversed(ended[-ENDED_SHOWN:])
+                for each in reversed(ended[-ENDED_LISTED_MAX:])
             ],
         }
 
-    def _described(self, replay: Consumer, progress: DeliveryProgress | None) -> dict[str, Any]:
+    def _describe(self, replay: Consumer, progress: DeliveryProgress | None) -> dict[str, Any]:
         troubles = list(progress.troubles.values()) if progress is not None else []
         if progress is not None and progress.breaker != "closed":
             troubles.append(progress.held)
         state = "done" if not replay.backlog else "paused" if replay.paused else "replaying"
         messages, per_s = replay.own - replay.skipped, progress.per_s if progress else 0.0
         # No time estimate with a filter: it may match few of the remaining messages.
-        moves = per_s and state == "replaying" and not replay.is_choosy
+        moves = per_s and state == "replaying" and not replay.is_filtered
         return {
             "name": replay.definition.name,
             "consumer": replay.replay_of,
@@ -399,7 +403,7 @@ class EngineReplays:
         }
 
 
-def _checked(text: str | None) -> str | None:
+def _validate_text(text: str | None) -> str | None:
     """Return a filter's text; raise ValueError if it is not valid in a log command."""
     if text is not None:
         try:
@@ -415,5 +419,5 @@ def _checked(text: str | None) -> str | None:
     return text
 
 
-def _last(replay: Consumer) -> int:
+def _last_position(replay: Consumer) -> int:
     return options.REPLAY_THROUGH.of(replay.definition) or replay.from_position

@@ -38,19 +38,19 @@ if TYPE_CHECKING:
 SEARCHES_MAX: Final = 2
 """Maximum concurrent searches per node. Each needs a 40 MB process; two people may be on call."""
 
-STRETCH_BYTES: Final = 4 << 20
+EXTENT_BYTES: Final = 4 << 20
 """Bytes read per request: about 10 ms of work, so a cancelled search stops promptly."""
 
-WAITING_AT_ONCE: Final = 4_096
+PENDING_BATCH_MAX: Final = 4_096
 """Pending positions fetched from the ledger per step of a search for waiting messages (1 ms)."""
 
-NEAR: Final = 16
+RANGE_GAP_MAX: Final = 16
 """Waiting messages at most this many positions apart are read as one range."""
 
 TURN_S: Final = 0.005
 """How long a search may occupy the reactor before it yields. One step may overrun this."""
 
-TELL_EVERY_S: Final = 1.0
+PROGRESS_EVERY_S: Final = 1.0
 
 DURABLE_POLL_S: Final = 0.01
 """A follower can apply an entry before its own fsync, which takes about this long."""
@@ -80,7 +80,7 @@ class Searches:
         self.engine = engine
         self.letters = letters
         self.start = start
-        self._under_way: set[EngineSearch] = set()
+        self._running: set[EngineSearch] = set()
 
     @property
     def ids(self) -> MessageIds:
@@ -89,23 +89,27 @@ class Searches:
         return ids
 
     def begin(
-        self, wanted: Wanted, limit: int, within_s: float, say: Callable[[bytes | None], None]
+        self,
+        criteria: Wanted,
+        limit: int,
+        within_s: float,
+        emit: Callable[[bytes | None], None],
     ) -> EngineSearch | None:
         """Start a search for up to `limit` messages; None if `SEARCHES_MAX` are running.
 
-        The search ends after `within_s` at the latest. `say` is called with each output line and
+        The search ends after `within_s` at the latest. `emit` is called with each output line and
         finally with None, never from within this call. Raises UnknownConsumerError.
         """
-        if len(self._under_way) >= SEARCHES_MAX:
+        if len(self._running) >= SEARCHES_MAX:
             return None
-        search = EngineSearch(self, wanted, limit, say)
-        self._under_way.add(search)
-        search.begin(within_s).addBoth(lambda _: self._under_way.discard(search))
+        search = EngineSearch(self, criteria, limit, emit)
+        self._running.add(search)
+        search.begin(within_s).addBoth(lambda _: self._running.discard(search))
         return search
 
     def close(self) -> None:
         """End all searches at shutdown."""
-        for search in list(self._under_way):
+        for search in list(self._running):
             search.end("broken", "the node stops")
 
     def message(self, position: Position) -> Deferred[tuple[dict[str, Any], bytes] | None]:
@@ -138,7 +142,7 @@ def states_of(ledger: Any, position: Position) -> list[State]:
     for consumer, known in ledger.consumers.items():
         number = ledger.letter_at(consumer, position)
         if number is not None or (is_known and ledger.is_own(consumer, position)):
-            state = ledger.ended_as(consumer, position) or "waiting"
+            state = ledger.final_outcome(consumer, position) or "waiting"
             found.append((known.definition.name, state, number))
     for consumer, gone in ledger.gone.items():
         number = ledger.letter_at(consumer, position)
@@ -162,28 +166,37 @@ class EngineSearch:
     _log = Logger()
 
     def __init__(
-        self, searches: Searches, wanted: Wanted, limit: int, say: Callable[[bytes | None], None]
+        self,
+        searches: Searches,
+        criteria: Wanted,
+        limit: int,
+        say: Callable[[bytes | None], None],
     ) -> None:
         """Prepare the search. Raises UnknownConsumerError."""
         self._clock, self._engine, self._letters = searches.clock, searches.engine, searches.letters
         self._ledger = ledger = searches.engine.ledger
-        self._start, self._wanted, self._left, self._say = searches.start, wanted, limit, say
-        self._consumers, self._gone = self._meant()
-        is_taken = bool(self._consumers or wanted.consumer is None)
-        self._in_log = is_taken and wanted.state not in _LETTER_STATES
-        self._numbers: list[int] = []
-        self._looked_at = 0  # index into `_numbers`
-        self._lettered = self._through = wanted.after
-        self._to: int = max(0, min(ledger.tip, wanted.before - 1))
-        self._log_from = self._reaches_us = self._through_us = self._unread = 0
+        self._start, self._wanted, self._hits_left, self._emit = (
+            searches.start,
+            criteria,
+            limit,
+            say,
+        )
+        self._consumers, self._removed = self._select_consumers()
+        is_taken = bool(self._consumers or criteria.consumer is None)
+        self._scans_log = is_taken and criteria.state not in _LETTER_STATES
+        self._letter_numbers: list[int] = []
+        self._letter_cursor = 0  # index into `_letter_numbers`
+        self._letters_through = self._through = criteria.after
+        self._last_position: int = max(0, min(ledger.tip, criteria.before - 1))
+        self._log_from = self._log_from_us = self._through_us = self._unread = 0
         self._link: Any = None
         self._kill: Callable[[], None] = lambda: None
         self._end: tuple[str, str] | None = None
-        self._waits: Deferred[Any] | None = None
-        self._paused = self._rests = self._is_heard = False
-        self._turn_s = self._told_s = 0.0
+        self._waiter: Deferred[Any] | None = None
+        self._paused = self._is_yielding = self._has_client = False
+        self._slice_s = self._reported_s = 0.0
 
-    def _meant(self) -> tuple[list[ConsumerId], list[ConsumerId]]:
+    def _select_consumers(self) -> tuple[list[ConsumerId], list[ConsumerId]]:
         """Return the ids of the selected consumers: the current ones and the removed ones."""
         ledger, name = self._ledger, self._wanted.consumer
         gone = [each.id for each in ledger.gone.values() if name in {None, each.name}]
@@ -198,7 +211,7 @@ class EngineSearch:
 
     def begin(self, within_s: float) -> Deferred[None]:
         """Start the search; return a Deferred that fires when it ends."""
-        self._is_heard = True
+        self._has_client = True
         late = self._clock.callLater(within_s, self.end, "time")
         running = Deferred.fromCoroutine(self._run())
 
@@ -209,10 +222,10 @@ class EngineSearch:
             if isinstance(result, Failure) and not isinstance(result.value, _EndedError):
                 self._log.failure("a search failed", failure=result)
                 self._end = "broken", "crowd failed; its log says how"
-            if self._is_heard:
-                self._is_heard = False
-                self._tell_looked(*(self._end or ("all", "")))
-                self._say(None)
+            if self._has_client:
+                self._has_client = False
+                self._emit_progress(*(self._end or ("all", "")))
+                self._emit(None)
 
         return running.addBoth(over)
 
@@ -220,11 +233,11 @@ class EngineSearch:
         """End the search early, for the reason ``time``, ``limit`` or ``broken``."""
         if self._end is None:
             self._end = how, problem
-            self._go_on(None)
+            self._wake(None)
 
     def stop(self) -> None:
         """End the search without any further output."""
-        self._is_heard = False
+        self._has_client = False
         self.end("stopped")
 
     def pause(self) -> None:
@@ -234,65 +247,65 @@ class EngineSearch:
     def resume(self) -> None:
         """Continue a paused search."""
         self._paused = False
-        if self._rests:
-            self._go_on(None)
+        if self._is_yielding:
+            self._wake(None)
 
     async def _wait(self, begin: Callable[[], object]) -> Any:
-        """Call `begin`, then wait for `_go_on` and return its value. Raises _EndedError."""
+        """Call `begin`, then wait for `_wake` and return its value. Raises _EndedError."""
         waits: Deferred[Any] = Deferred()
-        self._waits = waits
+        self._waiter = waits
         begin()
         value = await waits
         if self._end is not None:
             raise _EndedError
-        self._turn_s = self._clock.seconds()
+        self._slice_s = self._clock.seconds()
         return value
 
-    def _go_on(self, value: Any) -> None:
-        waits, self._waits = self._waits, None
+    def _wake(self, value: Any) -> None:
+        waits, self._waiter = self._waiter, None
         if waits is not None:
             waits.callback(value)
 
-    async def _breathe(self) -> None:
+    async def _cooperate(self) -> None:
         """Wait while paused, report progress when due, and yield to the reactor after `TURN_S`."""
         while self._paused:
-            self._rests = True
+            self._is_yielding = True
             await self._wait(lambda: None)
-            self._rests = False
+            self._is_yielding = False
         now_s = self._clock.seconds()
-        if now_s - self._told_s >= TELL_EVERY_S:
-            self._tell_looked(None)
-        if now_s - self._turn_s > TURN_S:
-            await self._wait(lambda: self._clock.callLater(0, self._go_on, None))
+        if now_s - self._reported_s >= PROGRESS_EVERY_S:
+            self._emit_progress(None)
+        if now_s - self._slice_s > TURN_S:
+            await self._wait(lambda: self._clock.callLater(0, self._wake, None))
 
-    def _lost(self) -> None:
+    def _on_process_lost(self) -> None:
         self.end("broken", "the process that looks through the log ended")
 
     # --- Searching the log ------------------------------------------------------------------------
 
     async def _run(self) -> None:
-        await self._wait(lambda: self._clock.callLater(0, self._go_on, None))
-        self._link = CheckerLink(self._go_on, self._lost, SearchResult)
+        await self._wait(lambda: self._clock.callLater(0, self._wake, None))
+        self._link = CheckerLink(self._wake, self._on_process_lost, SearchResult)
         try:
             self._kill = self._start(self._link)
         except OSError as error:
-            raise self._broken(f"no process can be started: {error}") from error
+            raise self._fail(f"no process can be started: {error}") from error
         self._log_from = first = self._first_in_log()
         self._list_letters()
         if first <= self._ledger.tip:
             index = self._ledger.place(Position(first)).index
             await self._wait_until_durable(index)
             if index >= self._engine.journal.first_index:
-                self._reaches_us = (await self._ask(index, 0, index)).from_us
-        if self._in_log:
+                self._log_from_us = (await self._search_extent(index, 0, index)).from_us
+        if self._scans_log:
             earliest = self._ledger.position_before(self._wanted.since_us)
             after = max(self._through, earliest, first - 1)
-            while span := await self._span(after):
-                if await self._look_through(*span):
+            while span := await self._next_range(after):
+                if await self._scan_range(*span):
                     break
                 after = span[1]
-        await self._look_at_letters(self._to + 1)
-        self._through = self._to
+        await self._search_letters(self._last_position + 1)
+        self._through = self._last_position
 
     def _first_in_log(self) -> int:
         """Return the lowest position that can be read from this node's log.
@@ -310,27 +323,27 @@ class EngineSearch:
         first = self._first_in_log()
         if first > self._log_from:
             self._log_from = first
-            self._lettered = max(self._lettered, self._through)
+            self._letters_through = max(self._letters_through, self._through)
             self._list_letters()
 
     def _list_letters(self) -> None:
-        self._looked_at = 0
+        self._letter_cursor = 0
         if self._wanted.state not in {"delivered", "rejected"}:
-            self._numbers = self._ledger.letters_in_order([*self._consumers, *self._gone])
+            self._letter_numbers = self._ledger.letters_in_order([*self._consumers, *self._removed])
 
     async def _wait_until_durable(self, index: int) -> None:
         """Wait until an entry is in the log's files, which is all that the search process reads."""
         while index > self._engine.journal.durable_index:
-            await self._wait(lambda: self._clock.callLater(DURABLE_POLL_S, self._go_on, None))
+            await self._wait(lambda: self._clock.callLater(DURABLE_POLL_S, self._wake, None))
 
-    async def _span(self, after: int) -> tuple[int, int] | None:
+    async def _next_range(self, after: int) -> tuple[int, int] | None:
         """Return the next inclusive range of candidate positions, or None at the end."""
         if self._wanted.state != "waiting":
-            return (after + 1, self._to) if after < self._to else None
-        known, waiting = self._to, set[int]()
-        limit = max(NEAR, WAITING_AT_ONCE // (len(self._consumers) or 1))
+            return (after + 1, self._last_position) if after < self._last_position else None
+        known, waiting = self._last_position, set[int]()
+        limit = max(RANGE_GAP_MAX, PENDING_BATCH_MAX // (len(self._consumers) or 1))
         for consumer in self._consumers:
-            await self._breathe()
+            await self._cooperate()
             if consumer in self._ledger.consumers:
                 found = self._ledger.pending(consumer, after, limit)
                 waiting.update(found)
@@ -340,12 +353,12 @@ class EngineSearch:
             return None
         last = positions[0]
         for position in positions:
-            if position > last + NEAR:
+            if position > last + RANGE_GAP_MAX:
                 break
             last = position
         return positions[0], last
 
-    async def _look_through(self, first: int, last: int) -> bool:
+    async def _scan_range(self, first: int, last: int) -> bool:
         """Search a range of positions; return whether the end of the period was reached."""
         ledger, journal = self._ledger, self._engine.journal
         self._follow_compaction()
@@ -356,112 +369,116 @@ class EngineSearch:
         index, skipped = begin.index, begin.offset
         while index <= end.index:
             await self._wait_until_durable(index)
-            await self._breathe()
+            await self._cooperate()
             if index < journal.first_index:
                 self._follow_compaction()
                 index, skipped = journal.first_index, 0
                 continue
-            told = await self._ask(index, skipped, end.index)
-            if told.unread:
+            result = await self._search_extent(index, skipped, end.index)
+            if result.unread:
                 if index < journal.first_index:
                     continue  # compacted during the read
-                self._unread += told.unread
-            for hit in told.hits:
+                self._unread += result.unread
+            for hit in result.hits:
                 position = ledger.position_from(hit.index, hit.offset)
                 if position < first or position > last:
                     continue
-                place = ledger.place(position)
-                if (place.index, place.offset) == (hit.index, hit.offset):
-                    await self._look_at_letters(position)
-                    await self._breathe()
-                    self._tell_found(position, hit.accepted_us, hit.route, hit.found)
-            index, skipped = told.index, told.skipped
+                location = ledger.place(position)
+                if (location.index, location.offset) == (hit.index, hit.offset):
+                    await self._search_letters(position)
+                    await self._cooperate()
+                    self._emit_hit(position, hit.accepted_us, hit.route, hit.found)
+            index, skipped = result.index, result.skipped
             through = min(last, ledger.position_from(index, skipped) - 1)
-            await self._look_at_letters(through + 1)
-            self._through, self._through_us = through, told.through_us or self._through_us
-            if told.is_over:
+            await self._search_letters(through + 1)
+            self._through, self._through_us = through, result.through_us or self._through_us
+            if result.is_over:
                 return True
         return False
 
-    async def _ask(self, index: int, skipped: int, last_index: int) -> SearchResult:
+    async def _search_extent(self, index: int, skipped: int, last_index: int) -> SearchResult:
         try:
-            stretch = self._engine.journal.stretch(index, last_index, STRETCH_BYTES)
+            extent = self._engine.journal.stretch(index, last_index, EXTENT_BYTES)
         except (DamagedEntryError, StorageFailedError) as error:
-            raise self._broken(str(error)) from error
-        return await self._asked(SearchRequest(self._wanted, stretch, skipped))
+            raise self._fail(str(error)) from error
+        return await self._send_request(SearchRequest(self._wanted, extent, skipped))
 
-    async def _asked(self, ask: SearchRequest) -> SearchResult:
-        frame = encode_frame(msgspec.msgpack.encode(ask))
-        told: SearchResult = await self._wait(lambda: self._link.transport.write(frame))
-        if told.broken:
-            raise self._broken(told.broken)
-        return told
+    async def _send_request(self, request: SearchRequest) -> SearchResult:
+        frame = encode_frame(msgspec.msgpack.encode(request))
+        result: SearchResult = await self._wait(lambda: self._link.transport.write(frame))
+        if result.broken:
+            raise self._fail(result.broken)
+        return result
 
-    def _broken(self, problem: str) -> _EndedError:
+    def _fail(self, problem: str) -> _EndedError:
         self._log.error("a search failed: {why}", why=problem)
         self.end("broken", problem)
         return _EndedError()
 
     # --- Letters ----------------------------------------------------------------------------------
 
-    async def _look_at_letters(self, before: int) -> None:
+    async def _search_letters(self, before: int) -> None:
         """Search the letters and relocated messages below a position whose original entry is gone."""
         letters = self._ledger.letters
-        while self._looked_at < len(self._numbers):
-            number = self._numbers[self._looked_at]
+        while self._letter_cursor < len(self._letter_numbers):
+            number = self._letter_numbers[self._letter_cursor]
             letter = letters.get(number)
             if letter is not None and letter.position >= before:
                 break
-            self._looked_at += 1
+            self._letter_cursor += 1
             if letter is not None:
                 await self._search_relocated(letter.position)
-            await self._breathe()
-            if letter is None or letter.position <= self._lettered or not self._is_apart(letter):
+            await self._cooperate()
+            if (
+                letter is None
+                or letter.position <= self._letters_through
+                or not self._is_outside_scan(letter)
+            ):
                 continue
-            self._lettered = letter.position  # several letters may share one message
+            self._letters_through = letter.position  # several letters may share one message
             stored = await self._wait(partial(self._fetch, number))
             if stored is None:
                 self._unread += 1
                 continue
-            told = await self._asked(SearchRequest(self._wanted, message=stored))
-            self._unread += told.unread
-            for hit in told.hits:
+            result = await self._send_request(SearchRequest(self._wanted, message=stored))
+            self._unread += result.unread
+            for hit in result.hits:
                 if self._wanted.since_us <= hit.accepted_us < self._wanted.until_us:
-                    self._tell_found(letter.position, hit.accepted_us, None, hit.found)
+                    self._emit_hit(letter.position, hit.accepted_us, None, hit.found)
             self._through = max(self._through, letter.position)
         await self._search_relocated(before)
 
     async def _search_relocated(self, before: int) -> None:
         """Search the copies of pending messages below a position whose original entry is gone."""
-        relocations, wanted = self._ledger.relocations, self._wanted
+        relocations, criteria = self._ledger.relocations, self._wanted
         last = min(before, self._log_from) - 1
-        while self._in_log:
-            await self._breathe()
-            position = next(relocations.positions(self._lettered + 1, last), None)
+        while self._scans_log:
+            await self._cooperate()
+            position = next(relocations.positions(self._letters_through + 1, last), None)
             if position is None:
                 return
-            self._lettered, copy = position, relocations.get(position)
-            if wanted.since_us <= copy.accepted_us < wanted.until_us:
+            self._letters_through, copy = position, relocations.get(position)
+            if criteria.since_us <= copy.accepted_us < criteria.until_us:
                 try:
                     stored = self._engine.message(copy.entry, copy.offset)
                 except (LookupError, DamagedEntryError):
                     self._unread += 1
                     continue
-                told = await self._asked(SearchRequest(wanted, message=stored))
-                self._unread += told.unread
-                for hit in told.hits:
-                    self._tell_found(position, copy.accepted_us, copy.route, hit.found)
+                result = await self._send_request(SearchRequest(criteria, message=stored))
+                self._unread += result.unread
+                for hit in result.hits:
+                    self._emit_hit(position, copy.accepted_us, copy.route, hit.found)
             self._through = max(self._through, position)
 
     def _fetch(self, number: int) -> None:
-        self._letters.message(number).addCallback(self._go_on)
+        self._letters.message(number).addCallback(self._wake)
 
-    def _is_apart(self, letter: Letter) -> bool:
+    def _is_outside_scan(self, letter: Letter) -> bool:
         """Return whether a letter is a candidate that the scan of the log does not cover."""
         state = self._wanted.state
         if state not in {None, letter.state, "dead" if letter.state == "dead" else "waiting"}:
             return False
-        if not self._in_log or letter.position < self._log_from:
+        if not self._scans_log or letter.position < self._log_from:
             return True
         there = self._ledger.consumers.keys() & set(self._consumers)
         return state == "waiting" and all(
@@ -470,22 +487,22 @@ class EngineSearch:
 
     # --- Output -----------------------------------------------------------------------------------
 
-    def _tell_found(
+    def _emit_hit(
         self, position: Position, accepted_us: int, route: int | None, found: Found
     ) -> None:
-        wanted, states = self._wanted, states_of(self._ledger, position)
-        if wanted.state is not None or wanted.consumer is not None:
-            meant = {wanted.state} | ({"settled"} if wanted.state == "delivered" else set())
+        criteria, states = self._wanted, states_of(self._ledger, position)
+        if criteria.state is not None or criteria.consumer is not None:
+            meant = {criteria.state} | ({"settled"} if criteria.state == "delivered" else set())
             letters = self._ledger.letters
             if not any(
-                wanted.state is None
+                criteria.state is None
                 or state in meant
                 or (number and letters[number].state in meant)
                 for name, state, number in states
-                if wanted.consumer in {None, name}
+                if criteria.consumer in {None, name}
             ):
                 return
-        self._say_line({
+        self._emit_line({
             "id": self._ledger.ids.of(position),
             "position": position,
             "accepted_us": accepted_us,
@@ -496,22 +513,22 @@ class EngineSearch:
             "consumers": shown(states),
             "excerpt": found.excerpt,
         })  # fmt: skip
-        self._left -= 1
-        if not self._left:
+        self._hits_left -= 1
+        if not self._hits_left:
             self._through = position
             self.end("limit")
             raise _EndedError
 
-    def _tell_looked(self, end: str | None, problem: str = "") -> None:
+    def _emit_progress(self, end: str | None, problem: str = "") -> None:
         """Write a progress line. `end` is the reason why the search ended, if it has."""
-        self._told_s = self._clock.seconds()
+        self._reported_s = self._clock.seconds()
         ledger = self._ledger
         start = max(self._wanted.after, self._log_from - 1)
-        share = (self._through - start) / ((self._to - start) or 1)
+        share = (self._through - start) / ((self._last_position - start) or 1)
         known = self._through and ledger.tag is not None
-        self._say_line({
+        self._emit_line({
             "looked": {
-                "log_from_us": self._reaches_us or None,
+                "log_from_us": self._log_from_us or None,
                 "through_us": self._through_us or None,
                 "share": 1.0 if end == "all" else round(min(max(share, 0.0), 1.0), 3),
                 "after": ledger.ids.of(Position(self._through)) if known else None,
@@ -521,5 +538,5 @@ class EngineSearch:
             }
         })  # fmt: skip
 
-    def _say_line(self, value: dict[str, Any]) -> None:
-        self._say(json.dumps(value).encode("ascii") + b"\n")
+    def _emit_line(self, value: dict[str, Any]) -> None:
+        self._emit(json.dumps(value).encode("ascii") + b"\n")

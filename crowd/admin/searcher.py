@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from crowd.admin.sought import Found, Sought, Wanted
-from crowd.model.command import Accept, open_entry, read_command
+from crowd.model.command import Accept, read_command, split_entry
 from crowd.model.errors import MalformedError
 from crowd.producers.beside import failure, run
 from crowd.raft.journal.reader import Stretch  # noqa: TC001 - msgspec resolves it
@@ -72,16 +72,16 @@ class SearchResult(msgspec.Struct, array_like=True):
 
 
 @lru_cache(maxsize=1)
-def _sought(wanted: Wanted) -> Sought:
-    return Sought(wanted)
+def _matcher(criteria: Wanted) -> Sought:
+    return Sought(criteria)
 
 
-def answer(ask: SearchRequest) -> SearchResult:
+def answer(request: SearchRequest) -> SearchResult:
     """Execute one search request. Errors are reported in the result."""
     try:
-        if ask.stretch is not None:
-            return _look_through(ask.stretch, ask.skipped, ask.wanted)
-        found = _sought(ask.wanted).look(ask.message)
+        if request.stretch is not None:
+            return _scan_extent(request.stretch, request.skipped, request.wanted)
+        found = _matcher(request.wanted).look(request.message)
         return SearchResult(hits=[] if found is None else [Hit(0, 0, 0, found.received_us, found)])
     except MalformedError:
         return SearchResult(unread=1)
@@ -89,23 +89,23 @@ def answer(ask: SearchRequest) -> SearchResult:
         return SearchResult(broken=failure(error))
 
 
-def _look_through(stretch: Stretch, skipped: int, wanted: Wanted) -> SearchResult:
+def _scan_extent(stretch: Stretch, skipped: int, criteria: Wanted) -> SearchResult:
     starts = array("I")
     starts.frombytes(stretch.starts)
-    told = SearchResult(stretch.index + len(starts))
+    result = SearchResult(stretch.index + len(starts))
     first = starts[0]
     try:
         descriptor = os.open(stretch.path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        told.unread = len(starts)
-        return told
+        result.unread = len(starts)
+        return result
     try:
         data = os.pread(descriptor, stretch.end - first, first)
     finally:
         os.close(descriptor)
-    sought = _sought(wanted)
-    lowered = data.lower() if sought.is_picky else b""
-    is_there = sought.may_be_in(lowered, 0, len(lowered))
+    matcher = _matcher(criteria)
+    lowered = data.lower() if matcher.has_criteria else b""
+    is_there = matcher.may_match(lowered, 0, len(lowered))
     ends = [*starts[1:], stretch.end]
     # If the extent cannot match, only the times of its first and last entries are needed.
     for step in range(len(starts)) if is_there else sorted({0, len(starts) - 1}):
@@ -113,21 +113,21 @@ def _look_through(stretch: Stretch, skipped: int, wanted: Wanted) -> SearchResul
         accepted_us = _accepted_us(data, here + RECORD_HEADER_BYTES)
         if not accepted_us:
             continue
-        told.from_us = told.from_us or accepted_us
-        if accepted_us >= wanted.until_us:
-            told.is_over = True
+        result.from_us = result.from_us or accepted_us
+        if accepted_us >= criteria.until_us:
+            result.is_over = True
             break
-        told.through_us = accepted_us
-        if accepted_us < wanted.since_us or not sought.may_be_in(lowered, here, following):
+        result.through_us = accepted_us
+        if accepted_us < criteria.since_us or not matcher.may_match(lowered, here, following):
             continue
         entry = decode_entry(data, stretch.salt, here)
         if entry is None or entry[0][1] != stretch.index + step:
-            told.unread += 1
+            result.unread += 1
             continue
-        _look_at(entry[0][0], stretch.index + step, skipped if not step else 0, sought, told)
-        if len(told.hits) >= HITS_MAX:
+        _scan_entry(entry[0][0], stretch.index + step, skipped if not step else 0, matcher, result)
+        if len(result.hits) >= HITS_MAX:
             break
-    return told
+    return result
 
 
 def _accepted_us(data: bytes, start: int) -> int:
@@ -135,23 +135,25 @@ def _accepted_us(data: bytes, start: int) -> int:
     if data[start : start + 1] != REGULAR:
         return 0
     try:
-        time_us, ahead = open_entry(data[start : start + 16], len(REGULAR))
+        time_us, ahead = split_entry(data[start : start + 16], len(REGULAR))
     except MalformedError:
         return 0
     return time_us if ahead[1:2] == bytes((_ACCEPT,)) else 0
 
 
-def _look_at(entry: bytes, index: int, skipped: int, sought: Sought, told: SearchResult) -> None:
-    """Add an entry's matches from offset `skipped` on to `told`, up to `HITS_MAX`."""
-    accepted_us, body = open_entry(entry, len(REGULAR))
+def _scan_entry(
+    entry: bytes, index: int, skipped: int, matcher: Sought, result: SearchResult
+) -> None:
+    """Add an entry's matches from offset `skipped` on to `result`, up to `HITS_MAX`."""
+    accepted_us, body = split_entry(entry, len(REGULAR))
     command = read_command(body)
     assert isinstance(command, Accept)
     for offset in range(skipped, len(command.messages)):
-        found = sought.look(command.messages[offset])
+        found = matcher.look(command.messages[offset])
         if found is not None:
-            told.hits.append(Hit(index, offset, command.routes[offset], accepted_us, found))
-            if len(told.hits) >= HITS_MAX:
-                told.index, told.skipped = index, offset + 1
+            result.hits.append(Hit(index, offset, command.routes[offset], accepted_us, found))
+            if len(result.hits) >= HITS_MAX:
+                result.index, result.skipped = index, offset + 1
                 break
 
 

@@ -19,7 +19,7 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.logger import Logger
 from twisted.web.server import Request, Site
 
-from crowd.admin.access_check import AccessCheck, openly
+from crowd.admin.access_check import AccessCheck, redact_consumer
 from crowd.admin.change_log import ChangeLog
 from crowd.admin.consumer_pages import ConsumerPages
 from crowd.admin.dashboard import file, front
@@ -128,9 +128,9 @@ class Admin:
         self._serve(
             "/api/status", GET=lambda request: self._heard().addCallback(self._status, request)
         )
-        self._add_operators()
+        self._add_api_routes()
 
-    def _add_operators(self) -> None:
+    def _add_api_routes(self) -> None:
         """Register the routes of the operator API."""
         members, consumers, dead = self._members, self._consumers, self._dead
         self._serve("/api/members", POST=members.add)
@@ -171,17 +171,17 @@ class Admin:
         def show(request: Any, **values: Any) -> Any:
             page = pages.get(request.method.decode("ascii", "replace"))
             if page is None:
-                return _written(problem_reply(NOT_ALLOWED, allow=tuple(sorted(pages))), request)
+                return _write_reply(problem_reply(NOT_ALLOWED, allow=tuple(sorted(pages))), request)
             if _is_loopback(request.getHost()) and not self._is_own_name(
                 request.getRequestHostname()
             ):
-                return _written(problem_reply(FOREIGN_HOST), request)
+                return _write_reply(problem_reply(FOREIGN_HOST), request)
             reply = page(request, **values)
             if isinstance(reply, Deferred):
-                return reply.addCallback(_written, request)
-            return _written(reply, request)
+                return reply.addCallback(_write_reply, request)
+            return _write_reply(reply, request)
 
-        self.app.route(path, endpoint=path)(self._change_log.noting(show))
+        self.app.route(path, endpoint=path)(self._change_log.audited(show))
 
     def _is_own_name(self, host: bytes) -> bool:
         """Return whether a Host is an IP address or one of this machine's names."""
@@ -196,18 +196,18 @@ class Admin:
 
     def _readyz(self, _: Any) -> Reply:
         parts = self._view.readiness()
-        lines = [f"{'ok ' if well else 'NOT'} {part}: {words}\n" for part, well, words in parts]
-        status = 200 if all(well for _, well, _ in parts) else 503
+        lines = [f"{'ok ' if is_ok else 'NOT'} {part}: {detail}\n" for part, is_ok, detail in parts]
+        status = 200 if all(is_ok for _, is_ok, _ in parts) else 503
         return make_reply(status, (_TEXT, _NEVER_CACHE), "".join(lines).encode("utf-8"))
 
     def _metrics(self, _: Any) -> Deferred[Reply]:
         written = self._away(exposition, self._view.counters())
         return written.addCallback(lambda text: make_reply(200, (_METRICS, _NEVER_CACHE), text))
 
-    def _status(self, _heard: None, request: Any) -> Reply:
+    def _status(self, _refresh: None, request: Any) -> Reply:
         status = self._view.status()
         if not self.access_check.knows(request):
-            status["consumers"] = [openly(each) for each in status.get("consumers", [])]
+            status["consumers"] = [redact_consumer(each) for each in status.get("consumers", [])]
         text = json.dumps(status, indent=2).encode("utf-8")
         return make_reply(200, (_JSON, _NEVER_CACHE), text + b"\n")
 
@@ -215,10 +215,10 @@ class Admin:
         error = failure_value(failure)
         if not is_expected(error):
             self.log.failure("an admin page failed", failure=failure)
-        return _written(reply_to_error(error), request)
+        return _write_reply(reply_to_error(error), request)
 
 
-def _written(reply: Reply | None, request: Any) -> bytes | None:
+def _write_reply(reply: Reply | None, request: Any) -> bytes | None:
     """Set the status and headers, and return the body for Klein to write.
 
     `reply` is None if the handler has already streamed its response.

@@ -1,7 +1,7 @@
 """Search criteria and matching for `crowd find`. No I/O.
 
 ``crowd.model.body_text`` supplies the encodings in which a text may appear. Most of a log does not
-match, so `Sought.may_be_in` first scans the raw bytes at about 1 GB/s, which is a hundred times
+match, so `Sought.may_match` first scans the raw bytes at about 1 GB/s, which is a hundred times
 faster than decoding each message.
 """
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 import msgspec
 
 from crowd.model.blank import is_blank
-from crowd.model.body_text import CODED, DECODED_BYTES_MAX, spellings
+from crowd.model.body_text import CODED, DECODED_BYTES_MAX, encodings_of
 from crowd.model.coding import WINDOWS, TooLargeError, decode
 from crowd.model.message import MARKS, decode_message
 from crowd.model.value import INTEGER_MAX
@@ -27,10 +27,10 @@ State: TypeAlias = Literal["waiting", "delivered", "rejected", "dead", "parked",
 """``parked`` and ``replay`` select those waiting messages that are letters in that state."""
 
 EXCERPT_BYTES: Final = 160
-_AHEAD_BYTES: Final = 40
+_EXCERPT_LEAD_BYTES: Final = 40
 """Bytes of context before the match in an excerpt."""
 
-TARGET_SHOWN: Final = 200
+TARGET_MAX: Final = 200
 """Maximum characters of the request target in a one-line summary."""
 
 _KEY: Final = b"idempotency-key"
@@ -71,29 +71,29 @@ class Found(msgspec.Struct, frozen=True, array_like=True):
 class Sought:
     """Matches messages against the content criteria of a `Wanted`."""
 
-    def __init__(self, wanted: Wanted) -> None:
-        name, _, value = wanted.header.partition(":")
+    def __init__(self, criteria: Wanted) -> None:
+        name, _, value = criteria.header.partition(":")
         self._name = name.strip().lower().encode("latin-1", "replace")
-        self._value = spellings(value.strip()) if value.strip() else ()
-        self._text = spellings(wanted.text) if wanted.text else ()
-        self._path = spellings(wanted.path) if wanted.path else ()
-        self._key = wanted.key.encode("utf-8")
+        self._value = encodings_of(value.strip()) if value.strip() else ()
+        self._text = encodings_of(criteria.text) if criteria.text else ()
+        self._path = encodings_of(criteria.path) if criteria.path else ()
+        self._key = criteria.key.encode("utf-8")
         self._needed: list[tuple[bytes, ...]] = [
             each for each in ((self._name,) if name else (), self._value, self._path) if each
         ]
         if self._text:
             self._needed.append((*self._text, CODED))
-        if wanted.key:
-            is_plain = not {'"', "\\"} & set(wanted.key)  # these two may be stored escaped
+        if criteria.key:
+            is_plain = not {'"', "\\"} & set(criteria.key)  # these two may be stored escaped
             self._needed.append((_KEY,))
             self._needed += [(self._key.lower(),)] if is_plain else []
 
     @property
-    def is_picky(self) -> bool:
+    def has_criteria(self) -> bool:
         """Whether there is any content criterion."""
         return bool(self._needed)
 
-    def may_be_in(self, lowered: bytes, start: int, end: int) -> bool:
+    def may_match(self, lowered: bytes, start: int, end: int) -> bool:
         """Return False if no message in ``lowered[start:end]``, in lower case, can match."""
         find = lowered.find
         return all(any(find(one, start, end) >= 0 for one in each) for each in self._needed)
@@ -107,50 +107,52 @@ class Sought:
             return None
         if self._needed:
             lowered = stored.lower()
-            if not self.may_be_in(lowered, 0, len(lowered)):
+            if not self.may_match(lowered, 0, len(lowered)):
                 return None
         message = decode_message(stored)
-        if not self._fits_head(message):
+        if not self._matches_head(message):
             return None
-        body = _plain_body(message)
-        place = 0
+        body = _decoded_body(message)
+        offset = 0
         if self._text:
-            place = _first(body.lower(), self._text)
-            if place < 0:
+            offset = _find_first(body.lower(), self._text)
+            if offset < 0:
                 return None
-        begin = max(0, place - _AHEAD_BYTES)
+        begin = max(0, offset - _EXCERPT_LEAD_BYTES)
         excerpt = body[begin : begin + EXCERPT_BYTES].decode("utf-8", "replace")
         return Found(
             message.method.decode("latin-1"),
-            message.target[:TARGET_SHOWN].decode("latin-1"),
+            message.target[:TARGET_MAX].decode("latin-1"),
             len(message.body),
             excerpt.strip("\ufffd"),  # drop characters split by the slice
             message.received_us,
         )
 
-    def _fits_head(self, message: Message) -> bool:
-        if self._path and _first(message.target.lower(), self._path) < 0:
+    def _matches_head(self, message: Message) -> bool:
+        if self._path and _find_first(message.target.lower(), self._path) < 0:
             return False
-        if self._key and read_key(list(_values(message, _KEY))) != self._key:
+        if self._key and read_key(list(_header_values(message, _KEY))) != self._key:
             return False
         if not self._name:
             return True
-        values = _values(message, self._name)
-        return any(not self._value or _first(value.lower(), self._value) >= 0 for value in values)
+        values = _header_values(message, self._name)
+        return any(
+            not self._value or _find_first(value.lower(), self._value) >= 0 for value in values
+        )
 
 
-def _first(lowered: bytes, spelt: Iterable[bytes]) -> int:
+def _find_first(lowered: bytes, spellings: Iterable[bytes]) -> int:
     """Return the offset of the earliest occurrence of any spelling, or -1."""
-    return min((at for one in spelt if (at := lowered.find(one)) >= 0), default=-1)
+    return min((at for one in spellings if (at := lowered.find(one)) >= 0), default=-1)
 
 
-def _values(message: Message, name: bytes) -> Iterable[bytes]:
+def _header_values(message: Message, name: bytes) -> Iterable[bytes]:
     return (v for n, v in message.headers if n.lower() == name and n not in MARKS)
 
 
-def _plain_body(message: Message) -> bytes:
+def _decoded_body(message: Message) -> bytes:
     """Return the decompressed body, or the raw body if it cannot be decompressed."""
-    for coding in _values(message, CODED):
+    for coding in _header_values(message, CODED):
         if coding.lower() in WINDOWS:
             try:
                 return decode(message.body, coding.lower(), DECODED_BYTES_MAX)

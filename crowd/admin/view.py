@@ -6,8 +6,8 @@ import math
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
-from crowd.admin.consumers import shown_consumer
-from crowd.admin.counters import of_consumers, of_node, of_waits
+from crowd.admin.consumers import describe_consumer
+from crowd.admin.counters import of_consumers, of_node, wait_metrics
 from crowd.admin.oldest import Oldest
 from crowd.raft.membership import MembershipState
 from crowd.raft.status import describe
@@ -46,13 +46,13 @@ class EngineView:
         self.told: Callable[[], Iterable[DeliveryProgress]] = dispatcher.progress
         """Returns the delivery progress. Replaced later by a source that also queries the leader.
         """
-        self.loose_ends: Callable[[], Iterable[LooseEnd]] = tuple
+        self.config_warnings: Callable[[], Iterable[LooseEnd]] = tuple
         """Returns the warnings about mismatched routes and consumers. Set after construction."""
         self.own_routes: Callable[[], Iterable[str]] = tuple
         """Returns the route paths in this node's configuration file. Set after construction."""
         self.agreement: Callable[[], str] = lambda: ""
         """Describes whether the nodes' configuration files agree. Set after construction."""
-        self.peer_certificate_ends: Callable[[], datetime] | None = None
+        self.peer_certificate_expiry: Callable[[], datetime] | None = None
         """Returns the expiry of this node's peer certificate. Set only in a cluster."""
         self.last_backup_s: Callable[[], float] = lambda: 0.0
         """Returns the Unix time of this node's last verified backup. Set after construction."""
@@ -74,9 +74,9 @@ class EngineView:
             "ready": all(ok for _, ok, _ in self.readiness()),
             "connections": self._ingress.connections,
             "workers": self._ingress.workers(),
-            "unclaimed": "; ".join(each.sentence for each in self.loose_ends()),
+            "unclaimed": "; ".join(each.sentence for each in self.config_warnings()),
             "consumers": [
-                shown_consumer(engine.ledger, consumer, delivering.get(consumer.id))
+                describe_consumer(engine.ledger, consumer, delivering.get(consumer.id))
                 for consumer in engine.ledger.consumers.values()
             ],
         }
@@ -85,7 +85,7 @@ class EngineView:
         """Return the checks of ``/readyz`` as (name, passed, description)."""
         engine = self._engine
         without_s = engine.without_quorum_s
-        standing = engine.membership.standing
+        member_state = engine.membership.standing
         leader = engine.raft.leader
         if leader is not None:
             quorum = f"{leader} leads term {engine.raft.term}"
@@ -94,7 +94,7 @@ class EngineView:
             quorum = f"no leader {since}"
         return [
             ("quorum", without_s < self._within_s, quorum),
-            ("member", standing is MembershipState.VOTER, standing.words),
+            ("member", member_state is MembershipState.VOTER, member_state.words),
             ("members", True, self._members()),
             ("session", engine.proposer.has_session, self._session()),
             self._routes(),
@@ -129,10 +129,10 @@ class EngineView:
         """
         paths = list(self.own_routes())
         lacks = sum(self._engine.ledger.route_id(path) is None for path in paths)
-        words = (
+        detail = (
             f"the log does not have {lacks} of {len(paths)} yet" if lacks else "the log has them"
         )
-        return "routes", not lacks or lacks < len(paths), words
+        return "routes", not lacks or lacks < len(paths), detail
 
     def _accepting(self) -> str:
         """Describe why producers are being rejected, if they are."""
@@ -141,21 +141,21 @@ class EngineView:
         reasons = {each.reason for each in refusals or proposer.refusals.values()}
         if not reasons:
             return "yes"
-        words = "; ".join(sorted(reasons))
+        detail = "; ".join(sorted(reasons))
         where = "" if refusals else "not on every route: "
-        return f"{where}{words}; Retry-After is {proposer.retry_after_s} s or a little more"
+        return f"{where}{detail}; Retry-After is {proposer.retry_after_s} s or a little more"
 
     def _consumers(self) -> str:
         """Describe delivery problems. Only the leader knows each consumer's health."""
         leads = self._engine.raft.is_leader
-        told = [each.sentence for each in self.loose_ends()]
-        told += [
+        warnings = [each.sentence for each in self.config_warnings()]
+        warnings += [
             f"{progress.name}: {words}"
             for progress in (self._dispatcher.progress() if leads else ())
             for words in progress.troubles.values()
         ]
-        if told:
-            return "WARNING: " + "; ".join(told)
+        if warnings:
+            return "WARNING: " + "; ".join(warnings)
         return "all are delivered to, or paused" if leads else "the leader delivers"
 
     def _members(self) -> str:
@@ -163,17 +163,17 @@ class EngineView:
         members = self._engine.ledger.members
         voters = sorted(name for name, member in members.items() if member.votes)
         learners = sorted(members.keys() - set(voters))
-        words = f"{len(voters)} vote ({', '.join(voters)})" if voters else "none yet"
-        return words + (f", {len(learners)} learn ({', '.join(learners)})" if learners else "")
+        detail = f"{len(voters)} vote ({', '.join(voters)})" if voters else "none yet"
+        return detail + (f", {len(learners)} learn ({', '.join(learners)})" if learners else "")
 
     def _journal(self) -> str:
         journal = self._engine.journal
-        words = f"entries {journal.first_index} to {journal.last_index}"
+        detail = f"entries {journal.first_index} to {journal.last_index}"
         why = "no space" if journal.full else journal.disk.words
         ends = f"; {why}: nothing more becomes durable" if why else ""
         if not ends and self._engine.room.is_short:
             ends = "; the disk has too little free space, so no message is taken"
-        return f"{words}, durable to {journal.durable_index}{ends}"
+        return f"{detail}, durable to {journal.durable_index}{ends}"
 
     def _damage(self) -> str:
         """Describe known corruption on this node. It does not make the node unready."""
@@ -185,23 +185,25 @@ class EngineView:
         """Describe the expiry of the TLS certificate that producers see."""
         if self._tls is None:
             return "none, as no port does TLS"
-        return self._ends(self._tls.expires, "producers refuse it")
+        return self._describe_expiry(self._tls.expires, "producers refuse it")
 
     def _peer_certificate(self) -> list[tuple[str, bool, str]]:
         """Return the check for the peer certificate's expiry, if this node has one."""
-        if self.peer_certificate_ends is None:
+        if self.peer_certificate_expiry is None:
             return []
-        words = self._ends(self.peer_certificate_ends(), "no new connection with a peer is made")
-        return [("peer certificate", True, words)]
+        detail = self._describe_expiry(
+            self.peer_certificate_expiry(), "no new connection with a peer is made"
+        )
+        return [("peer certificate", True, detail)]
 
-    def _ends(self, expires: datetime, so: str) -> str:
-        """Describe a certificate's expiry. `so` is the consequence if it has expired."""
+    def _describe_expiry(self, expires: datetime, consequence: str) -> str:
+        """Describe a certificate's expiry. `consequence` is the consequence if it has expired."""
         left = expires - self._wall()
         day = f"{expires:%Y-%m-%d}"
         if left <= timedelta():
-            return f"ENDED on {day}: {so}"
-        words = f"ends in {left.days} days, on {day}"
-        return f"WARNING: it {words}" if left < RENEW_WITHIN else words
+            return f"ENDED on {day}: {consequence}"
+        detail = f"ends in {left.days} days, on {day}"
+        return f"WARNING: it {detail}" if left < RENEW_WITHIN else detail
 
     def _letters(self) -> str:
         """Describe whether this node has the payloads of all letters."""
@@ -215,14 +217,16 @@ class EngineView:
     def _idempotency(self) -> str:
         """Describe how many idempotency keys are stored, and whether any were evicted early."""
         ledger = self._engine.ledger
-        bounds, tally = ledger.key_bounds, ledger.key_tally
+        bounds, key_counts = ledger.key_limits, ledger.key_counters
         if not bounds.count_max:
             return "Idempotency-Key is not looked at: limits.idempotency_keys is 0"
-        words = f"{ledger.keys_held} of {bounds.count_max} keys are remembered"
-        if tally.evicted and tally.evicted_us + bounds.window_us > ledger.log_time_us:
+        detail = f"{ledger.key_count} of {bounds.count_max} keys are remembered"
+        if key_counts.evicted and key_counts.evicted_us + bounds.window_us > ledger.log_time_us:
             window_h = bounds.window_us / 3_600_000_000
-            words += f"; some went early, within the last {window_h:g} h: {tally.evicted} ever"
-        return words
+            detail += (
+                f"; some went early, within the last {window_h:g} h: {key_counts.evicted} ever"
+            )
+        return detail
 
     def counters(self) -> Mapping[str, float | Timings]:
         """Return the metrics' values by name, labels in braces as in the exposition format."""
@@ -230,15 +234,17 @@ class EngineView:
             "crowd_node_ready": all(ok for _, ok, _ in self.readiness()),
             **of_node(self._engine, self._ingress.counters()),
             "crowd_last_backup_timestamp_seconds": self.last_backup_s(),
-            **of_waits(self._waits),
+            **wait_metrics(self._waits),
             **of_consumers(self._engine, self._dispatcher, self._oldest.ages_s()),
         }
-        for each in self.loose_ends():
+        for each in self.config_warnings():
             if each.kind:
                 labels = f'consumer="{each.consumer}",kind="{each.kind}"'
                 values[f"crowd_consumer_misconfigured{{{labels}}}"] = 1
         if self._tls is not None:
             values["crowd_http_certificate_end_seconds"] = self._tls.expires.timestamp()
-        if self.peer_certificate_ends is not None:
-            values["crowd_peer_certificate_end_seconds"] = self.peer_certificate_ends().timestamp()
+        if self.peer_certificate_expiry is not None:
+            values["crowd_peer_certificate_end_seconds"] = (
+                self.peer_certificate_expiry().timestamp()
+            )
         return values

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.defer import Deferred, succeed
 
 from crowd.config import options
-from crowd.delivery.planning.attempts import DELIVERED_MAX, EACH_MAX, FAILED_MAX
+from crowd.delivery.planning.attempts import DELIVERED_MAX, FAILED_MAX, PER_MESSAGE_MAX
 from crowd.delivery.planning.outcome import Answered, in_words, last_words, printable
 from crowd.delivery.planning.trial import letter_place
 from crowd.delivery.reason import SoughtMessage, WaitReason, reason_of
-from crowd.ledger.standings import WORST_FIRST, WithConsumer, with_consumer
+from crowd.ledger.standings import WORST_FIRST, WithConsumer, consumer_status_of
 from crowd.model.errors import DamagedEntryError, MalformedMessageError
 from crowd.model.message import decode_message
 
@@ -41,13 +41,13 @@ TURN_S: Final = 0.005
 about 10 ms.
 """
 
-WORDS_MAX: Final = 200
+DETAIL_LENGTH_MAX: Final = 200
 """Maximum characters shown of a consumer's response."""
 
 TARGET_MAX: Final = 2_000
 """Maximum characters shown of a request target: as many as most browsers show."""
 
-_WHERE: Final = (
+_ID_HINT: Final = (
     "See that the id is whole: it stands in `Crowd-Message-Id` of the answer that the producer had. Without "
     "such an answer nothing was accepted"
 )
@@ -74,26 +74,26 @@ class EngineWhy:
         try:
             position = self._engine.ledger.ids.position(name)
         except ValueError:
-            words = "this is no message's id, which has 8 and 16 digits of 0-9a-f"
-            return succeed(_absent("unknown", words, _WHERE))
+            detail = "this is no message's id, which has 8 and 16 digits of 0-9a-f"
+            return succeed(_not_found("unknown", detail, _ID_HINT))
         if self._engine.ledger.tag is None:
-            words = f"{self._engine.member.node} has nothing of the cluster's log yet"
-            return succeed(_absent("unknown", words, "Ask another node, or wait a moment"))
+            detail = f"{self._engine.member.node} has nothing of the cluster's log yet"
+            return succeed(_not_found("unknown", detail, "Ask another node, or wait a moment"))
         if position is None:
-            words = "this is the id of another cluster's message, by its first 8 digits"
-            return succeed(_absent("unknown", words, _WHERE))
+            detail = "this is the id of another cluster's message, by its first 8 digits"
+            return succeed(_not_found("unknown", detail, _ID_HINT))
         return self._deliveries.explained(position)
 
     async def _explain(self, position: Position) -> dict[str, Any]:
         """Explain a message from this node's own state."""
         engine, ledger = self._engine, self._engine.ledger
         if not 0 < position <= ledger.tip:
-            words = f"no message has this number yet: the last one that {engine.member.node} knows has {ledger.tip}"
-            return _absent("unknown", words, _WHERE)
+            detail = f"no message has this number yet: the last one that {engine.member.node} knows has {ledger.tip}"
+            return _not_found("unknown", detail, _ID_HINT)
         if ledger.is_erased(position):
-            words = "what it said was erased by an order of an operator's, on every node"
-            return _absent(
-                "gone", words, "Ask who gave the order: the log of the node that was asked has it"
+            detail = "what it said was erased by an order of an operator's, on every node"
+            return _not_found(
+                "gone", detail, "Ask who gave the order: the log of the node that was asked has it"
             )
         try:
             route = ledger.route_path(ledger.place(position).route)
@@ -101,30 +101,30 @@ class EngineWhy:
             route = None
         found = await self._consumers(position)
         if route is None and not found:
-            words = "every consumer was done with it, and nothing is kept of it any more"
+            detail = "every consumer was done with it, and nothing is kept of it any more"
             do = "Look for its id in the consumers' own logs: it stands in `Crowd-Message-Id`"
-            return _absent("gone", words, do)
+            return _not_found("gone", detail, do)
         found.sort(key=lambda each: _RANKS.get(each["state"], len(_RANKS)))
-        told: dict[str, Any] = {
+        explanation: dict[str, Any] = {
             "id": ledger.ids.of(position),
             "position": position,
             "state": found[0]["state"] if found else "settled",
             "route": route,
-            "accepted": self._accepted(position, found),
+            "accepted": self._arrival(position, found),
             "leader": engine.raft.leader,
             "told_by": engine.member.node,
             "consumers": found[:CONSUMERS_MAX],
             "consumers_left_out": len(found[CONSUMERS_MAX:]),
-            "attempts_kept": self._kept(),
+            "attempts_kept": self._describe_history(),
         }
         if not found:
-            told |= {
+            explanation |= {
                 "reason": "no_consumer",
                 "why": f"no consumer takes the messages of route {route}",
                 "do": f"`crowd replay CONSUMER --route {route}` gives them to a consumer. Or add one with "
                 "`crowd consumer apply FILE`; with `from` in its table it gets earlier messages, too",
             }
-        return told
+        return explanation
 
     async def _consumers(self, position: Position) -> list[dict[str, Any]]:
         """Explain a message for each consumer, yielding to the reactor every `TURN_S`."""
@@ -137,11 +137,13 @@ class EngineWhy:
                 clock.callLater(0, pause.callback, None)
                 await pause
                 until_s = clock.seconds() + TURN_S
-            if standing := self._standing(consumer, position):
-                found.append(self._told(consumer, position, standing, tried.get(consumer, ())))
+            if status := self._message_state(consumer, position):
+                found.append(
+                    self._explain_consumer(consumer, position, status, tried.get(consumer, ()))
+                )
         return found
 
-    def _standing(self, consumer: ConsumerId, position: Position) -> WithConsumer | None:
+    def _message_state(self, consumer: ConsumerId, position: Position) -> WithConsumer | None:
         """Return a message's state for a consumer; None if it is not known to be a recipient."""
         ledger = self._engine.ledger
         has_letter = ledger.letter_at(consumer, position) is not None
@@ -153,13 +155,13 @@ class EngineWhy:
             is_own = has_letter or ledger.is_own(consumer, position)
         except LookupError:
             is_own = False
-        return with_consumer(ledger, consumer, position) if is_own else None
+        return consumer_status_of(ledger, consumer, position) if is_own else None
 
-    def _told(
+    def _explain_consumer(
         self,
         consumer: ConsumerId,
         position: Position,
-        standing: WithConsumer,
+        status: WithConsumer,
         tried: Sequence[Tried],
     ) -> dict[str, Any]:
         """Return the JSON-ready explanation of a message for one consumer."""
@@ -167,37 +169,37 @@ class EngineWhy:
         log_us = self._engine.log_time_us()
         number = ledger.letter_at(consumer, position)
         letter = None if number is None else ledger.letters[number]
-        is_done = bool(tried) and tried[-1].is_done and standing.state != "rejected"
-        state = "delivered" if is_done else standing.state
-        reason = _ended(standing.name, state, letter, tried)
+        is_done = bool(tried) and tried[-1].is_done and status.state != "rejected"
+        state = "delivered" if is_done else status.state
+        reason = _ended(status.name, state, letter, tried)
         if reason is not None and letter is not None and self._was_not_repeated(letter):
-            reason = _of_unrepeated(standing.name, letter)
+            reason = _explain_unrepeated(status.name, letter)
         if reason is None:
-            sought = SoughtMessage(position, position, tried)
+            queried = SoughtMessage(position, position, tried)
             if letter is not None:
-                sought = sought._replace(place=letter_place(letter.number))
-            reason = self._reason(consumer if letter is None else letter.target, sought)
+                queried = queried._replace(place=letter_place(letter.number))
+            reason = self._wait_reason(consumer if letter is None else letter.target, queried)
         last = [
             {
                 "at_us": log_us - round((now_s - each.at_s) * 1e6),
                 "status": each.answer.status if isinstance(each.answer, Answered) else None,
-                "answer": in_words(each.answer)[:WORDS_MAX],
-                "said": last_words(each.answer)[:WORDS_MAX]
+                "answer": in_words(each.answer)[:DETAIL_LENGTH_MAX],
+                "said": last_words(each.answer)[:DETAIL_LENGTH_MAX]
                 if isinstance(each.answer, Answered)
                 else "",
             }
             for each in tried
         ]
         return {
-            "name": standing.name,
+            "name": status.name,
             "state": state,
             "reason": reason.kind,
             "why": reason.why,
             "do": reason.do,
-            "attempts": max(standing.attempts, len(tried)),
+            "attempts": max(status.attempts, len(tried)),
             "next_us": None if reason.next_s is None else log_us + round(reason.next_s * 1e6),
             "letter": number,
-            "last": last or ([] if letter is None else [_last_of(letter)]),
+            "last": last or ([] if letter is None else [_last_attempt(letter)]),
         }
 
     def _was_not_repeated(self, letter: Letter) -> bool:
@@ -207,7 +209,7 @@ class EngineWhy:
             return False
         return letter.status >= 500 or (letter.reason == "attempts" and not letter.status)
 
-    def _reason(self, consumer: ConsumerId, sought: SoughtMessage) -> WaitReason:
+    def _wait_reason(self, consumer: ConsumerId, queried: SoughtMessage) -> WaitReason:
         """Return why a message waits for a consumer."""
         engine, ledger = self._engine, self._engine.ledger
         known = ledger.consumers[consumer]
@@ -218,17 +220,17 @@ class EngineWhy:
         if not engine.raft.is_leader:
             silence = self._deliveries.silence
             return WaitReason(silence.kind, silence.why, silence.do)
-        lane = self._dispatcher.lane(consumer)
-        if lane is None or not engine.may_attempt():
-            words = f"{engine.member.node} leads, and is not sure yet, or any more, that a majority follows it"
+        pipeline = self._dispatcher.pipeline(consumer)
+        if pipeline is None or not engine.may_attempt():
+            detail = f"{engine.member.node} leads, and is not sure yet, or any more, that a majority follows it"
             do = "Wait a moment. If this stays so, see `crowd status`: a majority has to be connected"
-            return WaitReason("no_majority", words, do)
-        return reason_of(lane, known, sought, ledger.ids, self._clock.seconds())
+            return WaitReason("no_majority", detail, do)
+        return reason_of(pipeline, known, queried, ledger.ids, self._clock.seconds())
 
     # --- Acceptance
     # ---------------------------------------------------------------------------------
 
-    def _accepted(
+    def _arrival(
         self, position: Position, found: Sequence[dict[str, Any]]
     ) -> dict[str, Any] | None:
         """Return a message's arrival time, node and client; None if it is not readable here."""
@@ -257,18 +259,18 @@ class EngineWhy:
             "at_us": message.received_us,
             "by": node,
             "method": printable(message.method.decode("latin-1")),
-            "target": _shown(message.target),
+            "target": _format_target(message.target),
             "client": printable(message.client.decode("latin-1")),
             "body_bytes": len(message.body),
         }
 
-    def _kept(self) -> str:
+    def _describe_history(self) -> str:
         """Return a sentence that describes how much attempt history is kept."""
         if not self._engine.raft.is_leader:
             return "none: only the leader keeps how attempts ended"
         since_s = self._clock.seconds() - self._dispatcher.since_s
         return (
-            f"the last {EACH_MAX} failures of each message, of the last {FAILED_MAX} that failed, and the last "
+            f"the last {PER_MESSAGE_MAX} failures of each message, of the last {FAILED_MAX} that failed, and the last "
             f"{DELIVERED_MAX} deliveries; since {self._engine.member.node} leads, for {since_s:.0f} s"
         )
 
@@ -276,11 +278,11 @@ class EngineWhy:
 _RANKS: Final = {state: rank for rank, state in enumerate(WORST_FIRST)}
 
 
-def _absent(state: str, why: str, do: str) -> dict[str, Any]:
+def _not_found(state: str, why: str, do: str) -> dict[str, Any]:
     return {"state": state, "why": why, "do": do}
 
 
-def _shown(target: bytes) -> str:
+def _format_target(target: bytes) -> str:
     """Return a request target, truncated, with unprintable characters percent-encoded."""
     return "".join(
         character if character.isprintable() else f"%{ord(character):02X}"
@@ -293,7 +295,7 @@ def _ended(
 ) -> WaitReason | None:
     """Return a message's final outcome for a consumer, or None if it is still pending."""
     if state == "delivered":
-        answer = f": {in_words(tried[-1].answer)[:WORDS_MAX]}" if tried else ""
+        answer = f": {in_words(tried[-1].answer)[:DETAIL_LENGTH_MAX]}" if tried else ""
         do = f"If it is missing there, look for the id in {name}: it went along with the message"
         return WaitReason("delivered", f"{name} is done with it" + answer, do)
     if state == "rejected":
@@ -302,13 +304,13 @@ def _ended(
             "rejected", why, "Nothing: the client can send it again, with the same key"
         )
     if state == "settled":
-        words = f"{name} gets it no more: it was delivered, skipped or purged, or a replay's filter left it out, and which of them is not kept"
-        return WaitReason("settled", words, f"Look for the id in the log of {name}")
-    return _of_dead(name, letter) if letter is not None and letter.state == "dead" else None
+        detail = f"{name} gets it no more: it was delivered, skipped or purged, or a replay's filter left it out, and which of them is not kept"
+        return WaitReason("settled", detail, f"Look for the id in the log of {name}")
+    return _explain_dead(name, letter) if letter is not None and letter.state == "dead" else None
 
 
-def _of_unrepeated(name: str, letter: Letter) -> WaitReason:
-    failure = f"status {letter.status}" if letter.status else letter.words[:WORDS_MAX]
+def _explain_unrepeated(name: str, letter: Letter) -> WaitReason:
+    failure = f"status {letter.status}" if letter.status else letter.words[:DETAIL_LENGTH_MAX]
     why = (
         f"{name} may have processed it ({failure}) and has `idempotent = false`, so it is not "
         f"retried. It is dead letter {letter.number}"
@@ -317,8 +319,8 @@ def _of_unrepeated(name: str, letter: Letter) -> WaitReason:
     return WaitReason("dead", why, do)
 
 
-def _of_dead(name: str, letter: Letter) -> WaitReason:
-    answer = f"answered {letter.status}" if letter.status else letter.words[:WORDS_MAX]
+def _explain_dead(name: str, letter: Letter) -> WaitReason:
+    answer = f"answered {letter.status}" if letter.status else letter.words[:DETAIL_LENGTH_MAX]
     why = {
         "undeliverable": f"{name} can never take it: {answer}",
         "operator": "an operator gave it up",
@@ -332,12 +334,12 @@ def _of_dead(name: str, letter: Letter) -> WaitReason:
     return WaitReason("dead", f"{why}. It is dead letter {letter.number}", do)
 
 
-def _last_of(letter: Letter) -> dict[str, Any]:
+def _last_attempt(letter: Letter) -> dict[str, Any]:
     """Return the last attempt as recorded in a letter."""
-    words = letter.words[:WORDS_MAX]
+    detail = letter.words[:DETAIL_LENGTH_MAX]
     return {
         "at_us": letter.last_us,
         "status": letter.status or None,
-        "answer": f"answered {letter.status}" if letter.status else words,
-        "said": words if letter.status else "",
+        "answer": f"answered {letter.status}" if letter.status else detail,
+        "said": detail if letter.status else "",
     }

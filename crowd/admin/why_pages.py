@@ -29,16 +29,16 @@ class WhyPages:
 
     def show(self, request: Any, name: str) -> Deferred[Reply]:
         """Respond with the explanation of the message whose id is `name`."""
-        return self._explanations.explain(name).addCallback(self._shown, request)
+        return self._explanations.explain(name).addCallback(self._render, request)
 
-    def _shown(self, found: dict[str, Any], request: Any) -> Reply:
+    def _render(self, found: dict[str, Any], request: Any) -> Reply:
         absent = _ABSENT.get(found["state"])
         if absent is not None:
             return problem_reply(absent, f"{found['why']}. {found['do']}")
-        return told(200, found if self._access_check.knows(request) else _openly(found))
+        return told(200, found if self._access_check.knows(request) else _redact(found))
 
 
-def _openly(found: dict[str, Any]) -> dict[str, Any]:
+def _redact(found: dict[str, Any]) -> dict[str, Any]:
     """Redact the producer's request and the consumers' response bodies."""
     accepted = found["accepted"]
     return found | {

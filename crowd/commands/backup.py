@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from crowd.tools.arguments import add_json, add_where, explain, ports_of
+from crowd.tools.arguments import add_json, add_node_options, explain, ports_of
 
 if TYPE_CHECKING:
     import argparse
@@ -29,7 +29,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         "by default nothing is deleted",
     )
     add_json(command)
-    add_where(command)
+    add_node_options(command)
     command.set_defaults(run=_run)
 
 
@@ -37,7 +37,7 @@ def _run(options: argparse.Namespace) -> int:
     from crowd.tools.backup import sources_of, take
     from crowd.tools.backup_folder import read_retention, timestamp
     from crowd.tools.shown import Shown, show
-    from crowd.tools.terminal import ProgressLine, complain
+    from crowd.tools.terminal import ProgressLine, print_error
 
     keep = None if options.keep is None else read_retention(options.keep)
     sources = sources_of(ports_of(options))
@@ -48,10 +48,10 @@ def _run(options: argparse.Namespace) -> int:
     file, header = result.file, result.header
     size_bytes = file.path.stat().st_size if result.written else 0
     for warning in result.warnings:
-        complain(f"WARNING: {warning}")
+        print_error(f"WARNING: {warning}")
     if not result.current:
         age_s = max(0, header.taken_us - header.log_time_us) // 1_000_000
-        complain(
+        print_error(
             f"the backup is STALE: node {header.node} could not confirm that it has all acknowledged "
             f"messages. Its newest entry is from {timestamp(header.log_time_us)}, {age_s:,} s ago"
         )

@@ -31,41 +31,41 @@ def _run(options: argparse.Namespace) -> int:
     import msgspec
 
     from crowd.config.table import REQUIRED
-    from crowd.tools.node_files import warn_of
-    from crowd.tools.terminal import Tone, complain, painted, say
+    from crowd.tools.node_files import print_warnings
+    from crowd.tools.terminal import Tone, colored, print_error, say
 
     all_problems: list[str] = []
     for file in options.files:
-        configuration, settings, warnings, problems = _meaning(file)
+        configuration, settings, warnings, problems = _load_and_explain(file)
         all_problems += problems
         if options.json:
-            told: dict[str, Any] = {
+            result: dict[str, Any] = {
                 "file": file,
                 "good": not problems,
                 "problems": problems,
                 "warnings": warnings,
             }
-            told["settings"] = [
+            result["settings"] = [
                 msgspec.structs.replace(each, default=None) if each.default is REQUIRED else each
                 for each in settings
             ]
-            say(msgspec.json.encode(told).decode())
+            say(msgspec.json.encode(result).decode())
         elif not problems:
-            say(f"{file}: {painted('good', Tone.GOOD)}")
+            say(f"{file}: {colored('good', Tone.GOOD)}")
             for setting in settings:
                 default = "  (default)" if setting.is_default else ""
                 say(f"  {setting.key} = {setting.value}{default}")
         for warning in warnings:
-            complain(f"WARNING: {file}: {warning}")  # only errors start with the file name
+            print_error(f"WARNING: {file}: {warning}")  # only errors start with the file name
         if configuration is not None:
-            warn_of(configuration, f"{file}, by itself: ")
+            print_warnings(configuration, f"{file}, by itself: ")
     if not options.json:
         for problem in all_problems:
-            complain(painted(problem, Tone.BAD, sys.stderr))
+            print_error(colored(problem, Tone.BAD, sys.stderr))
     return 1 if all_problems else 0
 
 
-def _meaning(
+def _load_and_explain(
     file: str,
 ) -> tuple[Configuration | None, tuple[Setting, ...], tuple[str, ...], tuple[str, ...]]:
     """Load a file; return its configuration, effective settings, warnings and errors."""

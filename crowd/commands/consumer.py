@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 from crowd.commands.find import add_listing
 from crowd.model.quantity import counted
 from crowd.tools.arguments import (
-    add_shown,
+    add_node_options,
+    add_output_options,
     add_verb,
     add_verbs,
     add_wait,
-    add_where,
     add_yes,
     count,
     explain,
@@ -20,7 +20,7 @@ from crowd.tools.arguments import (
     ports_of,
     wait_of,
 )
-from crowd.tools.terminal import complain, confirmed
+from crowd.tools.terminal import confirmed, print_error
 
 if TYPE_CHECKING:
     import argparse
@@ -42,7 +42,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         _list,
         "crowd consumer list --watch",
     )
-    add_shown(listing, "one JSON array")
+    add_output_options(listing, "one JSON array")
     showing = add_verb(
         verbs,
         "show",
@@ -50,7 +50,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         _show,
         "crowd consumer show audit",
     )
-    add_shown(showing)
+    add_output_options(showing)
     waiting = add_verb(
         verbs, "waiting", "show messages that still wait for it, oldest first", _waiting,
         "crowd consumer waiting audit --limit 10",
@@ -94,7 +94,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     for verb in (pausing, resuming, skipping, removing, applying):
         add_wait(verb)
     for verb in (listing, showing, waiting, pausing, resuming, skipping, removing, applying):
-        add_where(verb)
+        add_node_options(verb)
 
 
 def _list(options: argparse.Namespace) -> int:
@@ -111,13 +111,13 @@ def _list(options: argparse.Namespace) -> int:
 
 
 def _show(options: argparse.Namespace) -> int:
-    from crowd.tools.consumer import consumers, detail_lines, of_name
+    from crowd.tools.consumer import consumers, detail_lines, find_by_name
     from crowd.tools.shown import Shown, show
 
     ports = ports_of(options)
 
     def look() -> Shown:
-        found = of_name(consumers(ports), options.name)
+        found = find_by_name(consumers(ports), options.name)
         return Shown(found, detail_lines(found))
 
     return show(options, look)
@@ -126,9 +126,9 @@ def _show(options: argparse.Namespace) -> int:
 def _waiting(options: argparse.Namespace) -> int:
     from crowd.tools.find import find
 
-    asked = {"consumer": options.name, "state": "waiting"}
-    asked |= {"limit": options.limit, "after": options.after}
-    return find(ports_of(options), asked, as_json=options.json)
+    query = {"consumer": options.name, "state": "waiting"}
+    query |= {"limit": options.limit, "after": options.after}
+    return find(ports_of(options), query, as_json=options.json)
 
 
 def _control(options: argparse.Namespace) -> int:
@@ -139,30 +139,30 @@ def _control(options: argparse.Namespace) -> int:
 
 
 def _skip(options: argparse.Namespace) -> int:
-    from crowd.tools.consumer import consumers, of_name, skip
+    from crowd.tools.consumer import consumers, find_by_name, skip
 
     ports, wait = ports_of(options), wait_of(options)
     if not options.yes:
-        left = of_name(consumers(ports), options.name)["backlog"]
+        left = find_by_name(consumers(ports), options.name)["backlog"]
         what = "all" if options.through is None else f"those up to position {options.through}"
         wait.tell(
             f"{options.name} has {counted(left, 'message')} left; {what} will be given up for it"
         )
         if not confirmed("Skip them? Type yes: "):
-            complain("nothing was changed")
+            print_error("nothing was changed")
             return 1
     skip(ports, options.name, options.through, wait)
     return 0
 
 
 def _remove(options: argparse.Namespace) -> int:
-    from crowd.tools.consumer import consumers, of_name, remove
+    from crowd.tools.consumer import consumers, find_by_name, remove
 
     ports = ports_of(options)
     drop = options.backlog == "drop"
-    left = of_name(consumers(ports), options.name)["backlog"]
+    left = find_by_name(consumers(ports), options.name)["backlog"]
     if left and not drop:
-        complain(
+        print_error(
             f"{options.name} has {counted(left, 'message')} left, which it would not be delivered any more; "
             "expected none, or --backlog drop; nothing was changed"
         )

@@ -10,14 +10,14 @@ from crowd.model.quantity import counted
 from crowd.tools.arguments import (
     LIMIT_DEFAULT,
     STATES,
+    add_node_options,
+    add_output_options,
     add_paging,
     add_period,
     add_reveal,
-    add_shown,
     add_verb,
     add_verbs,
     add_wait,
-    add_where,
     add_yes,
     explain,
     named,
@@ -25,7 +25,7 @@ from crowd.tools.arguments import (
     rate,
     wait_of,
 )
-from crowd.tools.terminal import complain, confirmed
+from crowd.tools.terminal import confirmed, print_error
 
 if TYPE_CHECKING:
     import argparse
@@ -75,12 +75,12 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     )
     purging = add_verb(verbs, "purge", "delete letters for good", _purge, "crowd dead purge 7 8")
     add_yes(purging)
-    for verb, words in (
+    for verb, help_text in (
         (listing, "one JSON object"),
         (showing, "one JSON object"),
         (orders, "one JSON array"),
     ):
-        add_shown(verb, words)
+        add_output_options(verb, help_text)
     for verb in (replaying, purging):
         verb.add_argument("numbers", metavar="NUMBER", type=int, nargs="*")
         verb.add_argument(
@@ -98,7 +98,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     for verb in (listing, replaying, purging):
         _add_filters(verb)
     for verb in (listing, showing, orders, replaying, purging):
-        add_where(verb)
+        add_node_options(verb)
 
 
 def _add_filters(verb: argparse.ArgumentParser) -> None:
@@ -139,27 +139,27 @@ def _list(options: argparse.Namespace) -> int:
 
 
 def _show(options: argparse.Namespace) -> int:
-    from crowd.tools.dead import of_any, whole_lines
+    from crowd.tools.dead import get_from_any, letter_detail_lines
     from crowd.tools.shown import Shown, show
 
     ports = ports_of(options)
 
     def look() -> Shown:
-        found, is_stale = of_any(ports, f"/api/dead/{options.number}")
-        return Shown(found, whole_lines(found, reveal=options.reveal), int(is_stale))
+        found, is_stale = get_from_any(ports, f"/api/dead/{options.number}")
+        return Shown(found, letter_detail_lines(found, reveal=options.reveal), int(is_stale))
 
     return show(options, look)
 
 
 def _orders(options: argparse.Namespace) -> int:
-    from crowd.tools.dead import order_lines, orders
+    from crowd.tools.dead import job_lines, orders
     from crowd.tools.shown import Shown, show
 
     ports = ports_of(options)
 
     def look() -> Shown:
         found = orders(ports)
-        return Shown(found, order_lines(found))
+        return Shown(found, job_lines(found))
 
     return show(options, look)
 
@@ -180,17 +180,17 @@ def _wanted(options: argparse.Namespace) -> dict[str, Any]:
 def _replay(options: argparse.Namespace) -> int:
     from crowd.tools.dead import order
 
-    wanted = _wanted(options)
+    selection = _wanted(options)
     if options.to is not None:
-        wanted["to"] = options.to
-    order(ports_of(options), "replay", wanted, wait_of(options))
+        selection["to"] = options.to
+    order(ports_of(options), "replay", selection, wait_of(options))
     return 0
 
 
 def _purge(options: argparse.Namespace) -> int:
     from crowd.tools.dead import order
 
-    wanted, wait = _wanted(options), wait_of(options)
+    selection, wait = _wanted(options), wait_of(options)
     if not options.yes:
         what = (
             counted(len(options.numbers), "letter")
@@ -199,7 +199,7 @@ def _purge(options: argparse.Namespace) -> int:
         )
         wait.tell(f"{what} will be given up for good, with their messages")
         if not confirmed("Purge them? Type yes: "):
-            complain("nothing was changed")
+            print_error("nothing was changed")
             return 1
-    order(ports_of(options), "purge", wanted, wait)
+    order(ports_of(options), "purge", selection, wait)
     return 0

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from crowd.model.errors import UsageError
 from crowd.model.quantity import counted
-from crowd.tools.arguments import add_json, add_where, add_yes, explain, ports_of
-from crowd.tools.terminal import complain, confirmed
+from crowd.tools.arguments import add_json, add_node_options, add_yes, explain, ports_of
+from crowd.tools.terminal import confirmed, print_error
 
 if TYPE_CHECKING:
     import argparse
@@ -30,7 +30,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     )
     add_yes(command)
     add_json(command, "one JSON object a line, for each message and each node")
-    add_where(command)
+    add_node_options(command)
     command.set_defaults(run=_run)
 
 
@@ -45,17 +45,19 @@ def _run(options: argparse.Namespace) -> int:
             raise UsageError("found - without --yes; expected both, as nobody can be asked then")
         ids, is_complete = read_ids(sys.stdin)
     if not ids:
-        complain("found no message; nothing was erased")
+        print_error("found no message; nothing was erased")
         return 1
     if not options.yes:
-        (complain if options.json else say)(
+        (print_error if options.json else say)(
             f"{counted(len(ids), 'message')} will be erased for good, on every node, and delivered to nobody any more"
         )
         if not confirmed("Erase them? Type yes: "):
-            complain("nothing was erased")
+            print_error("nothing was erased")
             return 1
     status = erase(ports, ids, as_json=options.json)
     if not is_complete:
-        complain("the search was incomplete, so more messages may match; run both commands again")
+        print_error(
+            "the search was incomplete, so more messages may match; run both commands again"
+        )
         return 1
     return status

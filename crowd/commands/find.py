@@ -10,10 +10,10 @@ from crowd.model.errors import UsageError
 from crowd.tools.arguments import (
     STATES,
     add_json,
+    add_node_options,
     add_paging,
     add_period,
     add_reveal,
-    add_where,
     explain,
     named,
     ports_of,
@@ -22,7 +22,7 @@ from crowd.tools.arguments import (
 if TYPE_CHECKING:
     import argparse
 
-_ASKED: Final = (
+_QUERY_OPTIONS: Final = (
     "text", "header", "path", "key", "since", "until", "state", "consumer", "after", "limit", "within",
 )  # fmt: skip
 """Options that are passed to the node as query parameters of the same name."""
@@ -58,7 +58,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         metavar="DURATION",
         help="end after it, at most an hour (default 60s)",
     )
-    add_where(command)
+    add_node_options(command)
     command.set_defaults(run=_run)
 
 
@@ -69,20 +69,20 @@ def add_listing(command: argparse.ArgumentParser) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from crowd.tools.dead import message_lines, of_any
+    from crowd.tools.dead import get_from_any, message_lines
     from crowd.tools.find import find, states
     from crowd.tools.terminal import say
 
     ports = ports_of(options)
-    asked = {name: getattr(options, name) for name in _ASKED}
+    query = {name: getattr(options, name) for name in _QUERY_OPTIONS}
     if options.id is None:
-        return find(ports, asked, as_json=options.json)
-    if any(asked[name] is not None for name in _ASKED[:8]):
+        return find(ports, query, as_json=options.json)
+    if any(query[name] is not None for name in _QUERY_OPTIONS[:8]):
         raise UsageError("found --id beside what to look for; expected it alone")
-    whole, is_stale = of_any(ports, f"/api/find/{quote(options.id, safe='')}")
+    message, is_stale = get_from_any(ports, f"/api/find/{quote(options.id, safe='')}")
     if options.json:
-        say(json.dumps(whole))
+        say(json.dumps(message))
     else:
-        lines = message_lines(whole["message"], reveal=options.reveal)
-        say("\n".join([states(whole["found"]), "", *lines]))
+        lines = message_lines(message["message"], reveal=options.reveal)
+        say("\n".join([states(message["found"]), "", *lines]))
     return int(is_stale)

@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.tools.arguments import (
+    add_node_options,
     add_verb,
     add_verbs,
     add_wait,
-    add_where,
     add_yes,
     explain,
     ports_of,
     wait_of,
 )
-from crowd.tools.terminal import complain, confirmed
+from crowd.tools.terminal import confirmed, print_error
 
 if TYPE_CHECKING:
     import argparse
@@ -29,7 +29,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_yes(raising)
     add_wait(raising)
-    add_where(raising)
+    add_node_options(raising)
 
 
 def _raise(options: argparse.Namespace) -> int:
@@ -39,7 +39,7 @@ def _raise(options: argparse.Namespace) -> int:
     if not options.yes:
         wait.tell("no node can go back to the version before once the log has the newest format")
         if not confirmed("Raise it? Type yes: "):
-            complain("nothing was changed")
+            print_error("nothing was changed")
             return 1
     raise_format(ports_of(options), wait)
     return 0

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from crowd.model.errors import ConfigurationError, UsageError
 from crowd.tools.arguments import add_json, explain, port_number
-from crowd.tools.terminal import complain
+from crowd.tools.terminal import print_error
 
 if TYPE_CHECKING:
     import argparse
@@ -45,22 +45,22 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 def _run(options: argparse.Namespace) -> int:
     from crowd.tools.shown import Shown, show
 
-    paths = [str(path) for path in _written(options)]
+    paths = [str(path) for path in _write_files(options)]
     return show(options, lambda: Shown({"files": paths}, paths))
 
 
-def _written(options: argparse.Namespace) -> list[Path]:
+def _write_files(options: argparse.Namespace) -> list[Path]:
     """Write the requested files; return the paths of the configuration files."""
     from crowd.config.file import load_file
     from crowd.tools.init import (
         PORT,
         ClusterPlan,
         add_node,
+        free_bytes_at,
         renew_nodes,
-        space_at,
         write_cluster,
     )
-    from crowd.tools.node_files import warn_of
+    from crowd.tools.node_files import print_warnings
 
     if options.renew:
         if any((options.add, options.nodes, options.cluster, options.upstream, options.host)):
@@ -76,7 +76,7 @@ def _written(options: argparse.Namespace) -> list[Path]:
             )
         path = add_node(Path(options.directory), options.add, hosts[0], options.port)
         if names := ", ".join(consumer.name for consumer in load_file(path).consumers):
-            complain(
+            print_error(
                 f"{path} names {names}, as the first file does. If one was removed since, take it out, or it comes back"
             )
         return [path]
@@ -89,8 +89,8 @@ def _written(options: argparse.Namespace) -> list[Path]:
     )
     try:
         directory = Path(options.directory)
-        paths = write_cluster(directory, plan, free_bytes=space_at(directory))
+        paths = write_cluster(directory, plan, free_bytes=free_bytes_at(directory))
     except ConfigurationError as error:  # the configuration comes only from the arguments
         raise UsageError("\n".join(error.problems)) from None
-    warn_of(load_file(paths[0]))
+    print_warnings(load_file(paths[0]))
     return paths

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from crowd.tools.arguments import (
-    add_shown,
+    add_node_options,
+    add_output_options,
     add_verb,
     add_verbs,
     add_wait,
-    add_where,
     explain,
     named,
     ports_of,
@@ -33,7 +33,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         _list,
         "crowd member list --watch",
     )
-    add_shown(listing, "one JSON array")
+    add_output_options(listing, "one JSON array")
     adding = add_verb(
         verbs, "add", "let a node join the cluster, or move to another address", _change,
         "crowd member add node4 10.0.0.4:2105",
@@ -52,18 +52,18 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     for verb in (adding, removing):
         add_wait(verb)
     for verb in (listing, adding, removing):
-        add_where(verb)
+        add_node_options(verb)
 
 
 def _list(options: argparse.Namespace) -> int:
     from crowd.tools.member import member_lines, members
     from crowd.tools.shown import Shown, show
-    from crowd.tools.surroundings import whole_status
+    from crowd.tools.surroundings import cluster_status
 
     ports = ports_of(options)
 
     def look() -> Shown:
-        found = members(whole_status(ports))
+        found = members(cluster_status(ports))
         return Shown(found, member_lines(found))
 
     return show(options, look)

@@ -41,18 +41,18 @@ def _run(options: argparse.Namespace) -> int:
     import msgspec
 
     from crowd.tools.restore import recover
-    from crowd.tools.terminal import complain, confirmed, say
+    from crowd.tools.terminal import confirmed, print_error, say
 
     def is_wanted() -> bool:
         question = "Create a new cluster from this node's data? Type yes: "
         return options.yes or confirmed(question)
 
-    tell = complain if options.json else say
+    report = print_error if options.json else say
     confirm = None if options.show else is_wanted
-    found = recover(options.file, tell, confirm, use_file=options.members == "file")
+    found = recover(options.file, report, confirm, use_file=options.members == "file")
     if options.json:
         say(msgspec.json.encode(found).decode())
     if options.show or found["tag"] is not None:
         return 0
-    complain("nothing was changed")
+    print_error("nothing was changed")
     return 1

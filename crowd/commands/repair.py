@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from crowd.tools.arguments import add_json, add_yes, explain
-from crowd.tools.terminal import ProgressLine, complain, confirmed, say
+from crowd.tools.terminal import ProgressLine, confirmed, print_error, say
 
 if TYPE_CHECKING:
     import argparse
@@ -45,67 +45,69 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 def _run(options: argparse.Namespace) -> int:
     import msgspec
 
-    from crowd.tools.repair import NodeDirectory, Repair, place_of
+    from crowd.tools.repair import NodeDirectory, Repair, node_directory_of
 
-    place = (
-        place_of(options.config) if options.config is not None else NodeDirectory(options.directory)
+    target = (
+        node_directory_of(options.config)
+        if options.config is not None
+        else NodeDirectory(options.directory)
     )
-    with ProgressLine() as progress, Repair(place, progress.tell) as repair:
+    with ProgressLine() as progress, Repair(target, progress.tell) as repair:
         try:
-            return _repaired(options, repair, progress)
+            return _run_repair(options, repair, progress)
         finally:
             if options.json:
                 say(msgspec.json.encode(repair.damage).decode())
 
 
-def _repaired(options: argparse.Namespace, repair: Repair, progress: ProgressLine) -> int:
-    tell = complain if options.json else say
+def _run_repair(options: argparse.Namespace, repair: Repair, progress: ProgressLine) -> int:
+    report = print_error if options.json else say
     for line in repair.found():
         progress.clear()
-        tell(line)
+        report(line)
     if repair.is_alone:
-        return _gone_on(options, repair, progress)
+        return _run_salvage(options, repair, progress)
     repair.check(force=options.force)
     for line in repair.warning():
-        tell(line)
+        report(line)
     if not options.yes and not confirmed("Set it aside? Type yes: "):
-        complain("nothing was changed")
+        print_error("nothing was changed")
         return 1
     for line in repair.set_aside():
-        tell(line)
+        report(line)
     return 0
 
 
-def _gone_on(options: argparse.Namespace, repair: Repair, progress: ProgressLine) -> int:
+def _run_salvage(options: argparse.Namespace, repair: Repair, progress: ProgressLine) -> int:
     """Salvage a single-node cluster, once the operator accepts the data loss."""
-    tell = complain if options.json else say
+    report = print_error if options.json else say
     losses = repair.losses()
     progress.clear()
-    for line in _lost(losses):
-        tell(line)
-    if not _is_agreed(options, repair.node, len(losses.missed) + losses.uncounted):
-        complain("nothing was changed")
+    for line in _loss_lines(losses):
+        report(line)
+    if not _confirm_loss(options, repair.node, len(losses.missed) + losses.uncounted):
+        print_error("nothing was changed")
         return 1
     for line in repair.go_on():
         progress.clear()
-        tell(line)
+        report(line)
     return 0
 
 
-def _is_agreed(options: argparse.Namespace, node: str, lost: int) -> bool:
+def _confirm_loss(options: argparse.Namespace, node: str, lost: int) -> bool:
     if options.lose is not None:
         if options.lose != lost:
-            complain(f"found {lost} to lose; expected {options.lose}, as --lose says")
+            print_error(f"found {lost} to lose; expected {options.lose}, as --lose says")
         return bool(options.lose == lost)
     if options.yes or not sys.stdin.isatty():
-        complain(
+        print_error(
             f"node {node} is the only one that votes, so nobody else has its messages; expected --lose {lost} to go on without them"
         )
         return False
     return confirmed("Go on without that? Type yes: ")
 
 
-def _lost(losses: Losses) -> Iterator[str]:
+def _loss_lines(losses: Losses) -> Iterator[str]:
     """Yield lines that describe the losses, grouping adjacent messages."""
     for waits_for, group in groupby(losses.messages, lambda message: message.waits_for):
         some = list(group)

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.model.errors import UsageError
 from crowd.tools.arguments import (
+    add_node_options,
+    add_output_options,
     add_period,
-    add_shown,
-    add_where,
     add_yes,
     explain,
     named,
@@ -46,8 +46,8 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     )
     add_yes(command)
     add("--detach", action="store_true", help="do not wait for its end")
-    add_shown(command, "with list: one JSON object")
-    add_where(command)
+    add_output_options(command, "with list: one JSON object")
+    add_node_options(command)
     command.set_defaults(run=_run)
 
 
@@ -75,10 +75,10 @@ def _run(options: argparse.Namespace) -> int:
         return show(options, look)
     if is_of_one:
         return change(ports, options.replay, options.what)
-    wanted = {
+    request = {
         "consumer": options.what, "since": options.since, "until": options.until,
         "routes": options.route or [], "rate": options.rate,
     }  # fmt: skip
     if options.text is not None:  # nodes of the previous release reject this key
-        wanted["text"] = options.text
-    return begin(ports, wanted, ask=not options.yes, watch=not options.detach)
+        request["text"] = options.text
+    return begin(ports, request, ask=not options.yes, watch=not options.detach)

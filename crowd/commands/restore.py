@@ -41,12 +41,12 @@ def _run(options: argparse.Namespace) -> int:
     import msgspec
 
     from crowd.tools.restore import restore
-    from crowd.tools.terminal import complain, say
+    from crowd.tools.terminal import print_error, say
 
     found = restore(
         options.folder,
         options.file,
-        complain if options.json else say,
+        print_error if options.json else say,
         tag=options.tag,
         partial=options.partial,
         use_file=options.members == "file",

@@ -27,7 +27,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
     add(
         "--fail",
         metavar="SHARE",
-        type=_share,
+        type=_fraction,
         default=0.0,
         help="this share of requests gets 500, such as 0.1",
     )
@@ -57,7 +57,7 @@ def _run(options: argparse.Namespace) -> int:
     return run_sink(plan, host=options.host, port=options.port, log=options.log, say=say)
 
 
-def _share(text: str) -> float:
+def _fraction(text: str) -> float:
     share = float(text)
     if not 0 <= share <= 1:
         raise argparse.ArgumentTypeError(f"found {text}; expected a share from 0 to 1")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.tools.arguments import add_shown, add_where, explain, ports_of
+from crowd.tools.arguments import add_node_options, add_output_options, explain, ports_of
 
 if TYPE_CHECKING:
     import argparse
@@ -20,8 +20,8 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         "crowd status --watch",
         "crowd status --admin https://ops.example.com --json",
     )
-    add_shown(command)
-    add_where(command, several=True)
+    add_output_options(command)
+    add_node_options(command, several=True)
     command.add_argument(
         "--at", type=int, metavar="INDEX", help="the digest at this index, if the node remembers it"
     )
@@ -31,12 +31,12 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 def _run(options: argparse.Namespace) -> int:
     from crowd.tools.shown import Shown, show
     from crowd.tools.status import status_lines
-    from crowd.tools.surroundings import whole_status
+    from crowd.tools.surroundings import cluster_status
 
     ports = ports_of(options)
 
     def look() -> Shown:
-        status = whole_status(ports, at=options.at)
+        status = cluster_status(ports, at=options.at)
         return Shown(status, status_lines(status), 0 if status["leader"] is not None else 1)
 
     return show(options, look)

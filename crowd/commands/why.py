@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.tools.arguments import add_shown, add_where, explain, ports_of
+from crowd.tools.arguments import add_node_options, add_output_options, explain, ports_of
 
 if TYPE_CHECKING:
     import argparse
@@ -20,8 +20,8 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
         "crowd why 5f3a9c01-000000000000002a",
     )
     command.add_argument("id", metavar="ID", help="the Crowd-Message-Id that its producer had")
-    add_shown(command)
-    add_where(command)
+    add_output_options(command)
+    add_node_options(command)
     command.set_defaults(run=_run)
 
 

@@ -59,7 +59,7 @@ def read_route(table: Table) -> tuple[RouteDefinition, bool]:
             idle."""),
         options=options.ROUTE.read(table),
         reach=_reach(table.table("reach")),
-        proof=_proof(table.table("tls")),
+        proof=_tls_config(table.table("tls")),
     )  # fmt: skip
     if route.path.startswith(RESERVED):
         table.problem(
@@ -87,7 +87,7 @@ def read_route(table: Table) -> tuple[RouteDefinition, bool]:
         table.problem("methods", 'one or more, or reads = "proxy": this route takes nothing')
     if route.proof != Proof() and (route.upstream or "").startswith("http://"):
         table.problem("upstream", "a url that begins with https://, as tls is set")
-    _check_login(table, options.UPSTREAM_LOGIN, route)
+    _check_credentials(table, options.UPSTREAM_LOGIN, route)
     return route, stores
 
 
@@ -96,7 +96,7 @@ def read_consumer(table: Table, paths: frozenset[str] | None) -> ConsumerDefinit
     consumer = ConsumerDefinition(
         name=table.read("name", kinds.NAME, about="""
             Its name."""),
-        url=table.read("url", destinations.url_kind(table.text("url")), about="""
+        url=table.read("url", destinations.url_type(table.text("url")), about="""
             Where messages are delivered: an HTTP service, or [a queue or a table](../deliver.md#queues-and-tables). Each message's own
             path and query are appended. Keep secrets out of it: use [`headers`](#consumerheaders)."""),
         path=table.read_optional("path", kinds.PATH, """
@@ -133,8 +133,8 @@ def read_consumer(table: Table, paths: frozenset[str] | None) -> ConsumerDefinit
         batch=_batch(table),
         gzip=table.read("gzip", kinds.FLAG, False, """
             Whether bodies are [compressed](forms.md#gzip)."""),
-        secrets=_signed(table),
-        proof=_proof(table.table("tls")),
+        secrets=_signing_secrets(table),
+        proof=_tls_config(table.table("tls")),
         reach=_reach(table.table("reach")),
         dead=_dead(table.table("dead")),
         backlog_messages=table.read("backlog_messages", kinds.MESSAGES, 20_000_000, """
@@ -152,7 +152,7 @@ def read_consumer(table: Table, paths: frozenset[str] | None) -> ConsumerDefinit
     destinations.check(table, consumer)
     if destinations.destination_of(consumer.url) and not options.IDEMPOTENT.of(consumer):
         table.problem("idempotent", "true, as only HTTP consumers support false")
-    _check_login(table, options.LOGIN, consumer)
+    _check_credentials(table, options.LOGIN, consumer)
     if paths is not None and not paths.issuperset(consumer.routes):
         table.problem("routes", "paths of routes that are known: " + ", ".join(sorted(paths)))
     table.close()
@@ -164,30 +164,30 @@ def read_notify(root: Table) -> ConsumerDefinition | None:
     table = root.optional_table("notify")
     if table is None:
         return None
-    url = table.read("url", kinds.HOOK, about="""
+    url = table.read("url", kinds.WEBHOOK_URL, about="""
         Where to, with path and query. The log shows only the host.""")  # fmt: skip
     origin = origin_of(url)
     notify = ConsumerDefinition(
         "notify", origin, url[len(origin) :], (), 1, None, 15_000_000, "none", "now",
         Retry(0, 1.0, 0, 0), 0, "refuse",
-        secrets=_signed(table),
-        proof=_proof(table.table("tls")),
+        secrets=_signing_secrets(table),
+        proof=_tls_config(table.table("tls")),
         reach=_reach(table.table("reach")),
         options=options.NOTIFY.read(table),
     )  # fmt: skip
     if notify.proof != Proof() and url.startswith("http://"):
         table.problem("url", "a url that begins with https://, as tls is set")
-    _check_login(table, options.NOTIFY_LOGIN, notify)
+    _check_credentials(table, options.NOTIFY_LOGIN, notify)
     table.close()
     return notify
 
 
-def _signed(table: Table) -> tuple[str, ...]:
+def _signing_secrets(table: Table) -> tuple[str, ...]:
     return table.read("secrets", kinds.SECRETS, [], """
         Where the secrets are with which requests are [signed](forms.md#signatures), each by all of them.""")  # fmt: skip
 
 
-def _check_login(
+def _check_credentials(
     table: Table, login: options.Login, definition: ConsumerDefinition | RouteDefinition
 ) -> None:
     """Report incomplete or conflicting credentials. A request has one Authorization header."""
@@ -200,7 +200,7 @@ def _check_login(
     if bearer is not None and (user or password):
         table.table(login.auth).problem("bearer", f"none beside {both}")
     if (user or password or bearer) and any(
-        kinds.field_key(name) == "authorization" for name, _ in fields
+        kinds.header_key(name) == "authorization" for name, _ in fields
     ):
         table.problem(login.fields, f"no Authorization, as {login.auth} is set")
 
@@ -249,8 +249,8 @@ def _answers(table: Table) -> Answers:
 
 
 def _check_answers(table: Table, consumer: ConsumerDefinition) -> None:
-    said = consumer.answers
-    named = [*said.retry, *said.hold, *said.dead, *options.DONE.of(consumer)]
+    rules = consumer.answers
+    named = [*rules.retry, *rules.hold, *rules.dead, *options.DONE.of(consumer)]
     for status in sorted({status for status in named if named.count(status) > 1}):
         table.findings.problem(table.key(status), f"{show(status)} twice", "each status once")
 
@@ -293,8 +293,8 @@ def _batch(consumer: Table) -> BatchBounds | None:
     return batch
 
 
-def _proof(table: Table) -> Proof:
-    proof = Proof(
+def _tls_config(table: Table) -> Proof:
+    tls = Proof(
         authority=table.read_optional("authority", kinds.FILE, """
             The authorities (PEM) of the service's certificate, [in place of the system's](../deliver.md#tls-and-certificates)."""),
         certificate=table.read_optional("certificate", kinds.FILE, """
@@ -302,10 +302,10 @@ def _proof(table: Table) -> Proof:
         private_key=table.read_optional("private_key", kinds.FILE, """
             Its private key (PEM, not encrypted). Both or neither."""),
     )  # fmt: skip
-    if (proof.certificate is None) != (proof.private_key is None):
+    if (tls.certificate is None) != (tls.private_key is None):
         table.problem("private_key", "both of tls.certificate and tls.private_key, or neither")
     table.close()
-    return proof
+    return tls
 
 
 def _reach(table: Table) -> Reach:

@@ -163,7 +163,7 @@ def consumer_tables(path: str | Path) -> list[dict[str, Any]]:
     if it has no consumer or any is invalid.
     """
     source = str(path)
-    tables = _parsed(_read(Path(path)), source).get("consumer")
+    tables = _parse_toml(_read(Path(path)), source).get("consumer")
     if not isinstance(tables, list) or not tables or not all(isinstance(t, dict) for t in tables):
         raise ConfigurationError((f"{source}: found no [[consumer]]; expected one or more",))
     problems: list[str] = []
@@ -191,11 +191,11 @@ def _read(path: Path) -> str:
     try:
         return text_of(path.read_bytes())
     except (OSError, ValueError) as error:
-        words = error.strerror if isinstance(error, OSError) else str(error)
-        raise ConfigurationError((f"{path}: found {words}; expected a TOML file",)) from None
+        detail = error.strerror if isinstance(error, OSError) else str(error)
+        raise ConfigurationError((f"{path}: found {detail}; expected a TOML file",)) from None
 
 
-def _parsed(text: str, source: str) -> dict[str, Any]:
+def _parse_toml(text: str, source: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
@@ -204,7 +204,7 @@ def _parsed(text: str, source: str) -> dict[str, Any]:
 
 
 def _configuration(text: str, findings: Findings) -> Configuration:
-    root = Table(_parsed(text, findings.source), "", findings)
+    root = Table(_parse_toml(text, findings.source), "", findings)
     in_cluster = root.has("cluster")
     node = read_node(root.table("node"), in_cluster=in_cluster)
     table = root.table("cluster")
@@ -225,7 +225,7 @@ def _configuration(text: str, findings: Findings) -> Configuration:
         if 0 < limits.backlog_messages < consumer.backlog_messages:
             table.idle("backlog_messages", "limits.backlog_messages is smaller")
     _check_unique(findings, "consumer", "name", [consumer.name for consumer in consumers])
-    _check_answering(findings, routes, policies, consumers)
+    _check_responders(findings, routes, policies, consumers)
     _check_count(findings, "route", len(routes) + len(pass_through), ROUTES_MAX)
     _check_count(findings, "consumer", len(consumers), CONSUMERS_MAX)
     notify = read_notify(root)
@@ -274,7 +274,7 @@ def _routes(
                 "passwords included, and responds 200 to them while the API is down. Write store = false and "
                 "upstream on this route instead, and add a [[route]] for each path to store"
             )
-        if not policy.asks_nothing or policy.wait_s or policy.options:
+        if not policy.has_no_checks or policy.wait_s or policy.options:
             policies.append(policy)
         table.close()
     _check_unique(root.findings, "route", "path", [route.path for route in stored + pass_through])
@@ -286,7 +286,7 @@ def _check_unique(findings: Findings, what: str, key: str, values: list[str]) ->
         findings.problem(f"{what}.{key}", f"{show(value)} twice", "each one once")
 
 
-def _check_answering(
+def _check_responders(
     findings: Findings,
     routes: tuple[RouteDefinition, ...],
     policies: tuple[Policy, ...],
@@ -303,25 +303,27 @@ def _check_answering(
         upstream = [each.name for each in takers if each.url == upstreams[path]]
         if not takers:
             if consumers:
-                words = f"no [[consumer]] that takes {show(path)}"
-                findings.problem(f"route[{path}].answer", words, 'one, as answer = "upstream"')
+                detail = f"no [[consumer]] that takes {show(path)}"
+                findings.problem(f"route[{path}].answer", detail, 'one, as answer = "upstream"')
             continue
         first = takers[0]
         if first.batch is not None or first.form != "request" or destination_of(first.url):
-            words = f"consumer {show(first.name)}, which gets something else than the request"
+            detail = f"consumer {show(first.name)}, which gets something else than the request"
             expected = (
                 f'as the first that takes {show(path)} one without batch, and with form = "request"'
             )
-            findings.problem(f"route[{path}].answer", words, expected)
+            findings.problem(f"route[{path}].answer", detail, expected)
         elif upstream and first.name not in upstream:
-            words = f"consumer {show(first.name)} before {show(upstream[0])}, whose url is upstream"
+            detail = (
+                f"consumer {show(first.name)} before {show(upstream[0])}, whose url is upstream"
+            )
             expected = f"the one that answers at {show(path)} first"
-            findings.problem(f"route[{path}].answer", words, expected)
+            findings.problem(f"route[{path}].answer", detail, expected)
 
 
-def _check_count(findings: Findings, what: str, count: int, most: int) -> None:
-    if count > most:
-        findings.problem(what, f"{count} of them", f"at most {most}, in all files of a cluster")
+def _check_count(findings: Findings, what: str, count: int, maximum: int) -> None:
+    if count > maximum:
+        findings.problem(what, f"{count} of them", f"at most {maximum}, in all files of a cluster")
 
 
 def _hash(
@@ -332,12 +334,12 @@ def _hash(
     pass_through: tuple[RouteDefinition, ...],
 ) -> bytes:
     defined = [[plain_fields(each) for each in part] for part in (routes, consumers)]
-    asked = msgspec.to_builtins(policies)
-    for policy in asked:
+    policy_values = msgspec.to_builtins(policies)
+    for policy in policy_values:
         for later, default in (("answer", "crowd"), ("options", ())):
             if policy[later] == default:
                 del policy[later]  # keeps the hash that version 0.1.0 computes
-    parts = [*defined, idempotency, asked]
+    parts = [*defined, idempotency, policy_values]
     if pass_through:  # a file without any keeps the hash that older nodes compute
         parts.append([plain_fields(each) for each in pass_through])
     return hashlib.sha256(pack(msgspec.to_builtins(parts))).digest()

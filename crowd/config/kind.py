@@ -44,33 +44,33 @@ class Kind(msgspec.Struct, Generic[T], frozen=True):
     shown: Callable[[object], str] | None = None
 
 
-def number(least: int, most: int, expected: str = "") -> Kind[int]:
+def number(minimum: int, maximum: int, expected: str = "") -> Kind[int]:
     """Return an integer type with inclusive limits. `expected` overrides its description."""
-    words = expected or f"a whole number from {least} to {most}"
-    return Kind(words, 0, _bounded(_whole, least, most))
+    description = expected or f"a whole number from {minimum} to {maximum}"
+    return Kind(description, 0, _bounded(_integer, minimum, maximum))
 
 
-def share(least: int, most: int, hint: str = "") -> Kind[float]:
+def share(minimum: int, maximum: int, hint: str = "") -> Kind[float]:
     """Return a floating-point type with inclusive limits. It also accepts integers."""
 
     def parse(value: Any) -> float:
-        if type(value) not in {int, float} or not least <= value <= most:
+        if type(value) not in {int, float} or not minimum <= value <= maximum:
             raise ValueError
         return float(value)
 
-    return Kind(f"a number from {least} to {most}{hint}", 1.0, parse)
+    return Kind(f"a number from {minimum} to {maximum}{hint}", 1.0, parse)
 
 
-def size(least: str, most: str, hint: str = "") -> Kind[int]:
+def size(minimum: str, maximum: str, hint: str = "") -> Kind[int]:
     """Return a size type with inclusive limits, parsed to bytes."""
-    parse = _bounded(size_bytes, size_bytes(least), size_bytes(most))
-    return Kind(f'a size from "{least}" to "{most}"{hint}', 0, parse)
+    parse = _bounded(size_bytes, size_bytes(minimum), size_bytes(maximum))
+    return Kind(f'a size from "{minimum}" to "{maximum}"{hint}', 0, parse)
 
 
-def duration(least: str, most: str, hint: str = "") -> Kind[int]:
+def duration(minimum: str, maximum: str, hint: str = "") -> Kind[int]:
     """Return a duration type with inclusive limits, parsed to microseconds."""
-    parse = _bounded(duration_us, duration_us(least), duration_us(most))
-    return Kind(f'a duration from "{least}" to "{most}", with its unit{hint}', 0, parse)
+    parse = _bounded(duration_us, duration_us(minimum), duration_us(maximum))
+    return Kind(f'a duration from "{minimum}" to "{maximum}", with its unit{hint}', 0, parse)
 
 
 def one_of(*values: T, blank: T | None = None) -> Kind[T]:
@@ -88,21 +88,23 @@ def one_of(*values: T, blank: T | None = None) -> Kind[T]:
 def array(
     what: str,
     parse: Callable[[Any], str],
-    least: int = 0,
+    minimum: int = 0,
     most: int = _ITEMS_MAX,
     shown: Callable[[object], str] | None = None,
 ) -> Kind[tuple[str, ...]]:
     """Return an array type of distinct items, each parsed by `parse` and described as `what`."""
-    count = f"{least} to {most} " if least else f"at most {most} "
-    words = f"an array of {count if most < _ITEMS_MAX else ''}{what}"
-    return Kind(words, (), each(parse, least, most), shown)
+    count = f"{minimum} to {most} " if minimum else f"at most {most} "
+    description = f"an array of {count if most < _ITEMS_MAX else ''}{what}"
+    return Kind(description, (), each(parse, minimum, most), shown)
 
 
-def each(parse: Callable[[Any], str], least: int, most: int) -> Callable[[Any], tuple[str, ...]]:
-    """Return a parser for arrays of `least` to `most` distinct items."""
+def each(
+    parse: Callable[[Any], str], minimum: int, maximum: int
+) -> Callable[[Any], tuple[str, ...]]:
+    """Return a parser for arrays of `minimum` to `maximum` distinct items."""
 
     def parse_all(value: Any) -> tuple[str, ...]:
-        if type(value) is not list or not least <= len(value) <= most:
+        if type(value) is not list or not minimum <= len(value) <= maximum:
             raise ValueError
         parsed = tuple(_item(parse, one) for one in value)
         if len(set(parsed)) != len(parsed):
@@ -130,16 +132,16 @@ def matching(pattern: re.Pattern[str]) -> Callable[[Any], str]:
     return parse
 
 
-def _whole(value: Any) -> int:
+def _integer(value: Any) -> int:
     if type(value) is not int:
         raise ValueError
     return value
 
 
-def _bounded(unit: Callable[[Any], int], least: int, most: int) -> Callable[[Any], int]:
+def _bounded(unit: Callable[[Any], int], minimum: int, maximum: int) -> Callable[[Any], int]:
     def parse(value: Any) -> int:
         amount = unit(value)
-        if not least <= amount <= most:
+        if not minimum <= amount <= maximum:
             raise ValueError
         return amount
 

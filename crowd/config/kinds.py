@@ -12,13 +12,13 @@ import msgspec
 from werkzeug.routing import Map, Rule
 
 from crowd.config.kind import Kind, array, duration, matching, number, one_of, share, size
-from crowd.config.table import host_of, nothing_of, outline
+from crowd.config.table import host_of, outline, redacted
 from crowd.model.definition import NETWORKS_MAX, ROUTES_MAX, SCHEDULE_MAX, SECRETS_MAX, read_start
 from crowd.model.idempotency import KEYS_MAX
-from crowd.model.quantity import plain_rate, plain_time
+from crowd.model.quantity import canonical_rate, format_utc_time
 from crowd.model.value import INTEGER_MAX
 
-_PATIENT: Final = ["5 s", "5 min", "30 min", "2 h", "5 h", "10 h", "14 h", "20 h", "24 h"]
+_PATIENT_SCHEDULE: Final = ["5 s", "5 min", "30 min", "2 h", "5 h", "10 h", "14 h", "20 h", "24 h"]
 """The example retry schedule of the Standard Webhooks specification: 75 h 35 min 5 s in total."""
 
 _TEXT_MAX: Final = 4_096
@@ -43,13 +43,13 @@ _SECRET = re.compile(r"(?:file:/.+|env:[A-Za-z_][A-Za-z0-9_]*)\Z")
 FIELDS_MAX: Final = 16
 """Maximum custom headers per consumer. They carry credentials, so few are needed."""
 
-_NOT_OWN = re.compile(
+_RESERVED_HEADER = re.compile(
     r"(?:host|connection|keep-alive|proxy-connection|te|trailer|transfer-encoding|upgrade|expect|via"
     r"|forwarded|x-forwarded-.*|content-.*|crowd-.*|webhook-.*)\Z"
 )
 """Headers that cannot be configured: crowd sets them, or they describe the body or connection."""
 
-_NOT_ACCEPTED: Final = frozenset({"GET", "HEAD", "OPTIONS", "CONNECT", "TRACE"})
+_UNSTORED_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "CONNECT", "TRACE"})
 
 
 def admin_url(endpoint: str) -> str:
@@ -106,7 +106,7 @@ def _endpoint(value: Any) -> str:
     return text
 
 
-def _door(value: Any) -> str:
+def _producer_port(value: Any) -> str:
     endpoint = split_port(_text(value)).endpoint
     # Reject a repeated or misordered prefix. Twisted's own wrappers would handle it, and they trust
     # any client.
@@ -131,7 +131,7 @@ def _url(value: Any) -> str:
     return text.rstrip("/")
 
 
-def _hook(value: Any) -> str:
+def _webhook_url(value: Any) -> str:
     """Parse a webhook URL, keeping its path and query. The path defaults to "/"."""
     text = matching(_VISIBLE)(value)
     parts = urlsplit(text)
@@ -141,7 +141,7 @@ def _hook(value: Any) -> str:
     return origin + (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
 
 
-def _page(value: Any) -> str:
+def _redirect_url(value: Any) -> str:
     """Parse a browser redirect target: an absolute URL, or a path on the requested host."""
     text = quote(_text(value), safe=_ASCII)
     parts = urlsplit(text)
@@ -182,7 +182,7 @@ def _checked_rule(text: str) -> str:
 
 def _method(value: Any) -> str:
     text = matching(TOKEN)(value)
-    if text in _NOT_ACCEPTED or text != text.upper():
+    if text in _UNSTORED_METHODS or text != text.upper():
         raise ValueError
     return text
 
@@ -198,7 +198,7 @@ def _peers(value: Any) -> dict[str, str]:
 
 
 def _rate(value: Any) -> str:
-    return plain_rate(_text(value))
+    return canonical_rate(_text(value))
 
 
 def _order(value: Any) -> str:
@@ -213,11 +213,11 @@ def _order(value: Any) -> str:
     raise ValueError
 
 
-def _from(value: Any) -> str:
+def _start_position(value: Any) -> str:
     text = _text(value)
     start = read_start(text)
     # Normalize a time to the one form that every version can read from the log.
-    return plain_time(start.value) if start.at == "time" else text
+    return format_utc_time(start.value) if start.at == "time" else text
 
 
 def _keys(value: Any) -> int:
@@ -235,7 +235,7 @@ def _flag(value: Any) -> bool:
 
 def _schedule(value: Any) -> tuple[int, ...]:
     if value == "patient":
-        value = _PATIENT
+        value = _PATIENT_SCHEDULE
     if type(value) is not list or len(value) > SCHEDULE_MAX:
         raise ValueError
     return tuple(map(DELAY.parse, value))
@@ -265,16 +265,16 @@ def _user(value: Any) -> str:
     return text
 
 
-def field_key(name: str) -> str:
+def header_key(name: str) -> str:
     """Normalize a header name's case and underscores, as CGI servers do (RFC 3875, 4.1.18)."""
     return name.lower().replace("_", "-")
 
 
-def _fields(value: Any) -> tuple[tuple[str, str], ...]:
+def _headers(value: Any) -> tuple[tuple[str, str], ...]:
     if type(value) is not dict or len(value) > FIELDS_MAX:
         raise ValueError
-    keys = {field_key(name) for name in value if TOKEN.match(name)}
-    if len(keys) != len(value) or any(map(_NOT_OWN.match, keys)):
+    keys = {header_key(name) for name in value if TOKEN.match(name)}
+    if len(keys) != len(value) or any(map(_RESERVED_HEADER.match, keys)):
         raise ValueError
     return tuple((name, _secret(value[name])) for name in sorted(value))
 
@@ -299,7 +299,9 @@ NAME: Final = Kind(
 
 ENDPOINT: Final = Kind('a Twisted endpoint string such as "tcp:2104"', "", _endpoint)
 PRODUCER_PORTS: Final = array(
-    'Twisted endpoint strings such as ["tcp:2104"], "haproxy:" or "tls:" before each', _door, 1
+    'Twisted endpoint strings such as ["tcp:2104"], "haproxy:" or "tls:" before each',
+    _producer_port,
+    1,
 )
 CLIENTS: Final[Kind[Literal["require", "ask"]]] = one_of("require", "ask")
 HOSTS: Final = array('names or addresses without ports, such as ["crowd.example", "[::1]"]', _host)
@@ -310,9 +312,11 @@ PEERS: Final[Kind[dict[str, str]]] = Kind(
 URL: Final = Kind(
     'a URL such as "http://127.0.0.1:8080", without query or user', "", _url, shown=host_of
 )
-HOOK: Final = Kind('a URL such as "https://hooks.example/T0/B0"', "", _hook, shown=host_of)
+WEBHOOK_URL: Final = Kind(
+    'a URL such as "https://hooks.example/T0/B0"', "", _webhook_url, shown=host_of
+)
 PAGE: Final = Kind(
-    'a URL such as "https://shop.example/thanks", or a path such as "/thanks"', "", _page
+    'a URL such as "https://shop.example/thanks", or a path such as "/thanks"', "", _redirect_url
 )
 PATH: Final = Kind('a path that begins with "/"', "", _path, shown=outline)
 RULE: Final = Kind('a path in Klein\'s rule syntax, such as "/leads" or "/<path:rest>"', "", _rule)
@@ -349,7 +353,9 @@ ORDER: Final = Kind(
     '"none", "all", "path", "header:NAME" or "json:/pointer" (RFC 6901)', "none", _order
 )
 FROM: Final = Kind(
-    '"now", "beginning", "position:123" or a time such as "2026-11-24T12:00:00Z"', "now", _from
+    '"now", "beginning", "position:123" or a time such as "2026-11-24T12:00:00Z"',
+    "now",
+    _start_position,
 )
 WHEN_FULL: Final[Kind[Literal["refuse", "skip"]]] = one_of("refuse", "skip")
 ON_DEAD: Final[Kind[Literal["release", "hold"]]] = one_of("release", "hold")
@@ -378,27 +384,27 @@ STATUSES: Final = array(
 NETWORKS: Final = array('networks such as ["10.0.0.0/8", "fe80::/10"]', _network, most=NETWORKS_MAX)
 _REFERENCES: Final = 'references such as ["file:/etc/crowd/secret", "env:SECRET"]'
 # An invalid reference may be the secret itself, so never echo it.
-SECRETS: Final = array(_REFERENCES, _secret, 0, SECRETS_MAX, shown=nothing_of)
-SIGNATURE_SECRETS: Final = array(_REFERENCES, _secret, 1, SECRETS_MAX, shown=nothing_of)
+SECRETS: Final = array(_REFERENCES, _secret, 0, SECRETS_MAX, shown=redacted)
+SIGNATURE_SECRETS: Final = array(_REFERENCES, _secret, 1, SECRETS_MAX, shown=redacted)
 SECRET: Final = Kind(
     'a reference such as "file:/etc/crowd/password" or "env:PASSWORD"',
     "",
     _secret,
-    shown=nothing_of,
+    shown=redacted,
 )
 USER: Final = Kind(
     'a name without a colon, or a reference such as "file:/etc/crowd/user" or "env:USER"',
     "",
     _user,
-    shown=nothing_of,
+    shown=redacted,
 )
-FIELD_NAMES: Final = array(
+HEADER_NAMES: Final = array(
     'names of headers such as ["Content-Type"]', matching(TOKEN), 0, FIELDS_MAX
 )
 FIELDS: Final[Kind[tuple[tuple[str, str], ...]]] = Kind(
     f'a table of at most {FIELDS_MAX} headers such as {{ X-Api-Key = "file:/etc/crowd/key" }}, each with a reference; '
     "none that crowd writes, or that is about the body or the connection",
     (),
-    _fields,
+    _headers,
     shown=outline,
 )

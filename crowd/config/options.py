@@ -63,11 +63,11 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
         """
         text = dict(definition.options).get(self.name)
         try:
-            return self._meant(self.default if text is None else msgspec.json.decode(text))
+            return self._parse(self.default if text is None else msgspec.json.decode(text))
         except (ValueError, TypeError):
-            return self._meant(self.default)
+            return self._parse(self.default)
 
-    def _meant(self, value: Any) -> T:
+    def _parse(self, value: Any) -> T:
         return self.kind.parse(value) if value is not None else None  # type: ignore[return-value]
 
     def read(self, table: Table) -> str:
@@ -86,7 +86,7 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
     @property
     def _as_text(self) -> Kind[str]:
         def parse(value: Any) -> str:
-            if self._meant(value) == self._meant(self.default):
+            if self._parse(value) == self._parse(self.default):
                 return ""
             return msgspec.json.encode(value, order="deterministic").decode()
 
@@ -98,7 +98,7 @@ class OptionSet:
 
     def __init__(self) -> None:
         self.known: dict[str, Option[Any]] = {}
-        self._ordered: set[str] = set()
+        self._internal: set[str] = set()
 
     @overload
     def add(
@@ -120,14 +120,14 @@ class OptionSet:
         option = self.known[name] = Option(name, kind, default, about, since)
         return option
 
-    def add_ordered(self, name: str, kind: Kind[T], *, since: int) -> Option[T | None]:
+    def add_internal(self, name: str, kind: Kind[T], *, since: int) -> Option[T | None]:
         """Declare an option that only an operator's request can set, never a file."""
-        self._ordered.add(name)
+        self._internal.add(name)
         return self.add(name, kind, None, "", since=since)
 
     def read(self, table: Table) -> tuple[tuple[str, str], ...]:
         """Read the non-default options from `table`, recording any problems there."""
-        there = sorted(self.known.keys() - self._ordered)
+        there = sorted(self.known.keys() - self._internal)
         read = ((name, self.known[name].read(table)) for name in there)
         return tuple((name, text) for name, text in read if 0 < len(text) <= TEXT_MAX)
 
@@ -179,7 +179,7 @@ class Login:
 
 CONSUMER: Final = OptionSet()
 ROUTE: Final = OptionSet()
-DOOR: Final = OptionSet()
+ADMISSION: Final = OptionSet()
 """Options of a route's node-local policy (`crowd.config.policy.Policy`), set in ``[[route]]``."""
 
 NODE: Final = OptionSet()
@@ -202,18 +202,18 @@ _KEEP_HOST: Final = """
     host is still looked up, and a certificate must be for it. Not with `batch`."""
 KEEP_HOST: Final = CONSUMER.add("keep_host", kinds.FLAG, False, _KEEP_HOST, since=2)
 UPSTREAM_KEEP_HOST: Final = ROUTE.add("keep_host", kinds.FLAG, False, _KEEP_HOST, since=2)
-PASS_HEADERS: Final = CONSUMER.add("pass_headers", kinds.FIELD_NAMES, ["Content-Type"], """
+PASS_HEADERS: Final = CONSUMER.add("pass_headers", kinds.HEADER_NAMES, ["Content-Type"], """
     Which of the producer's headers go along to a [queue or a table](../deliver.md#queues-and-tables). An HTTP service gets all.""", since=2)  # fmt: skip
-REPLAY_OF: Final = CONSUMER.add_ordered("replay.of", kinds.NAME, since=2)
+REPLAY_OF: Final = CONSUMER.add_internal("replay.of", kinds.NAME, since=2)
 """The consumer that a replay delivers for (`crowd.config.replays`)."""
-REPLAY_THROUGH: Final = CONSUMER.add_ordered("replay.through", kinds.POSITION, since=2)
+REPLAY_THROUGH: Final = CONSUMER.add_internal("replay.through", kinds.POSITION, since=2)
 """The position of a replay's last message."""
-REPLAY_TEXT: Final = CONSUMER.add_ordered("replay.text", kinds.TEXT, since=2)
+REPLAY_TEXT: Final = CONSUMER.add_internal("replay.text", kinds.TEXT, since=2)
 """Text that a message's body must contain to be replayed (`crowd.model.body_text`)."""
-THANKS: Final = DOOR.add("thanks", kinds.PAGE, None, """
+THANKS: Final = ADMISSION.add("thanks", kinds.PAGE, None, """
     Where people are sent once [their form](../post.md#post-from-a-browser) is stored, with a 303. Programs get the usual
     answer. A path leads to the host that the form went to: crowd has no pages, so a route with `reads` must.""")  # fmt: skip
-SORRY: Final = DOOR.add("sorry", kinds.PAGE, None, """
+SORRY: Final = ADMISSION.add("sorry", kinds.PAGE, None, """
     Where people are sent if [their form](../post.md#post-from-a-browser) is not stored: a page that says how else to reach
     you, say.""")  # fmt: skip
 RETAIN: Final = NODE.add("retain", kinds.SIZE, None, """

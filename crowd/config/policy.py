@@ -160,12 +160,12 @@ class Policy(msgspec.Struct, frozen=True):
     options: tuple[tuple[str, str], ...] = ()
 
     @property
-    def asks_who(self) -> bool:
+    def requires_auth(self) -> bool:
         """Whether the route requires authentication."""
         return bool(self.keys or self.signature or self.certificates)
 
     @property
-    def asks_nothing(self) -> bool:
+    def has_no_checks(self) -> bool:
         """Whether the route admits every request unchanged, without any check."""
         nothing = Policy(
             self.path,

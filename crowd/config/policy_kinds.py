@@ -9,7 +9,7 @@ from typing import Any, Final, Literal
 from crowd.config.kind import Kind, array, duration, each, matching, number, one_of, size
 from crowd.config.kinds import TOKEN
 from crowd.config.policy import FORMS, UNIX
-from crowd.config.table import nothing_of
+from crowd.config.table import redacted
 from crowd.model.definition import NETWORKS_MAX
 
 HASHES_MAX: Final = 8
@@ -19,14 +19,14 @@ DEPTH_MAX: Final = 512
 """Maximum JSON nesting. Far below decoders' recursion limits; real documents have about ten levels.
 """
 
-_NOTHING_HASHED = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
-_SHA256 = re.compile(rf"(?!{_NOTHING_HASHED})[0-9a-f]{{64}}\Z")
+_EMPTY_SHA256 = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
+_SHA256 = re.compile(rf"(?!{_EMPTY_SHA256})[0-9a-f]{{64}}\Z")
 _ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://(\*\.)?([a-z0-9_.-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?\Z")
 _MEDIA = re.compile(r"[a-z0-9!#$&^_.+-]{1,127}/(\*|[a-z0-9!#$&^_.+-]{1,127})\Z")  # RFC 6838, 4.2
 _PRINTABLE = re.compile(r"[ -~]{1,200}\Z")
 _PREFIX = re.compile(r"[!-~]{0,40}\Z")
 _CERTIFICATE_NAME = re.compile(r"(?:dns|uri|email|ip|cn):[^\x00-\x1f\x7f]{1,300}\Z")
-_TAKEN: Final = frozenset({
+_RESERVED_HEADERS: Final = frozenset({
     "authorization", "connection", "content-length", "content-type", "host", "transfer-encoding",
 })  # fmt: skip
 """Headers that cannot carry an API key: they have another meaning, or `bearer` and `basic` use
@@ -34,17 +34,17 @@ them.
 """
 
 
-def field_name(value: Any) -> str:
+def header_name(value: Any) -> str:
     """Validate and return a header name. Raises ValueError if it is invalid."""
     return matching(TOKEN)(value)
 
 
-def _key_place(value: Any) -> str:
+def _key_source(value: Any) -> str:
     if value in {"bearer", "basic"}:
         return str(value)
     what, _, name = (value if type(value) is str else "").partition(":")
-    name = field_name(name).lower()
-    if what != "header" or name in _TAKEN or name.startswith("crowd"):
+    name = header_name(name).lower()
+    if what != "header" or name in _RESERVED_HEADERS or name.startswith("crowd"):
         raise ValueError
     return f"header:{name}"
 
@@ -76,7 +76,7 @@ def _origin(value: Any) -> str:
 def _names_or_any(value: Any) -> tuple[str, ...]:
     if value == ["*"]:
         return ("*",)
-    names = each(field_name, 0, 64)(value)
+    names = each(header_name, 0, 64)(value)
     if "*" in names:  # "*" is a valid token, but is only allowed on its own
         raise ValueError
     return names
@@ -91,14 +91,14 @@ def _origins(value: Any) -> tuple[str, ...]:
 
 REQUIRE: Final[Kind[Literal["all", "any"]]] = one_of("all", "any")
 KEY_FROM: Final[Kind[tuple[str, ...]]] = Kind(
-    'an array of "bearer", "basic" and "header:NAME", each once', (), each(_key_place, 1, 4)
+    'an array of "bearer", "basic" and "header:NAME", each once', (), each(_key_source, 1, 4)
 )
 HASHES: Final = array(
     "SHA-256 in hexadecimal, as `crowd key` prints them; not an empty key's",
     matching(_SHA256),
     1,
     HASHES_MAX,
-    shown=nothing_of,  # an invalid hash may be the key itself
+    shown=redacted,  # an invalid hash may be the key itself
 )
 
 ORIGINS: Final[Kind[tuple[str, ...]]] = Kind(
@@ -118,7 +118,7 @@ MEDIA: Final = array(
 )
 DEPTH: Final = number(1, DEPTH_MAX)
 HEAD: Final = size("256 B", "32 KiB")
-FIELDS_COUNT: Final = number(4, 128)
+HEADER_COUNT: Final = number(4, 128)
 BURST: Final = number(1, 100_000)
 BY: Final[Kind[Literal["credential", "address"]]] = one_of("credential", "address", blank="address")
 PROXIES: Final = array(
@@ -135,8 +135,8 @@ IDEMPOTENCY: Final[Kind[Literal["header", "event"]]] = one_of("header", "event")
 ANSWER: Final[Kind[Literal["crowd", "upstream"]]] = one_of("crowd", "upstream")
 # Below the timeout for a connection that is waiting for a response (`crowd.http.server.limits`).
 WAIT: Final = duration("0 s", "1 min")
-OWN_WAIT: Final = duration("1 s", "1 min", ', as answer = "upstream"')
-FIELD: Final = Kind("the name of a header field", "", field_name)
+UPSTREAM_WAIT: Final = duration("1 s", "1 min", ', as answer = "upstream"')
+FIELD: Final = Kind("the name of a header field", "", header_name)
 PREFIX: Final = Kind("at most 40 printable ASCII characters, no spaces", "", matching(_PREFIX))
 ENCODING: Final[Kind[Literal["hex", "base64"]]] = one_of("hex", "base64")
 HASH: Final[Kind[Literal["sha256", "sha512", "sha1"]]] = one_of("sha256", "sha512", "sha1")

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 SCHEMA_BYTES_MAX: Final = 1024 * 1024
 """Ten times the largest realistic schema. Schemas are compiled at startup and on every SIGHUP."""
 
-_OWN_PORTS: Final = {"http": ":80", "https": ":443"}
+_DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 
 KEYS_MAX: Final = 1_000
 """Maximum producers with API keys on one route. More than that call for a dedicated service."""
@@ -49,7 +49,7 @@ def read_policy(route: Table, path: str, methods: tuple[str, ...], body_bytes: i
         API's](../post.md#put-crowd-in-front-of-an-api), which is the first `[[consumer]]` that takes the route. That consumer
         can have neither `batch` nor a `form` of its own.""")  # fmt: skip
     is_own = answer == "upstream"
-    wait, default = (policy_kinds.OWN_WAIT, "10 s") if is_own else (policy_kinds.WAIT, "0 s")
+    wait, default = (policy_kinds.UPSTREAM_WAIT, "10 s") if is_own else (policy_kinds.WAIT, "0 s")
     wait_us = route.read("wait", wait, default, """
         How long producers may [wait for your API's answer](../post.md#let-producers-ask-for-the-answer), rounded up to whole
         seconds: by default not at all, and `"10 s"` with `answer = "upstream"`.""")  # fmt: skip
@@ -74,14 +74,14 @@ def read_policy(route: Table, path: str, methods: tuple[str, ...], body_bytes: i
             `id`](../post.md#cloudevents-as-their-own-keys)."""),
         answer=answer,
         wait_s=wait_us / 1e6,
-        options=options.DOOR.read(route),
+        options=options.ADMISSION.read(route),
     )  # fmt: skip
     if not policy.keys:
         route.idle("key_from", "the route has no [[route.key]]")
     content = policy.content
     return msgspec.structs.replace(
         policy,
-        rate=_rate(route, asks_who=policy.asks_who),
+        rate=_rate(route, requires_auth=policy.requires_auth),
         decoded_bytes_max=min(body_bytes, content.decoded_bytes_max if content else body_bytes),
     )
 
@@ -146,7 +146,7 @@ def _signature(route: Table) -> SignaturePolicy | None:
             get 503."""),
         tolerance_s=table.read("tolerance", policy_kinds.TOLERANCE, "5 min", """
             How far a signature's time may be from the node's clock.""") / 1e6,
-        custom=_custom(table) if form == "hmac" else _renamed(table, FORMS[form]),
+        custom=_custom_scheme(table) if form == "hmac" else _renamed_scheme(table, FORMS[form]),
     )  # fmt: skip
     table.close()
     return signature
@@ -161,7 +161,7 @@ _ID: Final = """
     The field with the id, if a service gives it another name."""
 
 
-def _renamed(table: Table, form: SignatureScheme) -> SignatureScheme | None:
+def _renamed_scheme(table: Table, form: SignatureScheme) -> SignatureScheme | None:
     """Return a provider's scheme with the configured header names, or None if none is set."""
     names = {
         key: name
@@ -171,7 +171,7 @@ def _renamed(table: Table, form: SignatureScheme) -> SignatureScheme | None:
     return msgspec.structs.replace(form, **names) if names else None
 
 
-def _custom(table: Table) -> SignatureScheme:
+def _custom_scheme(table: Table) -> SignatureScheme:
     form = SignatureScheme(
         header=table.read("header", policy_kinds.FIELD, about=_HEADER),
         prefix=table.read("prefix", policy_kinds.PREFIX, "", """
@@ -231,10 +231,10 @@ def _cors(route: Table) -> CorsPolicy | None:
     if cors.credentials and "*" in cors.expose:
         table.problem("expose", 'names, as browsers take no "*" beside credentials')
     for origin in cors.origins:
-        own = _OWN_PORTS.get(origin.partition("://")[0])
+        own = _DEFAULT_PORTS.get(origin.partition("://")[0])
         if own is not None and origin.endswith(own):
-            words = "it without the port, as browsers leave out a scheme's own"
-            table.problem("origins", words, found=show(origin))
+            expected = "it without the port, as browsers leave out a scheme's own"
+            table.problem("origins", expected, found=show(origin))
     table.close()
     return cors
 
@@ -266,7 +266,7 @@ def _content(route: Table, body_bytes: int) -> ContentPolicy | None:
             one gets 413."""),
         head_bytes_max=table.read("head", policy_kinds.HEAD, "32 KiB", """
             The largest header on this route."""),
-        fields_max=table.read("fields", policy_kinds.FIELDS_COUNT, 128, """
+        fields_max=table.read("fields", policy_kinds.HEADER_COUNT, 128, """
             The most header fields on this route."""),
     )  # fmt: skip
     if content.body_bytes_max > body_bytes:
@@ -290,8 +290,8 @@ def _schema_text(table: Table, path: str) -> str | None:
         table.findings.problem(key, f"{path}: {error.strerror}", "a file with a JSON Schema")
         return None
     if len(content) > SCHEMA_BYTES_MAX:
-        words = f"at most {SCHEMA_BYTES_MAX} bytes"
-        table.findings.problem(key, f"{path}: more than that", words)
+        expected = f"at most {SCHEMA_BYTES_MAX} bytes"
+        table.findings.problem(key, f"{path}: more than that", expected)
         return None
     try:
         text = text_of(content)
@@ -302,7 +302,7 @@ def _schema_text(table: Table, path: str) -> str | None:
     return text
 
 
-def _rate(route: Table, *, asks_who: bool) -> RatePolicy | None:
+def _rate(route: Table, *, requires_auth: bool) -> RatePolicy | None:
     table = route.optional_table("rate", """
         With this table, a producer [posts only so often](../post.md#check-what-comes-in), and else gets 429. Each node counts
         for itself, and each of its `workers`.""")  # fmt: skip
@@ -315,11 +315,11 @@ def _rate(route: Table, *, asks_who: bool) -> RatePolicy | None:
         per_s=per_s,
         burst=table.read("burst", policy_kinds.BURST, min(100_000, max(1, int(per_s))), """
             How many at once after a pause. By default what `limit` allows in a second."""),
-        by=table.read("by", policy_kinds.BY, "credential" if asks_who else "address", """
+        by=table.read("by", policy_kinds.BY, "credential" if requires_auth else "address", """
             What tells producers apart: the name of their key, signature or certificate, which is the default where the route asks
             for one, or else their address."""),
     )  # fmt: skip
-    if rate.by == "credential" and not asks_who:
+    if rate.by == "credential" and not requires_auth:
         table.problem("by", '"address", as this route does not ask who posts')
     table.close()
     return rate

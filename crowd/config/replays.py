@@ -17,10 +17,14 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Position
 
-AT_ONCE_SHARE: Final = 4
+CONCURRENCY_DIVISOR: Final = 4
 """A replay gets a quarter of its consumer's concurrency, leaving most capacity for new messages."""
 
-_OWN: Final = (options.REPLAY_OF.name, options.REPLAY_TEXT.name, options.REPLAY_THROUGH.name)
+_REPLAY_OPTIONS: Final = (
+    options.REPLAY_OF.name,
+    options.REPLAY_TEXT.name,
+    options.REPLAY_THROUGH.name,
+)
 
 _ERASED_TEXT: Final = '"^" '
 """An erased search text, as JSON padded with spaces to the original length. No encoder writes the padding."""
@@ -73,15 +77,15 @@ def following(replay: ConsumerDefinition, of: ConsumerDefinition) -> ConsumerDef
     The replay keeps its own name, message selection and rate. It has no backlog limit, because it
     starts with its whole backlog and must not cause producers to be rejected.
     """
-    own = [option for option in replay.options if option[0] in _OWN]
-    others = [option for option in of.options if option[0] not in _OWN]
+    own = [option for option in replay.options if option[0] in _REPLAY_OPTIONS]
+    others = [option for option in of.options if option[0] not in _REPLAY_OPTIONS]
     return msgspec.structs.replace(
         of,
         name=replay.name,
         routes=replay.routes,
         rate=replay.rate,
         from_=replay.from_,
-        concurrency=max(1, of.concurrency // AT_ONCE_SHARE),
+        concurrency=max(1, of.concurrency // CONCURRENCY_DIVISOR),
         backlog_bytes=0,
         backlog_messages=0,
         when_full="refuse",

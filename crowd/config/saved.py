@@ -8,7 +8,7 @@ from __future__ import annotations
 import codecs
 from typing import Final
 
-_MARKS: Final = (
+_BOMS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
@@ -20,7 +20,7 @@ def text_of(content: bytes) -> str:
 
     Raises ValueError, with the line number, if the encoding is invalid.
     """
-    coding = _coding(content)
+    coding = _detect_encoding(content)
     try:
         return content.decode(coding).replace("\r\n", "\n").replace("\r", "\n")
     except UnicodeDecodeError as error:
@@ -33,7 +33,7 @@ def key_of(content: bytes) -> bytes:
 
     A random binary secret is very unlikely to match that pattern, so it is returned unchanged.
     """
-    coding = _coding(content)
+    coding = _detect_encoding(content)
     if coding != "utf-8":
         text = content.decode(coding, "replace")
         if text.isascii():
@@ -41,5 +41,5 @@ def key_of(content: bytes) -> bytes:
     return content
 
 
-def _coding(content: bytes) -> str:
-    return next((coding for mark, coding in _MARKS if content.startswith(mark)), "utf-8")
+def _detect_encoding(content: bytes) -> str:
+    return next((coding for mark, coding in _BOMS if content.startswith(mark)), "utf-8")

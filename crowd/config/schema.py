@@ -21,17 +21,17 @@ from typing import Any, Final, Never
 
 import msgspec
 
-_WORDS_MAX: Final = 300
+_MESSAGE_MAX: Final = 300
 """Maximum characters of a validation error in a response. The error may quote the request."""
 
 POINTER_MAX: Final = 1024
 """Maximum characters of a JSON pointer in a response. Its names also come from the request."""
 
-_OF_NAMES: Final = frozenset({
+_NAME_MAP_KEYWORDS: Final = frozenset({
     "properties", "patternProperties", "dependencies", "dependentSchemas", "definitions", "$defs",
 })  # fmt: skip
-_OF_DATA: Final = frozenset({"const", "enum", "default", "examples"})
-_EITHER: Final = {
+_DATA_KEYWORDS: Final = frozenset({"const", "enum", "default", "examples"})
+_UNION_MESSAGES: Final = {
     "anyOf": "it fits none of the schemas in anyOf",
     "oneOf": "it fits none of the schemas in oneOf, or more than one",
 }
@@ -40,10 +40,10 @@ _EITHER: Final = {
 class Schema:
     """A compiled schema."""
 
-    def __init__(self, validator: Any, teller: Any, mismatch: type[Exception]) -> None:
-        """Use `validator` to decide validity, and the optional `teller` to explain a failure."""
+    def __init__(self, validator: Any, explainer: Any, mismatch: type[Exception]) -> None:
+        """Use `validator` to decide validity, and the optional `explainer` to explain a failure."""
         self._validator = validator
-        self._teller = teller
+        self._explainer = explainer
         self._mismatch = mismatch
 
     def mismatch(self, value: Any) -> tuple[str | None, str] | None:
@@ -54,16 +54,16 @@ class Schema:
         if self._validator.is_valid(value):
             return None
         try:
-            if self._teller is not None:
-                self._teller.validate(value)
+            if self._explainer is not None:
+                self._explainer.validate(value)
         except self._mismatch as error:
             path: list[str | int] = error.instance_path  # type: ignore[attr-defined]  # the library's
-            words = _words(error)
-            words = words if len(words) <= _WORDS_MAX else words[:_WORDS_MAX] + "…"
-            place = pointer(path)
-            if len(place) > POINTER_MAX:
-                return None, f"{words}; its place is over {POINTER_MAX} characters long"
-            return place, words
+            detail = _error_message(error)
+            detail = detail if len(detail) <= _MESSAGE_MAX else detail[:_MESSAGE_MAX] + "…"
+            location = pointer(path)
+            if len(location) > POINTER_MAX:
+                return None, f"{detail}; its place is over {POINTER_MAX} characters long"
+            return location, detail
         return None, "it does not fit the schema"
 
 
@@ -84,13 +84,13 @@ def compile_schema(text: str) -> Schema:
     try:
         validator = _validator(document)
     except (jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError, ValueError) as error:
-        words = str(error).partition("\n")[0]
-        raise ValueError(f"no schema that can be used ({words[:_WORDS_MAX]})") from None
+        detail = str(error).partition("\n")[0]
+        raise ValueError(f"no schema that can be used ({detail[:_MESSAGE_MAX]})") from None
     try:
-        teller = _validator(_telling(document, leaves="unevaluated" in text))
+        explainer = _validator(_explainer_schema(document, leaves="unevaluated" in text))
     except (jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError, RecursionError):
-        teller = None  # a $ref points into an alternative that `_telling` moved
-    return Schema(validator, teller, jsonschema_rs.ValidationError)
+        explainer = None  # a $ref points into an alternative that `_explainer_schema` moved
+    return Schema(validator, explainer, jsonschema_rs.ValidationError)
 
 
 def _validator(document: Any) -> Any:
@@ -98,7 +98,7 @@ def _validator(document: Any) -> Any:
 
     return jsonschema_rs.validator_for(
         document,
-        retriever=_fetches_nothing,
+        retriever=_refuse_fetch,
         pattern_options=jsonschema_rs.RegexOptions(),
         keywords={"uniqueItems": _Unique},
     )
@@ -109,11 +109,11 @@ class _Unique:
 
     def __init__(self, parent: Any, asked: bool, path: Any) -> None:  # noqa: FBT001  library API
         del parent, path
-        self._asked = asked
+        self._enabled = asked
 
     def validate(self, value: Any) -> None:
         """Raise ValueError if `value` is an array with duplicate items."""
-        if self._asked and type(value) is list and len(value) > 1 and not _are_unique(value):
+        if self._enabled and type(value) is list and len(value) > 1 and not _are_unique(value):
             raise ValueError("an item is there twice")
 
 
@@ -135,40 +135,44 @@ def _are_unique(items: list[Any]) -> bool:
     return len(set(map(_encode, _decode(_encode(items))))) == len(items)
 
 
-def _telling(schema: Any, *, leaves: bool) -> Any:
+def _explainer_schema(schema: Any, *, leaves: bool) -> Any:
     """Return an equivalent schema whose ``anyOf`` and ``oneOf`` fail without collecting errors.
 
     Set `leaves` if the schema uses ``unevaluatedProperties`` or ``unevaluatedItems``.
     """
     if type(schema) is list:
-        return [_telling(each, leaves=leaves) for each in schema]
+        return [_explainer_schema(each, leaves=leaves) for each in schema]
     if type(schema) is not dict:
         return schema
-    told: dict[str, Any] = {}
+    rewritten: dict[str, Any] = {}
     either: list[dict[str, Any]] = []
     for key, value in schema.items():
-        if key in _EITHER and type(value) is list:
+        if key in _UNION_MESSAGES and type(value) is list:
             # Under `not`, only validity is computed. But `not` also discards the annotations that
             # the "unevaluated" keywords need, so `if` is added to produce them.
             either.append({"not": {"not": {key: value}}})
             if leaves:
                 either.append({"if": {key: value}})
-        elif key in _OF_NAMES and type(value) is dict:
-            told[key] = {name: _telling(each, leaves=leaves) for name, each in value.items()}
+        elif key in _NAME_MAP_KEYWORDS and type(value) is dict:
+            rewritten[key] = {
+                name: _explainer_schema(each, leaves=leaves) for name, each in value.items()
+            }
         else:
-            told[key] = value if key in _OF_DATA else _telling(value, leaves=leaves)
+            rewritten[key] = (
+                value if key in _DATA_KEYWORDS else _explainer_schema(value, leaves=leaves)
+            )
     if either:
-        told["allOf"] = [*told.get("allOf", ()), *either]
-    return told
+        rewritten["allOf"] = [*rewritten.get("allOf", ()), *either]
+    return rewritten
 
 
-def _words(error: Any) -> str:
+def _error_message(error: Any) -> str:
     """Return the library's error message, or a fixed one for a failed ``anyOf`` or ``oneOf``."""
     if error.kind.name == "not" and type(error.kind.schema) is dict:
         inner = error.kind.schema.get("not")
-        for key, words in _EITHER.items():
+        for key, detail in _UNION_MESSAGES.items():
             if type(inner) is dict and inner.keys() == {key}:
-                return words
+                return detail
     text: str = error.message
     return text
 
@@ -178,5 +182,5 @@ def pointer(path: list[str | int]) -> str:
     return "".join(f"/{str(part).replace('~', '~0').replace('/', '~1')}" for part in path)
 
 
-def _fetches_nothing(uri: str) -> Never:
+def _refuse_fetch(uri: str) -> Never:
     raise ValueError(f"{uri} would have to be fetched; expected it within the schema")

@@ -30,7 +30,7 @@ _URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*:/*)?([^/?#\\]*)(.*)", re.DOT
 
 _BARE: Final = re.compile(r"[A-Za-z0-9_-]+\Z")
 
-_SHOWN_MAX: Final = 120
+_FORMATTED_MAX: Final = 120
 """Maximum characters of a value quoted in a problem, to keep the message on one line."""
 
 
@@ -72,16 +72,16 @@ class Table:
 
     def __init__(self, content: dict[str, Any], place: str, findings: Findings) -> None:
         self._content = content
-        self._place = place
+        self._prefix = place
         self.findings = findings
-        self._known: list[str] = []
-        self._shown: dict[str, Callable[[object], str]] = {}
+        self._read_keys: list[str] = []
+        self._formatters: dict[str, Callable[[object], str]] = {}
         self._tables: dict[str, Table] = {}
         self._is_closed = False
 
     def key(self, name: str) -> str:
         """Return the full dotted name of a key in this table."""
-        return f"{self._place}.{_named(name)}" if self._place else _named(name)
+        return f"{self._prefix}.{_format_key(name)}" if self._prefix else _format_key(name)
 
     def has(self, name: str) -> bool:
         """Return whether the file sets this key."""
@@ -101,8 +101,8 @@ class Table:
 
         `about` is the key's Markdown text for the reference.
         """
-        self._known.append(name)
-        self._shown[name] = kind.shown or show
+        self._read_keys.append(name)
+        self._formatters[name] = kind.shown or show
         if name not in self._content and default is REQUIRED:
             self.problem(name, kind.expected, found="nothing")
             return kind.blank
@@ -124,7 +124,7 @@ class Table:
         """Parse and return a key's value, or return None if it is absent."""
         if name in self._content:
             return self.read(name, kind, None, about)
-        self._known.append(name)
+        self._read_keys.append(name)
         self.note(name, "not set", kind.expected, about)
         return None
 
@@ -132,7 +132,7 @@ class Table:
         """Return the subtable `name`, empty if absent. Repeated calls return the same object."""
         if name in self._tables:
             return self._tables[name]
-        self._known.append(name)
+        self._read_keys.append(name)
         content = self._content.get(name, {})
         if not isinstance(content, dict):
             self.problem(name, "a table", found=outline(content))
@@ -157,7 +157,7 @@ class Table:
 
     def tables(self, name: str) -> list[Table]:
         """Return an array of tables, each labelled in messages by its name, path or number."""
-        self._known.append(name)
+        self._read_keys.append(name)
         contents = self._content.get(name, [])
         if not isinstance(contents, list) or not all(isinstance(c, dict) for c in contents):
             header = re.sub(r"\[.*?\]", "", self.key(name))
@@ -175,8 +175,8 @@ class Table:
     def problem(self, name: str, expected: str, *, found: str | None = None) -> None:
         """Record a problem with a key. `found` defaults to the key's formatted value."""
         if found is None:
-            shown = self._shown.get(name, show)
-            found = shown(self._content[name]) if name in self._content else "nothing"
+            formatter = self._formatters.get(name, show)
+            found = formatter(self._content[name]) if name in self._content else "nothing"
         self.findings.problem(self.key(name), found, expected)
 
     def idle(self, name: str, because: str) -> None:
@@ -194,9 +194,9 @@ class Table:
         if self._is_closed:
             return
         self._is_closed = True
-        known = ", ".join(self._known)
+        known = ", ".join(self._read_keys)
         for name in self._content:
-            if name not in self._known:
+            if name not in self._read_keys:
                 self.findings.problem(self.key(name), "an unknown key", f"one of {known}")
         for table in self._tables.values():
             table.close()
@@ -204,10 +204,10 @@ class Table:
 
 def show(value: object) -> str:
     """Format a value as TOML, on one line of limited length."""
-    return _bounded(_show(value))
+    return _truncate(_show(value))
 
 
-def nothing_of(_: object) -> str:
+def redacted(_: object) -> str:
     """Format a value that may be a secret, revealing nothing about it."""
     return "something else (not shown)"
 
@@ -215,7 +215,7 @@ def nothing_of(_: object) -> str:
 def outline(value: object) -> str:
     """Format a value's type and keys, omitting strings because they may be secrets."""
     if isinstance(value, dict) and value:
-        return _bounded("{ " + ", ".join(f"{_named(key)} = …" for key in value) + " }")
+        return _truncate("{ " + ", ".join(f"{_format_key(key)} = …" for key in value) + " }")
     if isinstance(value, str | list) and value:
         return "a string" if isinstance(value, str) else "an array"
     return _show(value)
@@ -232,11 +232,11 @@ def host_of(value: object) -> str:
     return show(scheme + host + ("/…" if rest.strip("/") else rest))
 
 
-def _bounded(text: str) -> str:
-    return text if len(text) <= _SHOWN_MAX else text[:_SHOWN_MAX] + "…"
+def _truncate(text: str) -> str:
+    return text if len(text) <= _FORMATTED_MAX else text[:_FORMATTED_MAX] + "…"
 
 
-def _named(key: str) -> str:
+def _format_key(key: str) -> str:
     """Format a key as TOML, quoting it if necessary."""
     return key if _BARE.match(key) else _quoted(key)
 
@@ -255,6 +255,6 @@ def _show(value: object) -> str:
     if isinstance(value, list):
         return "[" + ", ".join(map(_show, value)) + "]"
     if isinstance(value, dict):
-        pairs = ", ".join(f"{_named(key)} = {_show(inner)}" for key, inner in value.items())
+        pairs = ", ".join(f"{_format_key(key)} = {_show(inner)}" for key, inner in value.items())
         return "{ " + pairs + " }" if pairs else "{}"
     return str(value)

@@ -2,7 +2,7 @@
 
 A message is marked if its client waits (`crowd.model.message.wait_mark`), so its response is kept
 before anybody asks: the leader may deliver a message before a follower has applied it. A later
-request with the same idempotency key finds the response for `KEPT_S`. All others get the state in
+request with the same idempotency key finds the response for `CACHE_TTL_S`. All others get the state in
 the ledger.
 
 Invariant: ``dead`` and ``rejected`` are reported only once the ledger shows them, and so is every
@@ -35,7 +35,7 @@ PINNED_BYTES_MAX: Final = 128 << 20
 SMALL_BYTES: Final = 4 << 10
 """A response of this size always fits, such as the error that replaces a larger one."""
 
-KEPT_S: Final = 60.0
+CACHE_TTL_S: Final = 60.0
 """How long a response is kept. A follower requests it within one commit, plus any stall of its own;
 a client that got no response retries with the same key within one or two timeouts.
 """
@@ -82,7 +82,7 @@ class Ends(Protocol):
     ) -> Sequence[Position]:
         """Return the settled positions among `positions`, which must not be empty."""
 
-    def ended_as(
+    def final_outcome(
         self, consumer: ConsumerId, position: Position
     ) -> Literal["delivered", "rejected", "dead", "settled"] | None:
         """Return a message's recorded final state for a consumer, or None if it is pending."""
@@ -119,38 +119,38 @@ class Awaited:
     """The table of waiters and cached responses. Used in the reactor thread only."""
 
     def __init__(self) -> None:
-        self._of: dict[ConsumerId, _OfConsumer] = {}
-        self._asked_count = 0
-        self._kept: OrderedDict[tuple[ConsumerId, Position], _KeptEnding] = OrderedDict()
-        self._kept_bytes = 0
+        self._by_consumer: dict[ConsumerId, _OfConsumer] = {}
+        self._waiter_count = 0
+        self._cache: OrderedDict[tuple[ConsumerId, Position], _KeptEnding] = OrderedDict()
+        self._cache_bytes = 0
         self._pinned: OrderedDict[tuple[ConsumerId, Position], _KeptEnding] = OrderedDict()
         self._pinned_bytes = 0
-        self.is_put_off: Callable[[ConsumerId, Position], bool] = lambda *_: False
+        self.is_deferred: Callable[[ConsumerId, Position], bool] = lambda *_: False
         """Returns whether a new waiter is told at once that the response is delayed."""
 
     @property
     def asked(self) -> int:
         """Number of registered waiters, including expired ones."""
-        return self._asked_count
+        return self._waiter_count
 
     @property
     def kept(self) -> int:
         """Number of cached responses."""
-        return len(self._kept) + len(self._pinned)
+        return len(self._cache) + len(self._pinned)
 
     @property
     def has_uncommitted(self) -> bool:
         """Whether a client waits for a response whose outcome is not in the ledger yet."""
-        return any(not of.dying.isdisjoint(of.asked) for of in self._of.values())
+        return any(not of.dying.isdisjoint(of.asked) for of in self._by_consumer.values())
 
-    def has_room_for(self, ending: Ending) -> bool:
+    def has_capacity_for(self, result: Ending) -> bool:
         """Return whether a response fits within the memory limit."""
-        size = ending.size_bytes
+        size = result.size_bytes
         return size <= SMALL_BYTES or self._pinned_bytes + size <= PINNED_BYTES_MAX
 
-    def is_asked_for(self, position: Position) -> bool:
+    def has_waiter_for(self, position: Position) -> bool:
         """Return whether a client waits for any consumer's response to this message."""
-        return any(position in of.asked for of in self._of.values())
+        return any(position in of.asked for of in self._by_consumer.values())
 
     def is_decided(self, consumer: ConsumerId, position: Position) -> bool:
         """Return whether the client's response is final: the API's, or crowd's own 200."""
@@ -162,90 +162,92 @@ class Awaited:
 
         This does not depend on whether the message was marked as awaited when it was posted.
         """
-        of = self._of.get(consumer)
+        of = self._by_consumer.get(consumer)
         if of is None or position not in of.asked:
             return False
         return any(each.until_s >= until_s for each in of.asked[position].values())
 
     def asked_of(self, consumer: ConsumerId) -> Sequence[Position]:
         """Return the positions of a consumer's messages that have waiters."""
-        of = self._of.get(consumer)
+        of = self._by_consumer.get(consumer)
         return () if of is None else tuple(of.asked)
 
     # --- Calls from waiters ---
 
     def ask(
-        self, consumer: ConsumerId, position: Position, who: str, tell: Callable[[Ending], None],
+        self, consumer: ConsumerId, position: Position, who: str, callback: Callable[[Ending], None],
         now_s: float, until_s: float, end: State | None,
     ) -> None:  # fmt: skip
-        """Register `tell` to be called once with the message's result, possibly at once.
+        """Register `callback` to be called once with the message's result, possibly at once.
 
         After `until_s` it may never be called. `who` is the requesting node, which is notified once
         for all of its producers. `end` is the state in the ledger, or None if the message is
         pending.
         """
-        self._forget(now_s)
+        self._evict(now_s)
         kept = self._entry(consumer, position)
         if kept is not None and kept.ending is UNKNOWN and end is not None:
             kept = None  # the message has ended since
-        if kept is not None and (kept.is_certain or _shows(end, kept.ending)):
+        if kept is not None and (kept.is_certain or _confirms(end, kept.ending)):
             self._unpin(consumer, position)
-            tell(kept.ending)
+            callback(kept.ending)
             return
         if end is not None:
-            tell(Ending(end))
+            callback(Ending(end))
             return
-        is_put_off = kept is None and self.is_put_off(consumer, position)
-        if is_put_off:
-            self.put_off(consumer, position, now_s)
-        if is_put_off or self._is_full(now_s):
-            tell(UNKNOWN)
+        is_deferred = kept is None and self.is_deferred(consumer, position)
+        if is_deferred:
+            self.notify_deferred(consumer, position, now_s)
+        if is_deferred or self._is_full(now_s):
+            callback(UNKNOWN)
             return
-        asking = self._of.setdefault(consumer, _OfConsumer()).asked.setdefault(position, {})
-        before = asking.get(who)
+        waiters = self._by_consumer.setdefault(consumer, _OfConsumer()).asked.setdefault(
+            position, {}
+        )
+        before = waiters.get(who)
         if before is None:
-            self._asked_count += 1
+            self._waiter_count += 1
         else:
             until_s = max(until_s, before.until_s)
-        asking[who] = _Asking(until_s, tell)
+        waiters[who] = _Asking(until_s, callback)
 
-    def leave(self, consumer: ConsumerId, position: Position, who: str) -> None:
+    def leave(self, consumer: ConsumerId, position: Position, node: str) -> None:
         """Unregister a node that no longer has producers waiting for this message."""
-        of = self._of.get(consumer)
-        asking = {} if of is None else of.asked.get(position, {})
-        if of is not None and asking.pop(who, None) is not None:
-            self._asked_count -= 1
-            if not asking:
+        of = self._by_consumer.get(consumer)
+        waiters = {} if of is None else of.asked.get(position, {})
+        if of is not None and waiters.pop(node, None) is not None:
+            self._waiter_count -= 1
+            if not waiters:
                 del of.asked[position]
 
     # --- Calls from pipelines ---
 
     def delivered(
-        self, consumer: ConsumerId, position: Position, ending: Ending, now_s: float
+        self, consumer: ConsumerId, position: Position, result: Ending, now_s: float
     ) -> None:
         """Notify the message's waiters, and cache the response for later ones."""
-        self._keep(consumer, position, ending, now_s, is_certain=True)
-        self._tell(consumer, position, ending)
+        self._cache_result(consumer, position, result, now_s, is_certain=True)
+        self._notify(consumer, position, result)
 
-    def put_off(self, consumer: ConsumerId, position: Position, now_s: float) -> None:
+    def notify_deferred(self, consumer: ConsumerId, position: Position, now_s: float) -> None:
         """Notify the message's current and later waiters that its response is delayed."""
-        of = self._of.get(consumer)
+        of = self._by_consumer.get(consumer)
         if of is not None and position in of.dying:
             return  # the API has responded, and the outcome is being committed
-        self._keep(consumer, position, UNKNOWN, now_s, is_certain=True)
-        self._tell(consumer, position, UNKNOWN)
+        self._cache_result(consumer, position, UNKNOWN, now_s, is_certain=True)
+        self._notify(consumer, position, UNKNOWN)
         self._unpin(consumer, position)
 
     def interrupt(self, consumer: ConsumerId, position: Position, error: Ending) -> None:
         """End the waits for a message with an error while its request is still in flight."""
-        self._tell(consumer, position, error)
+        self._notify(consumer, position, error)
 
     def ended(
-        self, consumer: ConsumerId, position: Position, ending: Ending, now_s: float
+        self, consumer: ConsumerId, position: Position, result: Ending, now_s: float
     ) -> None:  # fmt: skip
         """Cache a response, to be reported once the ledger shows the message as settled or dead."""
-        self._keep(consumer, position, ending, now_s, is_certain=False)
-        self._of.setdefault(consumer, _OfConsumer()).dying.add(position)
+        self._cache_result(consumer, position, result, now_s, is_certain=False)
+        self._by_consumer.setdefault(consumer, _OfConsumer()).dying.add(position)
 
     def look(self, consumer: ConsumerId, ledger: Ends, now_s: float) -> None:
         """Notify the waiters of messages that the ledger shows as finished, for any reason.
@@ -253,7 +255,7 @@ class Awaited:
         Results that await commit are checked on every call, and all other waiters every
         `LOOK_EVERY_S`.
         """
-        of = self._of.get(consumer)
+        of = self._by_consumer.get(consumer)
         if of is None:
             return
         wanted = of.dying
@@ -262,73 +264,73 @@ class Awaited:
             of.look_s = now_s + LOOK_EVERY_S
             wanted = of.dying | of.asked.keys()
         for position in ledger.settled_of(consumer, wanted) if wanted else ():
-            end = ledger.ended_as(consumer, position)
+            end = ledger.final_outcome(consumer, position)
             if end is not None:
-                self._shown(consumer, position, end)
+                self._confirmed_result(consumer, position, end)
 
     def due_s(self, consumer: ConsumerId) -> float | None:
         """Return when `look` is next due, or None if only an applied entry requires it."""
-        of = self._of.get(consumer)
+        of = self._by_consumer.get(consumer)
         return of.look_s if of is not None and of.is_passed_over else None
 
     def gone(self, consumer: ConsumerId) -> None:
         """Report ``unknown`` to all waiters of a removed consumer."""
-        of = self._of.pop(consumer, None)
+        of = self._by_consumer.pop(consumer, None)
         if of is not None:
             for position in list(of.asked):
-                self._tell_all(of.asked.pop(position, {}), UNKNOWN)
+                self._notify_all(of.asked.pop(position, {}), UNKNOWN)
 
     def clear(self) -> None:
         """Drop everything: this node no longer leads.
 
         A client whose outcome may still be committed is not told anything: its node asks the next leader.
         """
-        self._kept.clear()
+        self._cache.clear()
         self._pinned.clear()
-        self._kept_bytes = self._pinned_bytes = 0
-        for of in self._of.values():
+        self._cache_bytes = self._pinned_bytes = 0
+        for of in self._by_consumer.values():
             for position in of.dying:
-                self._asked_count -= len(of.asked.pop(position, {}))
-        for consumer in list(self._of):
+                self._waiter_count -= len(of.asked.pop(position, {}))
+        for consumer in list(self._by_consumer):
             self.gone(consumer)
 
     # --- Internals ---
 
     def _entry(self, consumer: ConsumerId, position: Position) -> _KeptEnding | None:
-        return self._pinned.get((consumer, position)) or self._kept.get((consumer, position))
+        return self._pinned.get((consumer, position)) or self._cache.get((consumer, position))
 
-    def _shown(self, consumer: ConsumerId, position: Position, end: State) -> None:
-        kept, ending = self._entry(consumer, position), Ending(end)
-        if kept is not None and _shows(end, kept.ending):
-            ending = kept.ending
-            table = self._pinned if (consumer, position) in self._pinned else self._kept
+    def _confirmed_result(self, consumer: ConsumerId, position: Position, end: State) -> None:
+        kept, result = self._entry(consumer, position), Ending(end)
+        if kept is not None and _confirms(end, kept.ending):
+            result = kept.ending
+            table = self._pinned if (consumer, position) in self._pinned else self._cache
             table[consumer, position] = kept._replace(is_certain=True)
-        self._tell(consumer, position, ending)
+        self._notify(consumer, position, result)
 
-    def _tell(self, consumer: ConsumerId, position: Position, ending: Ending) -> None:
-        of = self._of.get(consumer)
+    def _notify(self, consumer: ConsumerId, position: Position, result: Ending) -> None:
+        of = self._by_consumer.get(consumer)
         if of is not None:
             of.dying.discard(position)
             if position in of.asked:
                 self._unpin(consumer, position)
-                self._tell_all(of.asked.pop(position), ending)
+                self._notify_all(of.asked.pop(position), result)
 
-    def _tell_all(self, asking: dict[str, _Asking], ending: Ending) -> None:
-        self._asked_count -= len(asking)
-        for each in asking.values():
-            each.tell(ending)
+    def _notify_all(self, waiters: dict[str, _Asking], result: Ending) -> None:
+        self._waiter_count -= len(waiters)
+        for each in waiters.values():
+            each.tell(result)
 
-    def _keep(
-        self, consumer: ConsumerId, position: Position, ending: Ending, now_s: float,
+    def _cache_result(
+        self, consumer: ConsumerId, position: Position, result: Ending, now_s: float,
         *, is_certain: bool,
     ) -> None:  # fmt: skip
-        self._forget(now_s)
+        self._evict(now_s)
         self._unpin(consumer, position)
-        before = self._kept.pop((consumer, position), None)
+        before = self._cache.pop((consumer, position), None)
         if before is not None:
-            self._kept_bytes -= before.ending.size_bytes
-        self._pinned[consumer, position] = _KeptEnding(now_s + KEPT_S, ending, is_certain)
-        self._pinned_bytes += ending.size_bytes
+            self._cache_bytes -= before.ending.size_bytes
+        self._pinned[consumer, position] = _KeptEnding(now_s + CACHE_TTL_S, result, is_certain)
+        self._pinned_bytes += result.size_bytes
         if len(self._pinned) > ASKED_MAX:
             self._unpin(*next(iter(self._pinned)))
 
@@ -339,42 +341,42 @@ class Awaited:
             return
         size = entry.ending.size_bytes
         self._pinned_bytes -= size
-        self._kept[consumer, position] = entry
-        self._kept_bytes += size
-        while len(self._kept) > KEPT_MAX or self._kept_bytes > KEPT_BYTES_MAX:
+        self._cache[consumer, position] = entry
+        self._cache_bytes += size
+        while len(self._cache) > KEPT_MAX or self._cache_bytes > KEPT_BYTES_MAX:
             self._drop_oldest()
 
-    def _forget(self, now_s: float) -> None:
+    def _evict(self, now_s: float) -> None:
         while self._pinned:
             key, oldest = next(iter(self._pinned.items()))
-            if now_s < oldest.until_s - (KEPT_S - PINNED_S if oldest.is_certain else 0.0):
+            if now_s < oldest.until_s - (CACHE_TTL_S - PINNED_S if oldest.is_certain else 0.0):
                 break
             self._unpin(*key)
-        while self._kept and next(iter(self._kept.values())).until_s <= now_s:
+        while self._cache and next(iter(self._cache.values())).until_s <= now_s:
             self._drop_oldest()
 
     def _drop_oldest(self) -> None:
-        _, kept = self._kept.popitem(last=False)
-        self._kept_bytes -= kept.ending.size_bytes
+        _, kept = self._cache.popitem(last=False)
+        self._cache_bytes -= kept.ending.size_bytes
 
     def _is_full(self, now_s: float) -> bool:
         """Return whether the waiter limit is reached, after dropping expired waiters."""
-        if self._asked_count >= ASKED_MAX:
+        if self._waiter_count >= ASKED_MAX:
             over = [
-                (consumer, position, who)
-                for consumer, of in self._of.items()
-                for position, asking in of.asked.items()
-                for who, each in asking.items()
+                (consumer, position, node)
+                for consumer, of in self._by_consumer.items()
+                for position, waiters in of.asked.items()
+                for node, each in waiters.items()
                 if each.until_s <= now_s
             ]
-            for consumer, position, who in over:
-                self.leave(consumer, position, who)
-        return self._asked_count >= ASKED_MAX
+            for consumer, position, node in over:
+                self.leave(consumer, position, node)
+        return self._waiter_count >= ASKED_MAX
 
 
-def _shows(end: State | None, ending: Ending) -> bool:
-    """Return whether the ledger's state `end` confirms `ending`.
+def _confirms(end: State | None, result: Ending) -> bool:
+    """Return whether the ledger's state `end` confirms `result`.
 
     The ledger does not always record why a message was settled.
     """
-    return end == ending.state or (end == "settled" and ending.state in {"delivered", "rejected"})
+    return end == result.state or (end == "settled" and result.state in {"delivered", "rejected"})

@@ -10,7 +10,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.lane import MEND_S, Lane
+from crowd.delivery.lane import REPAIR_WAIT_S, Lane
 from crowd.delivery.planning.batch_plan import BatchPlan
 from crowd.delivery.planning.outcome import Failed, Outcome, in_words
 from crowd.http.client.failure import FailureKind
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
     from crowd.delivery.ports import Courier
     from crowd.model.message import Message, Position
 
-PORTION: Final = 64
+READ_MESSAGES_MAX: Final = 64
 """Maximum messages read per turn: typically half a millisecond, during which other pipelines wait.
 """
 
-PORTION_BYTES_MAX: Final = 256 << 10
+TURN_READ_BYTES_MAX: Final = 256 << 10
 """Maximum bytes read per turn, because decoding copies them."""
 
-HEAD_SHARE: Final = 4
+STORED_SIZE_DIVISOR: Final = 4
 """A message counts as the larger of its body and a quarter of its stored size. A batch therefore
 uses at most four times its byte limit in memory, however large the headers are.
 """
@@ -47,76 +47,78 @@ class BatchLane(Lane):
 
     plan: BatchPlan
 
-    def _plan_from(
-        self, rules: Rules, watermark: Position, now_s: float, remembered: Remembered | None
+    def _make_scheduler(
+        self, settings: Rules, watermark: Position, now_s: float, remembered: Remembered | None
     ) -> BatchPlan:
         self._messages: dict[Position, Message] = {}  # contents of the pending batch
-        return BatchPlan(rules, watermark, None, now_s, remembered)
+        return BatchPlan(settings, watermark, None, now_s, remembered)
 
     def start_one(self, now_s: float) -> bool:
         """Start a due request or fill the pending batch; return whether any work was done."""
-        courier, plan = self._courier, self.plan
-        if courier is None or not self._has_memory:
+        sender, scheduler = self._sender, self.plan
+        if sender is None or not self._has_memory:
             return False
-        if plan.hold.held:
+        if scheduler.hold.held:
             return super().start_one(now_s)
-        letter = plan.next_letter(now_s)
+        letter = scheduler.next_letter(now_s)
         if letter is not None:
-            self._start_letter(letter, courier)
+            self._start_letter(letter, sender)
             return True
-        if not plan.is_full:
-            if self._gather(now_s):
+        if not scheduler.is_full:
+            if self._fill_batch(now_s):
                 return True
-            if self._more and self._read_from_s <= now_s and plan.wants():
+            if self._more and self._read_from_s <= now_s and scheduler.wants():
                 return False  # the next ledger poll adds messages or shows that there are no more
-        return self._start_batch(courier, now_s)
+        return self._start_batch(sender, now_s)
 
-    def _gather(self, now_s: float) -> bool:
+    def _fill_batch(self, now_s: float) -> bool:
         """Read messages into the pending batch; return whether there were any."""
-        plan, messages = self.plan, self._messages
-        if messages and not plan.gathered:
+        scheduler, messages = self.plan, self._messages
+        if messages and not scheduler.gathered:
             messages.clear()  # the scheduler returned them to its queue
         read_bytes = count = 0
-        for count, trial in enumerate(islice(plan.choose(now_s), PORTION), 1):  # noqa: B007
-            position = trial.position
-            if self._is_settled_meanwhile(position, again=trial.attempts > 0):
-                plan.set_out(trial, now_s)
-                plan.drop(position)
+        for count, retry in enumerate(islice(scheduler.choose(now_s), READ_MESSAGES_MAX), 1):  # noqa: B007
+            position = retry.position
+            if self._is_settled_meanwhile(position, again=retry.attempts > 0):
+                scheduler.start_alone(retry, now_s)
+                scheduler.drop(position)
                 continue
             stored = self._stored(position)
             if stored is None:
-                plan.set_out(trial, now_s)
-                plan.postpone(position, now_s + MEND_S)
+                scheduler.start_alone(retry, now_s)
+                scheduler.postpone(position, now_s + REPAIR_WAIT_S)
                 continue
             read_bytes += len(stored)
             try:
                 message = decode_message(stored)
             except MalformedMessageError as error:
                 self.counts.attempts += 1
-                plan.set_out(trial, now_s)
+                scheduler.start_alone(retry, now_s)
                 self._answered(Failed(FailureKind.UNDELIVERABLE, str(error)), position)
                 continue
             messages[position] = message
-            plan.gather(trial, max(len(message.body), len(stored) // HEAD_SHARE), now_s)
-            if read_bytes >= PORTION_BYTES_MAX:
+            scheduler.gather(
+                retry, max(len(message.body), len(stored) // STORED_SIZE_DIVISOR), now_s
+            )
+            if read_bytes >= TURN_READ_BYTES_MAX:
                 break
         return count > 0
 
-    def _start_batch(self, courier: Courier, now_s: float) -> bool:
+    def _start_batch(self, sender: Courier, now_s: float) -> bool:
         """Send the pending batch if it is due; return whether it was."""
-        ledger = self._around.ledger
+        ledger = self._deps.ledger
         batch = self.plan.next_batch(
             now_s, lambda positions: ledger.settled_of(self.consumer, positions)
         )
         if batch is None:
             return False
         if batch:
-            self._send_batch(batch, courier)
+            self._send_batch(batch, sender)
         return True
 
-    def _send_batch(self, batch: Sequence[Attempt], courier: Courier) -> None:
+    def _send_batch(self, batch: Sequence[Attempt], sender: Courier) -> None:
         self.counts.attempts += len(batch)
-        ids, messages = self._around.ledger.ids, self._messages
+        ids, messages = self._deps.ledger.ids, self._messages
         awaited = [
             (place, attempt.position)
             for place, attempt in enumerate(batch)
@@ -133,41 +135,41 @@ class BatchLane(Lane):
             for attempt in batch
             for position in (attempt.position,)
         ]
-        memory, size = self._around.memory, sum(len(message.body) for message, _ in items)
+        memory, size = self._deps.memory, sum(len(message.body) for message, _ in items)
         memory.reserve(self, size)
-        answered = courier.attempt_batch(items).addCallback(memory.release, self, size)
-        began = self._around.clock.seconds(), [message.received_us for message, _ in items]
+        answered = sender.attempt_batch(items).addCallback(memory.release, self, size)
+        started_s = self._deps.clock.seconds(), [message.received_us for message, _ in items]
         positions = [each.position for each in batch]
-        answered.addCallback(self._batch_answered, positions, began, awaited)
-        answered.addErrback(self._broke)
+        answered.addCallback(self._on_batch_results, positions, started_s, awaited)
+        answered.addErrback(self._on_handler_error)
 
-    def _ask(self, courier: Courier, message: Message, naming: Naming) -> Deferred[Answer]:
-        return courier.attempt_batch([(message, naming)]).addCallback(lambda answers: answers[0])
+    def _ask(self, sender: Courier, message: Message, metadata: Naming) -> Deferred[Answer]:
+        return sender.attempt_batch([(message, metadata)]).addCallback(lambda answers: answers[0])
 
-    def _batch_answered(
+    def _on_batch_results(
         self, answers: Sequence[Answer], positions: Sequence[Position],
-        began: tuple[float, Sequence[int]],
+        started_s: tuple[float, Sequence[int]],
         awaited: Sequence[tuple[int, Position]] = (),
     ) -> None:  # fmt: skip
         """Process the results of one batch request. Called once per request, in the reactor.
 
-        `began` has the request's start time and the messages' arrival times in microseconds since
+        `started_s` has the request's start time and the messages' arrival times in microseconds since
         1970. `awaited` has the batch offset and position of each message whose producer is waiting.
         """
         if self._closed:
             late = dict(zip(positions, answers, strict=True))
-            self._heard_late(late, {position for _, position in awaited})
+            self._on_late_results(late, {position for _, position in awaited})
             return
-        around, plan, counts = self._around, self.plan, self.counts
-        now_s = around.clock.seconds()
-        dead = len(plan.endings.dead)
-        outcomes = plan.answered_batch(positions[0], answers, now_s, around.chance.random())
+        deps, scheduler, counts = self._deps, self.plan, self.counts
+        now_s = deps.clock.seconds()
+        dead = len(scheduler.endings.dead)
+        outcomes = scheduler.complete_batch(positions[0], answers, now_s, deps.chance.random())
         for position, answer, outcome in zip(positions, answers, outcomes, strict=True):
             self._note(position, answer, outcome, now_s, None)
-        self.times.attempts.note(now_s - began[0])
-        delivered, died = outcomes.count(Outcome.DELIVERED), len(plan.endings.dead) - dead
+        self.times.attempts.note(now_s - started_s[0])
+        delivered, died = outcomes.count(Outcome.DELIVERED), len(scheduler.endings.dead) - dead
         if delivered and not self.is_replay:
-            pairs_us = zip(outcomes, began[1], strict=True)
+            pairs_us = zip(outcomes, started_s[1], strict=True)
             taken_us = [us for outcome, us in pairs_us if outcome is Outcome.DELIVERED]
             self.times.delivered(taken_us, now_s)
         failed = len(outcomes) - delivered - died
@@ -178,18 +180,18 @@ class BatchLane(Lane):
         pairs = zip(answers, outcomes, strict=True)
         bad = next((answer for answer, outcome in pairs if outcome is not Outcome.DELIVERED), None)
         if died and bad is not None:
-            self._buries(died, now_s, bad)
+            self._on_dead_lettered(died, now_s, bad)
         elif delivered:
             self._reports.heard(now_s)
-        if not plan.rules.idempotent:
-            self._reports.hurry(now_s)
+        if not scheduler.rules.idempotent:
+            self._reports.expedite(now_s)
         self.last_problem = "" if bad is None else in_words(bad)
         for place, position in awaited:
             answer = answers[place]
             if outcomes[place] is Outcome.DELIVERED:
                 ending = self._response("delivered", answer)
-                around.awaited.delivered(self.consumer, position, ending, now_s)
-            elif any(each.position == position for each in plan.endings.dead[dead:]):
+                deps.awaited.delivered(self.consumer, position, ending, now_s)
+            elif any(each.position == position for each in scheduler.endings.dead[dead:]):
                 self._ended("dead", position, answer, now_s)
-        self.stirred = True
-        around.wake()
+        self.needs_turn = True
+        deps.wake()

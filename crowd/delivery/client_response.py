@@ -48,16 +48,16 @@ def gets_original_request(definition: ConsumerDefinition) -> bool:
     return is_http and definition.form == "request" and definition.batch is None
 
 
-def response_to(state: State, answer: Answer) -> Ending:
+def client_result(state: State, answer: Answer) -> Ending:
     """Return the result for the client of an attempt that left its message in `state`."""
     if isinstance(answer, Answered) and answer.whole is not None:
-        return ending_of(state, answer.status, *answer.whole)
+        return complete_result(state, answer.status, *answer.whole)
     if isinstance(answer, Answered) and answer.dropped:
         return unavailable(state, answer.dropped)
     return Ending(state)
 
 
-def ending_of(state: State, status: int, headers: Iterable[Field], body: bytes) -> Ending:
+def complete_result(state: State, status: int, headers: Iterable[Field], body: bytes) -> Ending:
     """Return the result that carries a complete response.
 
     End-to-end headers keep their order and case, and ``Via`` is added. Hop-by-hop headers and

@@ -31,7 +31,7 @@ from crowd.delivery.planning.redirect import read_redirect
 from crowd.delivery.secrets import Keyring
 from crowd.http.client.client import Client
 from crowd.http.client.delivery import PIECE_BYTES_MAX, Delivery
-from crowd.http.client.endpoint import endpoint_to
+from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool import Pool
 from crowd.http.client.request import parse_destination
@@ -65,57 +65,61 @@ class HTTPCourier:
         """`wall_s` returns seconds since 1970, for the timestamps in signatures."""
         self._pool = pool
         self._definition = definition
-        self._meanings = Meanings.of(definition)
+        self._overrides = Meanings.of(definition)
         self._destination = destination
-        self._form = Form(definition, destination)
+        self._encoder = Form(definition, destination)
         self._keyring = keyring
         self._credentials = credentials
         self._wall_s = wall_s
         self._client = Client(pool)
         self._slots = ResponseSlots()
-        self._redirects_said: set[bool] = set()
+        self._redirects_logged: set[bool] = set()
 
-    def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
         """Make one attempt; fires with its Answer and never fails."""
         try:
-            keys, own = self._keyring.current(), self._credentials.fields()
+            keys, auth_headers = self._keyring.current(), self._credentials.fields()
         except SecretUnreadableError as error:
             return succeed(Failed(FailureKind.UNSIGNED, str(error)))
-        outgoing = self._form.request(message, naming, keys, int(self._wall_s()), own)
-        if naming.awaited and self._form.is_plain:
-            asked = self._ask_all(outgoing, naming)
-            args = message, bool(own)
-            return asked.addCallbacks(self._answered_all, self._failed, callbackArgs=args)
-        asked = self._ask(outgoing, naming)
+        outgoing = self._encoder.request(message, metadata, keys, int(self._wall_s()), auth_headers)
+        if metadata.awaited and self._encoder.is_plain:
+            asked = self._send_awaited(outgoing, metadata)
+            args = message, bool(auth_headers)
+            return asked.addCallbacks(self._to_full_result, self._failed, callbackArgs=args)
+        asked = self._send(outgoing, metadata)
         return asked.addCallbacks(self._answered, self._failed, callbackArgs=(message,))
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
         """Make one attempt with a batch; fires with one Answer per message, in order."""
         try:
-            keys, own = self._keyring.current(), self._credentials.fields()
+            keys, auth_headers = self._keyring.current(), self._credentials.fields()
         except SecretUnreadableError as error:
             return succeed([Failed(FailureKind.UNSIGNED, str(error))] * len(items))
-        asked = self._ask(self._form.batch(items, keys, int(self._wall_s()), own), items[0][1])
+        asked = self._send(
+            self._encoder.batch(items, keys, int(self._wall_s()), auth_headers), items[0][1]
+        )
 
         def answered(response: Any) -> list[Answer]:
-            return self._form.answers(items, self._answered(response, None), response.original.body)
+            return self._encoder.answers(
+                items, self._answered(response, None), response.original.body
+            )
 
         def failed(failure: Failure) -> list[Answer]:
-            return self._form.answers(items, self._failed(failure), b"")
+            return self._encoder.answers(items, self._failed(failure), b"")
 
         return asked.addCallbacks(answered, failed)
 
-    def _ask(self, outgoing: Outgoing, naming: Naming) -> Deferred[Any]:
+    def _send(self, outgoing: Outgoing, metadata: Naming) -> Deferred[Any]:
         exchange = Delivery(outgoing.head, outgoing.body, outgoing.answer_bytes_max)
-        if not naming.repeatable:
+        if not metadata.repeatable:
             exchange.resent = True  # so that the pool does not resend it on another connection
         return self._client.ask(exchange)
 
-    def _ask_all(self, outgoing: Outgoing, naming: Naming) -> Deferred[Any]:
+    def _send_awaited(self, outgoing: Outgoing, metadata: Naming) -> Deferred[Any]:
         """Send a request whose complete response is kept for a waiting client."""
         exchange = Delivery(outgoing.head, outgoing.body, BODY_BYTES_MAX, awaited=True)
-        exchange.slots, exchange.on_slow_body = self._slots, naming.on_slow_body
-        exchange.resent = not naming.repeatable
+        exchange.slots, exchange.on_slow_body = self._slots, metadata.on_slow_body
+        exchange.resent = not metadata.repeatable
         return self._client.ask(exchange)
 
     def close(self) -> None:
@@ -132,19 +136,19 @@ class HTTPCourier:
         headers, status = original.headers, original.code
         if original.is_plain:
             return Answered(status)
-        piece = original.body[:PIECE_BYTES_MAX] if status >= 300 else b""
+        excerpt = original.body[:PIECE_BYTES_MAX] if status >= 300 else b""
         asked = headers.getRawHeaders(b"retry-after")
         wait_s = None
         if asked is not None:
             date = headers.getRawHeaders(b"date")
             wait_s = retry_after_s(asked[0], date[0] if date else None)
-        takes_none = status >= 300 and self._form.is_told_by_body
-        answer = Answered(status, wait_s, piece, takes_none=takes_none)
+        takes_none = status >= 300 and self._encoder.has_results_in_body
+        answer = Answered(status, wait_s, excerpt, takes_none=takes_none)
         if 300 <= status <= 399:
-            return self._redirected(answer, headers.getRawHeaders(b"location", []), message)
+            return self._classify_redirect(answer, headers.getRawHeaders(b"location", []), message)
         return answer
 
-    def _answered_all(
+    def _to_full_result(
         self, response: Any, message: Message, logs_in: bool,  # noqa: FBT001  as Deferreds pass it
     ) -> Answer:  # fmt: skip
         """Return the result with the complete response, for a waiting client.
@@ -160,24 +164,24 @@ class HTTPCourier:
         dropped = TOO_LARGE if len(original.body) >= BODY_BYTES_MAX else INCOMPLETE
         return msgspec.structs.replace(answer, dropped=dropped)
 
-    def _redirected(
+    def _classify_redirect(
         self, answer: Answered, locations: list[bytes], message: Message | None
     ) -> Answered:
         """Add a redirect's target to the result, and whether it counts as success."""
-        target = self._form.target(message)
+        target = self._encoder.target(message)
         leads_to, why_not = read_redirect(
             answer.status, locations, self._destination, target, message
         )
         if self._destination.prefix or self._destination.path is not None:
             leads_to = origin_of(leads_to)  # the path may repeat a token from the configured path
         answer = msgspec.structs.replace(answer, leads_to=leads_to, is_done=not why_not)
-        done = outcome_of(answer, self._meanings) is Outcome.DELIVERED
-        if done not in self._redirects_said:
-            self._redirects_said.add(done)
-            self._say(answer, done=done, why=why_not or "answers.* names the status")
+        done = outcome_of(answer, self._overrides) is Outcome.DELIVERED
+        if done not in self._redirects_logged:
+            self._redirects_logged.add(done)
+            self._log_redirect(answer, done=done, why=why_not or "answers.* names the status")
         return answer
 
-    def _say(self, answer: Answered, *, done: bool, why: str) -> None:
+    def _log_redirect(self, answer: Answered, *, done: bool, why: str) -> None:
         """Log how a redirect was interpreted: called once for success and once for failure."""
         name, status, leads_to = self._definition.name, answer.status, answer.leads_to or "nowhere"
         if done:
@@ -200,7 +204,7 @@ class HTTPCourier:
         return Failed(FailureKind.BROKEN, failure.getErrorMessage())
 
 
-def pool_to(
+def make_pool(
     reactor: Any, destination: HTTPAddress, definition: ConsumerDefinition,
     may_send: Callable[[], bool], spent: Callable[[float], None],
 ) -> Pool:  # fmt: skip
@@ -211,7 +215,7 @@ def pool_to(
     """
     return Pool(
         reactor,
-        endpoint_to(reactor, destination, definition),
+        make_endpoint(reactor, destination, definition),
         definition.timeout_us / 1e6,
         secure=destination.scheme == "https",
         may_send=may_send,
@@ -220,7 +224,7 @@ def pool_to(
     )
 
 
-def make_courier(
+def make_sender(
     reactor: Any,
     definition: ConsumerDefinition,
     may_send: Callable[[], bool],
@@ -229,13 +233,13 @@ def make_courier(
 ) -> HTTPCourier:
     """Return an HTTP sender for a consumer; raise ValueError if its address is invalid.
 
-    See `pool_to` for `may_send` and `spent`. Secrets are read on first use, so they need not exist
+    See `make_pool` for `may_send` and `spent`. Secrets are read on first use, so they need not exist
     yet.
     """
     destination = parse_destination(
         definition.url, definition.path, keeps_host=options.KEEP_HOST.of(definition)
     )
-    pool = pool_to(reactor, destination, definition, may_send, spent)
+    pool = make_pool(reactor, destination, definition, may_send, spent)
     keyring: Keyring[Key] = Keyring(definition.secrets, reactor.seconds)
     credentials = Credentials(options.LOGIN, definition, reactor.seconds)
     return HTTPCourier(pool, definition, destination, keyring, credentials, wall_s)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from crowd.config.destinations import destination_of
-from crowd.delivery.courier import make_courier
+from crowd.delivery.courier import make_sender
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
 
 
-def courier_to(
+def create_sender(
     reactor: Any,
     definition: ConsumerDefinition,
     may_send: Callable[[], bool],
@@ -30,7 +30,7 @@ def courier_to(
     """
     destination = destination_of(definition.url)
     if destination is None:
-        return make_courier(reactor, definition, may_send, spent)
+        return make_sender(reactor, definition, may_send, spent)
     if destination.lack:
         raise ValueError(destination.lack)
     scheme = definition.url.partition(":")[0]
@@ -49,7 +49,7 @@ def courier_to(
     if scheme == "sqs":
         from crowd.delivery.queues import sqs  # noqa: PLC0415
 
-        return sqs.make_courier(reactor, definition, may_send, spent)
+        return sqs.make_sender(reactor, definition, may_send, spent)
     if scheme == "postgresql":
         from crowd.delivery.queues.postgresql import PostgreSQLCourier  # noqa: PLC0415
 

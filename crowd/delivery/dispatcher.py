@@ -26,7 +26,7 @@ from crowd.delivery.memory_budget import MemoryBudget
 from crowd.delivery.planning.attempts import Attempts
 from crowd.delivery.planning.outcome import in_words
 from crowd.delivery.planning.pace import TimeBudget
-from crowd.delivery.trouble import cause_of_hold, troubles_of
+from crowd.delivery.trouble import breaker_cause, troubles_of
 from crowd.model.command import Purge
 from crowd.model.errors import FatalError
 from crowd.model.message import ConsumerId, Position  # noqa: TC001  msgspec reads the types of `DeliveryProgress`
@@ -43,13 +43,13 @@ if TYPE_CHECKING:
 SLICE_S: Final = 0.005
 """Maximum length of a slice: the same as for applying entries, and a tenth of a heartbeat."""
 
-FENCED_S: Final = 0.05
+LEASE_POLL_S: Final = 0.05
 """Polling interval while the leader lease is not valid: at most one heartbeat interval."""
 
 DRAIN_S: Final = 3.0
 """How long shutdown waits for attempts in flight. Attempts that take longer are repeated."""
 
-DRAIN_LOOK_S: Final = 0.02
+DRAIN_POLL_S: Final = 0.02
 
 EXPIRE_EVERY_S: Final = 60.0
 """Interval for checking dead letters for expiry, while any exist. Their maximum age is in days."""
@@ -121,7 +121,7 @@ class Dispatcher(Service):
         chance: random.Random,
         ledger: LedgerView,
         leadership: Leadership,
-        couriers: CourierFactory,
+        senders: CourierFactory,
         producers_wait: Callable[[], bool],
         on_fatal: Callable[[FatalError], None],
         worked_s: Callable[[], float] | None = None,
@@ -138,19 +138,19 @@ class Dispatcher(Service):
         self._producers_wait = producers_wait
         self._on_fatal = on_fatal
         self._worked_s = worked_s or clock.seconds
-        self._left_off_s = 0.0  # thread CPU time when the last slice ended or was deferred
+        self._slice_ended_s = 0.0  # thread CPU time when the last slice ended or was deferred
         self._answers_s = 0.0  # time spent handling responses since then
         self._entries = Entries(leadership.messages)
         self.awaited = Awaited()
         self.attempts = Attempts()
         self.memory = MemoryBudget()
-        self.awaited.is_put_off = self._puts_off
-        self._around = Surroundings(
-            clock, chance, ledger, leadership, self._entries, couriers, self.awaited, self.attempts,
+        self.awaited.is_deferred = self._defers_response
+        self._deps = Surroundings(
+            clock, chance, ledger, leadership, self._entries, senders, self.awaited, self.attempts,
             self.memory, self._wake, self._fail,
         )  # fmt: skip
-        self._lanes: dict[ConsumerId, Lane] = {}
-        self._leads = False
+        self._pipelines: dict[ConsumerId, Lane] = {}
+        self._is_leader = False
         self.since_s = 0.0
         """When this node last started delivering."""
         self._draining = False
@@ -159,7 +159,7 @@ class Dispatcher(Service):
         self._next: Timer | None = None
         self._next_s = 0.0
         self._first = 0
-        self._passed_over = False
+        self._skipped = False
         self._expire_s = float("-inf")
         self.budget = TimeBudget()
 
@@ -171,43 +171,43 @@ class Dispatcher(Service):
         Call this once the node is the leader *and* has applied every entry of earlier terms. Then
         only attempts whose outcomes never reached the log are repeated (I4).
         """
-        if self._leads or self._draining or self._failed:
+        if self._is_leader or self._draining or self._failed:
             return
-        self._leads = True
+        self._is_leader = True
         self.since_s = self._clock.seconds()
         self._log.info("delivers from here on")
-        self.advanced()
+        self.on_entries_applied()
 
-    def unlead(self) -> None:
+    def step_down(self) -> None:
         """Stop delivering. Results of attempts in flight are ignored; the next leader repeats them."""
-        if not self._leads:
+        if not self._is_leader:
             return
-        self._leads = False
+        self._is_leader = False
         self._log.info("delivers no more")
-        self._close_lanes(at_once=False)
+        self._close_pipelines(at_once=False)
 
-    def advanced(self) -> None:
+    def on_entries_applied(self) -> None:
         """Run a slice now, after entries were applied and local producers were notified.
 
         Deferring it to another reactor turn would delay a new message by a millisecond or two,
         while a busy leader reads its sockets.
         """
-        if self._leads:
-            self._follow_definitions()
+        if self._is_leader:
+            self._sync_definitions()
             if not self._working:
-                self._slice()
+                self._run_slice()
 
-    def letters_came(self) -> None:
+    def on_letters_received(self) -> None:
         """Recheck letters whose payloads were missing, after some arrived on this node."""
-        for lane in self._lanes.values():
-            if lane.letters_came():
+        for pipeline in self._pipelines.values():
+            if pipeline.on_letters_received():
                 self._wake()
 
     def report(self) -> None:
         """Propose all pending outcomes and retry state, before a leadership transfer."""
-        for lane in self._lanes.values():
-            lane.abandon_unrepeatable()
-            lane.settle(self._clock.seconds(), at_once=True)
+        for pipeline in self._pipelines.values():
+            pipeline.abandon_unrepeatable()
+            pipeline.settle(self._clock.seconds(), at_once=True)
 
     def spent(self, seconds: float) -> None:
         """Charge the time budget for handling responses outside a slice."""
@@ -229,70 +229,74 @@ class Dispatcher(Service):
 
     def _drain(self, until_s: float, drained: Deferred[None]) -> None:
         now_s = self._clock.seconds()
-        is_busy = any(lane.plan.in_flight for lane in self._lanes.values())
+        is_busy = any(pipeline.plan.in_flight for pipeline in self._pipelines.values())
         if now_s < until_s and (is_busy or self.awaited.has_uncommitted):
-            self._clock.callLater(DRAIN_LOOK_S, self._drain, until_s, drained)
+            self._clock.callLater(DRAIN_POLL_S, self._drain, until_s, drained)
             return
         self.report()
-        self._leads = False
-        self._close_lanes(at_once=True)
+        self._is_leader = False
+        self._close_pipelines(at_once=True)
         drained.callback(None)
 
-    def _puts_off(self, consumer: ConsumerId, position: Position) -> bool:
-        lane = self._lanes.get(consumer)
-        return lane is not None and lane.puts_off(position)
+    def _defers_response(self, consumer: ConsumerId, position: Position) -> bool:
+        pipeline = self._pipelines.get(consumer)
+        return pipeline is not None and pipeline.defers_response(position)
 
-    def _close_lanes(self, *, at_once: bool) -> None:
-        for lane in self._lanes.values():
-            lane.close(at_once=at_once)
-        self._lanes.clear()
+    def _close_pipelines(self, *, at_once: bool) -> None:
+        for pipeline in self._pipelines.values():
+            pipeline.close(at_once=at_once)
+        self._pipelines.clear()
         self._entries.clear()
         self.awaited.clear()
         self.attempts.clear()
-        self._ask_nothing()
+        self._cancel_slice()
 
-    def _follow_definitions(self) -> None:
+    def _sync_definitions(self) -> None:
         """Create, update and close pipelines to match the ledger's consumers.
 
         Only pipelines whose consumer has changes get a turn, so a message's cost depends on its own
         consumers alone.
         """
-        for gone in self._lanes.keys() - self._ledger.consumers.keys():
-            self._lanes.pop(gone).close()
+        for gone in self._pipelines.keys() - self._ledger.consumers.keys():
+            self._pipelines.pop(gone).close()
             self.awaited.gone(gone)
         self.memory.consumers = len(self._ledger.consumers)
         for consumer, known in self._ledger.consumers.items():
-            lane = self._lanes.get(consumer)
-            if lane is None:
-                lane = self._lanes[consumer] = _lane_of(consumer, known.definition, self._around)
-            elif lane.news == known.news:
+            pipeline = self._pipelines.get(consumer)
+            if pipeline is None:
+                pipeline = self._pipelines[consumer] = _make_pipeline(
+                    consumer, known.definition, self._deps
+                )
+            elif pipeline.news == known.news:
                 continue
-            elif lane.definition is not known.definition:
-                lane = self._lanes[consumer] = self._redefined(lane, known.definition)
-            lane.news = known.news
-            lane.stirred = True
+            elif pipeline.definition is not known.definition:
+                pipeline = self._pipelines[consumer] = self._apply_definition(
+                    pipeline, known.definition
+                )
+            pipeline.news = known.news
+            pipeline.needs_turn = True
 
-    def _redefined(self, lane: Lane, definition: ConsumerDefinition) -> Lane:
+    def _apply_definition(self, pipeline: Lane, definition: ConsumerDefinition) -> Lane:
         """Apply a changed definition to a pipeline; return that pipeline or its replacement."""
-        if lane.fits(definition):
-            lane.redefine(definition)
-            return lane
+        if pipeline.fits(definition):
+            pipeline.redefine(definition)
+            return pipeline
         # Attempts in flight used the old ordering. They are repeated unless they succeed soon.
         now_s = self._clock.seconds()
-        lane.abandon_unrepeatable()
-        lane.settle(now_s, at_once=True)
-        lane.give_way()
-        before = lane.plan.remember(now_s)
-        return _lane_of(lane.consumer, definition, self._around, before)
+        pipeline.abandon_unrepeatable()
+        pipeline.settle(now_s, at_once=True)
+        pipeline.close_for_replacement()
+        before = pipeline.plan.remember(now_s)
+        return _make_pipeline(pipeline.consumer, definition, self._deps, before)
 
     # --- Slices -------------------------------------------------------------------------------------
 
     def _wake(self, within_s: float = 0.0) -> None:
         """Schedule a slice; calls are coalesced. A running slice schedules its own successor."""
         if not self._working:
-            self._ask(within_s)
+            self._schedule_slice(within_s)
 
-    def _ask(self, delay_s: float) -> None:
+    def _schedule_slice(self, delay_s: float) -> None:
         """Schedule the next slice to run within `delay_s`."""
         next_s = self._clock.seconds() + delay_s
         if self._next is not None:
@@ -300,29 +304,29 @@ class Dispatcher(Service):
                 return
             self._next.cancel()
         self._next_s = next_s
-        self._next = self._clock.callLater(delay_s, self._asked)
+        self._next = self._clock.callLater(delay_s, self._on_slice_timer)
 
-    def _asked(self) -> None:
+    def _on_slice_timer(self) -> None:
         self._next = None
-        self._slice()
+        self._run_slice()
 
-    def _ask_nothing(self) -> None:
+    def _cancel_slice(self) -> None:
         if self._next is not None:
             self._next.cancel()
             self._next = None
 
-    def _slice(self) -> None:
-        if not self._leads:
+    def _run_slice(self) -> None:
+        if not self._is_leader:
             return
         started_s = self._clock.seconds()
         if self._next_s <= started_s:
-            self._ask_nothing()  # this slice replaces the scheduled one
+            self._cancel_slice()  # this slice replaces the scheduled one
         slice_s = SLICE_S
         if self._producers_wait() and not self.awaited.asked:  # else they wait for delivery itself
-            slice_s = self.budget.slice_s(started_s, self._others_s())
+            slice_s = self.budget.slice_s(started_s, self._other_work_s())
             if slice_s <= 0:
-                self._leave_off()
-                self._ask(self.budget.wait_s(started_s))
+                self._record_slice_end()
+                self._schedule_slice(self.budget.wait_s(started_s))
                 return
         self._working = True
         try:
@@ -337,60 +341,62 @@ class Dispatcher(Service):
         finally:
             self._working = False
             self.budget.work(self._clock.seconds() - started_s)
-            self._leave_off()
+            self._record_slice_end()
         if delay_s is not None:
-            self._ask(delay_s)
+            self._schedule_slice(delay_s)
 
-    def _others_s(self) -> float:
+    def _other_work_s(self) -> float:
         """Return the thread's CPU time spent on other work since the last slice."""
-        return max(0.0, self._worked_s() - self._left_off_s - self._answers_s)
+        return max(0.0, self._worked_s() - self._slice_ended_s - self._answers_s)
 
-    def _leave_off(self) -> None:
-        self._left_off_s = self._worked_s()
+    def _record_slice_end(self) -> None:
+        self._slice_ended_s = self._worked_s()
         self._answers_s = 0.0
 
     def _fail(self, error: FatalError) -> None:
         if self._failed:
             return
         self._failed = True
-        self._leads = False
-        self._close_lanes(at_once=True)
+        self._is_leader = False
+        self._close_pipelines(at_once=True)
         self._on_fatal(error)
 
     def _work(self, started_s: float, slice_s: float) -> float | None:
         """Run one slice; return the seconds until the next, or None if none is needed."""
         known = self._ledger.consumers
-        there = [lane for consumer, lane in self._lanes.items() if consumer in known]
-        lanes = self._in_turn([lane for lane in there if lane.wants_turn(started_s)])
+        there = [pipeline for consumer, pipeline in self._pipelines.items() if consumer in known]
+        pipelines = self._turn_order(
+            [pipeline for pipeline in there if pipeline.is_turn_due(started_s)]
+        )
         if started_s >= self._expire_s and not self._draining:
-            self._expire(started_s)
-        may_start = self._give_turns(lanes, started_s, started_s + slice_s)
+            self._expire_letters(started_s)
+        may_start = self._run_turns(pipelines, started_s, started_s + slice_s)
         if self._draining:
             return None
-        for lane in lanes:
-            lane.due_s = lane.next_due_s()
+        for pipeline in pipelines:
+            pipeline.due_s = pipeline.next_due_s()
         if not may_start:
-            return FENCED_S
-        if any(lane.stirred for lane in lanes):
+            return LEASE_POLL_S
+        if any(pipeline.needs_turn for pipeline in pipelines):
             return 0.0  # an attempt completed synchronously
-        dues = [lane.due_s for lane in there if lane.due_s is not None]
+        dues = [pipeline.due_s for pipeline in there if pipeline.due_s is not None]
         if self._ledger.letters:
             dues.append(self._expire_s)
         return max(0.0, min(dues) - self._clock.seconds()) if dues else None
 
-    def _in_turn(self, lanes: list[Lane]) -> list[Lane]:
+    def _turn_order(self, pipelines: list[Lane]) -> list[Lane]:
         """Order the pipelines for their first attempts, smallest backlog first.
 
         If the previous slice ran out of time, rotate the order instead, so that no pipeline
         starves.
         """
-        if not self._passed_over:
+        if not self._skipped:
             known = self._ledger.consumers
-            return sorted(lanes, key=lambda lane: known[lane.consumer].backlog)
-        self._first = (self._first + 1) % max(1, len(lanes))
-        return [*lanes[self._first :], *lanes[: self._first]]
+            return sorted(pipelines, key=lambda pipeline: known[pipeline.consumer].backlog)
+        self._first = (self._first + 1) % max(1, len(pipelines))
+        return [*pipelines[self._first :], *pipelines[: self._first]]
 
-    def _give_turns(self, lanes: Sequence[Lane], now_s: float, until_s: float) -> bool:
+    def _run_turns(self, pipelines: Sequence[Lane], now_s: float, until_s: float) -> bool:
         """Let each pipeline poll the ledger and start due attempts until `until_s`.
 
         Each pipeline first gets one attempt. The rest of the slice goes to them in order of
@@ -398,29 +404,31 @@ class Dispatcher(Service):
         Replays come last. Returns False if attempts are not allowed (I4).
         """
         may_start, still = not self._draining, []
-        self._passed_over = False
-        for lane in lanes:
-            lane.stirred = False
-            lane.look(now_s)
-            lane.settle(now_s)
+        self._skipped = False
+        for pipeline in pipelines:
+            pipeline.needs_turn = False
+            pipeline.look(now_s)
+            pipeline.settle(now_s)
             if may_start and now_s >= until_s:
-                self._passed_over = True
+                self._skipped = True
                 continue
             may_start = may_start and self._leadership.may_attempt()
-            if may_start and (lane.is_replay or lane.start_one(now_s)):
-                still.append(lane)
+            if may_start and (pipeline.is_replay or pipeline.start_one(now_s)):
+                still.append(pipeline)
             now_s = self._clock.seconds()
         known = self._ledger.consumers
-        for lane in sorted(still, key=lambda each: (each.is_replay, known[each.consumer].backlog)):
+        for pipeline in sorted(
+            still, key=lambda each: (each.is_replay, known[each.consumer].backlog)
+        ):
             while now_s < until_s:
                 if not self._leadership.may_attempt():
                     return False
-                if not lane.start_one(now_s):
+                if not pipeline.start_one(now_s):
                     break
                 now_s = self._clock.seconds()
         return may_start
 
-    def _expire(self, now_s: float) -> None:
+    def _expire_letters(self, now_s: float) -> None:
         """Propose purging the dead letters that exceed their consumer's maximum age."""
         numbers = self._ledger.expired(self._leadership.log_time_us(), EXPIRE_MAX)
         if numbers and self._leadership.propose(Purge("age", tuple(numbers))):
@@ -434,9 +442,9 @@ class Dispatcher(Service):
 
     # --- Queries ---
 
-    def lanes(self) -> tuple[Lane, ...]:
+    def pipelines(self) -> tuple[Lane, ...]:
         """Return the pipelines; a follower has none."""
-        return tuple(self._lanes.values())
+        return tuple(self._pipelines.values())
 
     def progress(self) -> tuple[DeliveryProgress, ...]:
         """Return each consumer's delivery status, ordered by id. A follower reports them as idle."""
@@ -445,59 +453,61 @@ class Dispatcher(Service):
     def _progress(self, consumer: ConsumerId) -> DeliveryProgress:
         known = self._ledger.consumers[consumer]
         watermark = self._ledger.watermark(consumer)
-        lane = self._lanes.get(consumer)
+        pipeline = self._pipelines.get(consumer)
         now_s = self._clock.seconds()
-        plan = lane.plan if lane is not None else None
-        held, until_s = plan.held(now_s) if plan is not None else ("", None)
-        counts = lane.counts if lane is not None else Counts()
+        scheduler = pipeline.plan if pipeline is not None else None
+        held, until_s = scheduler.held(now_s) if scheduler is not None else ("", None)
+        counts = pipeline.counts if pipeline is not None else Counts()
         return DeliveryProgress(
             consumer=consumer,
             name=known.definition.name,
             paused=known.paused,
-            breaker=plan.hold.state if plan is not None else "closed",
+            breaker=scheduler.hold.state if scheduler is not None else "closed",
             held=held,
             held_for_s=None if until_s is None else max(0.0, until_s - now_s),
-            alarm=plan is not None and bool(plan.aside),
+            alarm=scheduler is not None and bool(scheduler.aside),
             watermark=watermark,
-            cursor=plan.cursor if plan is not None else watermark,
+            cursor=scheduler.cursor if scheduler is not None else watermark,
             backlog=known.backlog,
-            limit=plan.pace.limit if plan is not None else known.definition.concurrency,
-            in_flight=plan.in_flight if plan is not None else 0,
-            waiting=plan.waiting if plan is not None else 0,
-            in_line=plan.in_line if plan is not None else 0,
-            last_problem=lane.last_problem if lane is not None else "",
-            troubles=troubles_of(lane, now_s) if lane is not None else {},
+            limit=scheduler.pace.limit if scheduler is not None else known.definition.concurrency,
+            in_flight=scheduler.in_flight if scheduler is not None else 0,
+            waiting=scheduler.waiting if scheduler is not None else 0,
+            in_line=scheduler.in_line if scheduler is not None else 0,
+            last_problem=pipeline.last_problem if pipeline is not None else "",
+            troubles=troubles_of(pipeline, now_s) if pipeline is not None else {},
             **msgspec.structs.asdict(counts),
-            **({} if lane is None else _lately(lane, now_s)),
+            **({} if pipeline is None else _recent_activity(pipeline, now_s)),
         )
 
-    def lane(self, consumer: ConsumerId) -> Lane | None:
+    def pipeline(self, consumer: ConsumerId) -> Lane | None:
         """Return a consumer's pipeline, if this node delivers to it. Callers must not modify it."""
-        return self._lanes.get(consumer)
+        return self._pipelines.get(consumer)
 
 
-def _lately(lane: Lane, now_s: float) -> dict[str, Any]:
+def _recent_activity(pipeline: Lane, now_s: float) -> dict[str, Any]:
     """Return the `DeliveryProgress` fields that describe recent activity."""
-    last, next_s = lane.lately.last, lane.plan.next_due_s()
-    cause, do = cause_of_hold(lane) if lane.plan.hold.held else ("", "")
+    last, next_s = pipeline.activity.last, pipeline.plan.next_due_s()
+    cause, do = breaker_cause(pipeline) if pipeline.plan.hold.held else ("", "")
     return {
         "last_answer": "" if last is None else in_words(last.answer),
         "last_answer_s": None if last is None else now_s - last.at_s,
-        "since_s": now_s - max(lane.lately.since_s, lane.plan.hold.since_s),
+        "since_s": now_s - max(pipeline.activity.since_s, pipeline.plan.hold.since_s),
         "next_s": None if next_s is None else max(0.0, next_s - now_s),
-        "per_s": lane.lately.per_s(now_s, lane.counts.delivered),
-        "answers": tuple((in_words(each.answer), now_s - each.at_s) for each in lane.lately.tried),
+        "per_s": pipeline.activity.per_s(now_s, pipeline.counts.delivered),
+        "answers": tuple(
+            (in_words(each.answer), now_s - each.at_s) for each in pipeline.activity.tried
+        ),
         "cause": cause,
         "do": do,
     }
 
 
-def _lane_of(
+def _make_pipeline(
     consumer: ConsumerId,
     definition: ConsumerDefinition,
-    around: Surroundings,
+    deps: Surroundings,
     before: Remembered | None = None,
 ) -> Lane:
     """Create the single-message or batch pipeline for a definition; see `Lane` for `before`."""
-    lane = Lane if definition.batch is None else BatchLane
-    return lane(consumer, definition, around, before)
+    pipeline = Lane if definition.batch is None else BatchLane
+    return pipeline(consumer, definition, deps, before)

@@ -30,25 +30,25 @@ class Entries:
         """`read` returns an entry's messages from the log."""
         self._read = read
         self._bytes_max = bytes_max
-        self._kept: OrderedDict[int, tuple[tuple[bytes, ...], int]] = OrderedDict()
+        self._cache: OrderedDict[int, tuple[tuple[bytes, ...], int]] = OrderedDict()
         self._bytes = 0
 
     def message(self, index: Index, offset: int) -> bytes:
         """Return the stored message at `offset` in entry `index`. Errors from `read` propagate."""
-        kept = self._kept.get(index)
+        kept = self._cache.get(index)
         if kept is not None:
-            self._kept.move_to_end(index)
+            self._cache.move_to_end(index)
             return kept[0][offset]
         messages = self._read(index)
         size = sum(map(len, messages)) + _MESSAGE_OVERHEAD * len(messages)
-        self._kept[index] = (messages, size)
+        self._cache[index] = (messages, size)
         self._bytes += size
-        while self._bytes > self._bytes_max and len(self._kept) > 1:
-            _, (_, freed) = self._kept.popitem(last=False)
+        while self._bytes > self._bytes_max and len(self._cache) > 1:
+            _, (_, freed) = self._cache.popitem(last=False)
             self._bytes -= freed
         return messages[offset]
 
     def clear(self) -> None:
         """Empty the cache."""
-        self._kept.clear()
+        self._cache.clear()
         self._bytes = 0

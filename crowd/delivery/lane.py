@@ -17,13 +17,13 @@ from twisted.logger import Logger
 from crowd.config.replays import is_replay
 from crowd.delivery.client_response import (
     NO_MEMORY,
+    client_result,
     gets_original_request,
     no_response,
-    response_to,
     unavailable,
 )
 from crowd.delivery.own_answers import OwnAnswers
-from crowd.delivery.planning.attempts import Lately, tried_of
+from crowd.delivery.planning.attempts import Lately, make_attempt_record
 from crowd.delivery.planning.backlog import LETTERS_MAX, READ_MAX
 from crowd.delivery.planning.endings import ranges_of
 from crowd.delivery.planning.flood import Flood
@@ -43,8 +43,8 @@ from crowd.delivery.planning.rules import Rules
 from crowd.delivery.planning.trial import letter_number, letter_place
 from crowd.delivery.rejection_gate import GATE_POLL_S, RejectionGate
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, ReplayBarrier
-from crowd.delivery.reports import Reports, remembered_of
-from crowd.delivery.sieve import SIFT_EVERY_S, SIFTED_MAX, sieve_of
+from crowd.delivery.reports import Reports, restore_retry_state
+from crowd.delivery.sieve import SCAN_EVERY_S, SCAN_MESSAGES_MAX, make_replay_filter
 from crowd.delivery.trouble import Herald
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import Naming
@@ -72,7 +72,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import ConsumerId, Message, Position
 
-MEND_S: Final = 0.1
+REPAIR_WAIT_S: Final = 0.1
 """Delay before a corrupt message is read again. Fetching a peer's copy takes less."""
 
 LEASE_S: Final = 1.5
@@ -85,7 +85,7 @@ pipeline waits equally long.
 READ_BYTES_MAX: Final = 256 << 10
 """Bytes of messages decoded per turn to extract ordering keys: about a millisecond."""
 
-HOLDING_MAX: Final = 1_000
+BLOCKING_LETTERS_MAX: Final = 1_000
 """Maximum dead letters whose ordering keys a new leader reads. With more, it blocks the whole
 consumer.
 """
@@ -93,7 +93,7 @@ consumer.
 LETTERS_EVERY_S: Final = 0.1
 """Interval for scanning letters, if any exist: a millisecond at the limit."""
 
-CAME_MAX: Final = 4
+RECHECK_LETTERS_MAX: Final = 4
 """Maximum letters rechecked after a payload arrives from a peer. Payloads mostly arrive singly and
 in request order; other letters are rechecked after `LEASE_S`.
 """
@@ -115,7 +115,7 @@ class Surroundings(NamedTuple):
     ledger: LedgerView
     leadership: Leadership
     entries: Entries
-    couriers: CourierFactory
+    senders: CourierFactory
     awaited: Awaited
     attempts: Attempts
     memory: MemoryBudget
@@ -159,7 +159,7 @@ class Times:
         if len(received_us) == 1:
             self.delays.note(max(0.0, at_s - received_us[0] / 1e6))
         else:
-            self.delays.note_falling([max(0.0, at_s - us / 1e6) for us in sorted(received_us)])
+            self.delays.record_descending([max(0.0, at_s - us / 1e6) for us in sorted(received_us)])
 
 
 class Lane:
@@ -168,7 +168,7 @@ class Lane:
     news = -1
     """The last seen value of the consumer's change counter in the ledger."""
     last_problem = ""
-    _gives_way = False
+    _is_replaced = False
     _letters_skipped = False
     _opening_s: float | None = None  # when to retry reading the next letter's key
     _successes = 0  # deliveries that the circuit breaker has counted
@@ -178,63 +178,66 @@ class Lane:
         self,
         consumer: ConsumerId,
         definition: ConsumerDefinition,
-        around: Surroundings,
+        deps: Surroundings,
         before: Remembered | None = None,
     ) -> None:
         """Start from the ledger's state, or from the state `before` of a replaced pipeline."""
         self.consumer = consumer
         self.definition, self.is_replay = definition, is_replay(definition)
-        self.counts, self.times = Counts(), Times(around.leadership.log_time_us)
-        self.flood = Flood()
-        self._herald = Herald(self._log)
-        self.stirred = True
+        self.counts, self.times = Counts(), Times(deps.leadership.log_time_us)
+        self.burst = Flood()
+        self._health_logger = Herald(self._log)
+        self.needs_turn = True
         """Whether an event since the last turn requires another turn."""
         self.due_s: float | None = None
         """When the next turn is due even without an event, as computed in the last turn."""
-        self._around = around
-        self._couriers: list[Courier] = []  # the previous sender and the current one
-        self._courier: Courier | None = None
+        self._deps = deps
+        self._sender_factory: list[Courier] = []  # the previous sender and the current one
+        self._sender: Courier | None = None
         self._closed = False
         self._more = False
         self._letters_s = float("-inf")  # time of the next letter scan
-        self._lacking: dict[Position, None] = {}  # letters whose payloads are missing locally
+        self._missing: dict[Position, None] = {}  # letters whose payloads are missing locally
         self._came = 0  # how many of them may have arrived
         self._rate_text = ""
         self._run: RunView | None = None  # log location of the last read message and its neighbours
-        self._mark, self._sieve = (wait_mark(consumer),), sieve_of(definition, self._stored)
-        ledger, leadership = around.ledger, around.leadership
-        now_s = around.clock.seconds()
-        self.lately = Lately(now_s)
-        rules = _rules_of(definition)
+        self._mark, self._replay_filter = (
+            (wait_mark(consumer),),
+            make_replay_filter(definition, self._stored),
+        )
+        ledger, leadership = deps.ledger, deps.leadership
+        now_s = deps.clock.seconds()
+        self.activity = Lately(now_s)
+        settings = _scheduler_settings(definition)
         remembered = before
         if before is None:
             log_us = leadership.log_time_us()
-            remembered = remembered_of(ledger.remembered(consumer), now_s, log_us)
+            remembered = restore_retry_state(ledger.remembered(consumer), now_s, log_us)
         if remembered is not None:
-            waiting = tuple(filter(self._still_waits, remembered.trials))
+            waiting = tuple(filter(self._is_still_pending, remembered.trials))
             remembered = msgspec.structs.replace(remembered, trials=waiting)
         watermark = ledger.watermark(consumer)
-        self.plan = self._plan_from(rules, watermark, now_s, remembered)
+        self.plan = self._make_scheduler(settings, watermark, now_s, remembered)
         self._passed = ledger.consumers[consumer].passed  # already covered by the watermark
         self._read_from_s = float("-inf")
-        if before is not None or rules.order.any:
+        if before is not None or settings.order.any:
             self._more = True
             self._read_from_s = now_s + LEASE_S
-            self.plan.begin_at(self._read_from_s, "waits for the leader before to end", now_s)
+            self.plan.suspend_until(self._read_from_s, "waits for the leader before to end", now_s)
         self._reports = Reports(
-            consumer, self.plan, ledger, leadership, self._bytes_of, around.attempts.last_failure
+            consumer, self.plan, ledger, leadership, self._bytes_of, deps.attempts.last_failure
         )
         self._reports.dead_bytes_max = definition.dead.bytes_max
-        self._own = OwnAnswers(
-            consumer, self.plan, around.awaited, ledger, around.clock, self._message
+        self._passthrough = OwnAnswers(
+            consumer, self.plan, deps.awaited, ledger, deps.clock, self._message
         )
-        self._gate = RejectionGate(consumer, ledger, around.awaited, self._stored)
+        self._gate = RejectionGate(consumer, ledger, deps.awaited, self._stored)
         self._barrier = self._make_barrier()
-        self._sought, self._sought_until_s = 0, now_s
+        self._awaited_letter, self._awaited_until_s = 0, now_s
         self._read: set[int] = set()  # existing letters whose keys have been read
-        self._keys_unknown = rules.order.any and rules.holds_dead  # for existing letters
+        self._keys_unknown = settings.order.any and settings.holds_dead  # for existing letters
         self._told = leadership.proposed_index()  # includes a previous pipeline's proposals
-        self._make_courier()
+        self._make_sender()
 
     def _make_barrier(self) -> ReplayBarrier | None:
         """Return the barrier that keeps new messages behind replayed ones, if there is an order."""
@@ -242,20 +245,20 @@ class Lane:
         if self.is_replay or not order.any:
             return None
         key = self._key if order.reads else None
-        barrier = ReplayBarrier(self.definition.name, self._around.ledger, self._stored, key)
+        barrier = ReplayBarrier(self.definition.name, self._deps.ledger, self._stored, key)
         self.plan.is_blocked = barrier.blocking
         return barrier
 
-    def _plan_from(
-        self, rules: Rules, watermark: Position, now_s: float, remembered: Remembered | None
+    def _make_scheduler(
+        self, settings: Rules, watermark: Position, now_s: float, remembered: Remembered | None
     ) -> Plan:
-        return Plan(rules, watermark, None, now_s, remembered)
+        return Plan(settings, watermark, None, now_s, remembered)
 
-    def _still_waits(self, trial: Trial) -> bool:
+    def _is_still_pending(self, retry: Trial) -> bool:
         """Return whether restored retry state is still pending; stale state would never be dequeued."""
-        ledger, number = self._around.ledger, letter_number(trial.position)
+        ledger, number = self._deps.ledger, letter_number(retry.position)
         if not number:
-            return not ledger.is_settled(self.consumer, trial.position)
+            return not ledger.is_settled(self.consumer, retry.position)
         return number in ledger.letters and ledger.letters[number].target == self.consumer
 
     def fits(self, definition: ConsumerDefinition) -> bool:
@@ -273,149 +276,149 @@ class Lane:
     def redefine(self, definition: ConsumerDefinition) -> None:
         """Apply a definition for which `fits` is true. Attempts in flight keep the old settings."""
         self.definition = definition
-        self.plan.follow(_rules_of(definition))
+        self.plan.follow(_scheduler_settings(definition))
         self._reports.dead_bytes_max = definition.dead.bytes_max
-        self.stirred = True
-        self._make_courier()
+        self.needs_turn = True
+        self._make_sender()
 
-    def _make_courier(self) -> None:
-        if self._courier is not None:
-            self._courier.close()
+    def _make_sender(self) -> None:
+        if self._sender is not None:
+            self._sender.close()
         try:
             Order.from_text(self.definition.order)
-            self._keep_rate()
-            self._courier = self._around.couriers(self.definition)
+            self._apply_rate_limit()
+            self._sender = self._deps.senders(self.definition)
         except ValueError as error:
             # Configurations are validated before they are proposed, so the proposing node was less
             # strict.
-            self._courier = None
-            self._trouble(f"cannot be attempted: {error}")
+            self._sender = None
+            self._report_problem(f"cannot be attempted: {error}")
         else:
-            for older in self._couriers[:-1]:
+            for older in self._sender_factory[:-1]:
                 older.abort()
-            self._couriers = [*self._couriers[-1:], self._courier]
+            self._sender_factory = [*self._sender_factory[-1:], self._sender]
 
     @property
     def is_broken(self) -> bool:
         """Whether the definition is unusable; `last_problem` has the reason."""
-        return self._courier is None
+        return self._sender is None
 
-    def _keep_rate(self) -> None:
+    def _apply_rate_limit(self) -> None:
         """Apply the definition's rate limit; raise ValueError if it is invalid."""
         text = self.definition.rate or ""
         if text != self._rate_text:
             # An unchanged rate keeps its limiter, so that redefining does not reset the usage.
-            now_s = self._around.clock.seconds()
+            now_s = self._deps.clock.seconds()
             self.plan.rate = AttemptRate.from_text(text, now_s) if text else None
             self._rate_text = text
 
     # --- Turns ---
 
-    def wants_turn(self, now_s: float) -> bool:
+    def is_turn_due(self, now_s: float) -> bool:
         """Return whether an event or a due timer requires a turn."""
-        return self.stirred or (self.due_s is not None and self.due_s <= now_s)
+        return self.needs_turn or (self.due_s is not None and self.due_s <= now_s)
 
     def look(self, now_s: float) -> None:
         """Catch up with the ledger, and queue new messages if the scheduler has capacity."""
-        ledger, plan = self._around.ledger, self.plan
+        ledger, scheduler = self._deps.ledger, self.plan
         known = ledger.consumers[self.consumer]
-        paused = known.paused or self._courier is None
-        if paused != plan.paused:
-            plan.set_paused(now_s, paused=paused)
-        plan.applied(
+        paused = known.paused or self._sender is None
+        if paused != scheduler.paused:
+            scheduler.set_paused(now_s, paused=paused)
+        scheduler.applied(
             ledger.watermark(self.consumer),
             lambda position: ledger.is_settled(self.consumer, position),
         )
         if known.passed is not self._passed:
             self._passed = known.passed
-            plan.pass_over(known.passed)
-        self._around.awaited.look(self.consumer, ledger, now_s)
-        self._own.look(now_s)
+            scheduler.skip_through(known.passed)
+        self._deps.awaited.look(self.consumer, ledger, now_s)
+        self._passthrough.look(now_s)
         if self._barrier is not None:
             self._barrier.advance()
-            plan.unblock()
-        self._look_at_letters(now_s)
-        self._open_letters(now_s)
+            scheduler.unblock()
+        self._poll_letters(now_s)
+        self._read_letter_keys(now_s)
         if self._came:
-            self._hasten_letters(now_s)
+            self._recheck_missing_letters(now_s)
         if now_s < self._read_from_s or self._keys_unknown:
             return
-        wanted = plan.wants()
-        if wanted > 0 and self._sieve is not None:
-            self._sift(self._sieve, now_s)
+        wanted = scheduler.wants()
+        if wanted > 0 and self._replay_filter is not None:
+            self._load_filtered(self._replay_filter, now_s)
         elif wanted > 0:
-            pending = ledger.pending(self.consumer, plan.cursor, wanted)
-            if plan.rules.order.reads:
-                self._take_with_keys(self._past_gate(pending, now_s), now_s)
+            pending = ledger.pending(self.consumer, scheduler.cursor, wanted)
+            if scheduler.rules.order.reads:
+                self._load_with_keys(self._past_gate(pending, now_s), now_s)
             else:
-                plan.take(self._past_gate(pending, now_s), now_s=now_s)
-            self._more = bool(pending) and plan.cursor < ledger.tip
+                scheduler.take(self._past_gate(pending, now_s), now_s=now_s)
+            self._more = bool(pending) and scheduler.cursor < ledger.tip
             if not pending:
-                self._own.caught_up()
+                self._passthrough.caught_up()
 
     def _past_gate(self, pending: Sequence[Position], now_s: float) -> Sequence[Position]:
         """Return the pending messages before the first one that another consumer may still reject."""
-        count = self._gate.passing(pending, self._own.old_through, now_s)
+        count = self._gate.passing(pending, self._passthrough.old_through, now_s)
         if count == len(pending):
             return pending
         self._read_from_s = now_s + GATE_POLL_S
         return pending[:count]
 
-    def _sift(self, sieve: Sieve, now_s: float) -> None:
+    def _load_filtered(self, replay_filter: Sieve, now_s: float) -> None:
         """Queue the messages that match a replay's filter, and settle the others."""
-        plan = self.plan
-        if plan.paused:
+        scheduler = self.plan
+        if scheduler.paused:
             return
-        pending = self._around.ledger.pending(self.consumer, plan.cursor, SIFTED_MAX)
-        sifted, others = sieve.sift(self._past_gate(pending, now_s))
-        self._read_from_s = now_s + (MEND_S if sieve.is_damaged else SIFT_EVERY_S)
-        if plan.rules.order.reads:
-            self._take_with_keys(sifted, now_s, others)
+        pending = self._deps.ledger.pending(self.consumer, scheduler.cursor, SCAN_MESSAGES_MAX)
+        scanned, others = replay_filter.scan(self._past_gate(pending, now_s))
+        self._read_from_s = now_s + (REPAIR_WAIT_S if replay_filter.is_damaged else SCAN_EVERY_S)
+        if scheduler.rules.order.reads:
+            self._load_with_keys(scanned, now_s, others)
         else:
-            plan.take(sifted, (), others, now_s)
+            scheduler.take(scanned, (), others, now_s)
         if others:
             self._reports.heard(now_s)
         self._more = bool(pending)
 
     def start_one(self, now_s: float) -> bool:
         """Start one attempt if one is due; return whether one was."""
-        courier = self._courier
-        if courier is None or not self._has_memory:
+        sender = self._sender
+        if sender is None or not self._has_memory:
             return False
         attempt = self.plan.next_attempt(now_s)
         if attempt is None:
             return False
         if attempt.position < 0:
-            self._start_letter(attempt, courier)
+            self._start_letter(attempt, sender)
         else:
-            self._start(attempt, courier, now_s)
+            self._start(attempt, sender, now_s)
         return True
 
     @property
     def _has_memory(self) -> bool:
         """Whether the memory budget allows a request. If not, one is in flight, and its end wakes the lane."""
-        return self._around.memory.allows(self)
+        return self._deps.memory.allows(self)
 
     def next_due_s(self) -> float | None:
         """Return when the next turn is due, or None if only an event requires one."""
-        plan = self.plan
-        dues = [self._reports.due_s(), plan.next_due_s() if self._has_memory else None]
-        if self._more and not plan.paused and plan.has_room and plan.wants():
+        scheduler = self.plan
+        dues = [self._reports.due_s(), scheduler.next_due_s() if self._has_memory else None]
+        if self._more and not scheduler.paused and scheduler.has_room and scheduler.wants():
             dues.append(self._read_from_s)
         if self._keys_unknown:
             dues.append(self._read_from_s)
         if self._letters_skipped:
             dues.append(self._letters_s)
-        if self._barrier is not None and (self._barrier.is_reading or plan.blocked):
+        if self._barrier is not None and (self._barrier.is_reading or scheduler.blocked):
             delay_s = 0.0 if self._barrier.is_reading else BARRIER_POLL_S
-            dues.append(self._around.clock.seconds() + delay_s)
-        dues += plan.endings.letters_due_s(), self._around.awaited.due_s(self.consumer)
-        dues += self.flood.due_s(), self._opening_s, self._own.due_s()
+            dues.append(self._deps.clock.seconds() + delay_s)
+        dues += scheduler.endings.letters_due_s(), self._deps.awaited.due_s(self.consumer)
+        dues += self.burst.due_s(), self._opening_s, self._passthrough.due_s()
         return min((due_s for due_s in dues if due_s is not None), default=None)
 
     # --- Ordering ---
 
-    def _take_with_keys(
+    def _load_with_keys(
         self, pending: Sequence[Position], now_s: float, others: Sequence[Position] = ()
     ) -> None:
         """Queue the readable prefix of `pending` with keys; `others` are settled unsent."""
@@ -424,7 +427,7 @@ class Lane:
         for position in pending:
             stored = self._stored(position)
             if stored is None:
-                self._read_from_s = now_s + MEND_S
+                self._read_from_s = now_s + REPAIR_WAIT_S
                 break
             keys.append(self._key(stored))
             read_bytes += len(stored)
@@ -440,44 +443,46 @@ class Lane:
 
     def _stored(self, position: Position) -> bytes | None:
         """Return a stored message. If it is corrupt, request a repair and return None."""
-        around, run = self._around, self._run
-        is_stale = run is None or run.index <= around.ledger.released_index  # it may be relocated
+        deps, run = self._deps, self._run
+        is_stale = run is None or run.index <= deps.ledger.released_index  # it may be relocated
         if run is None or is_stale or not run.first <= position <= run.last:
-            run = self._run = around.ledger.run(position)
+            run = self._run = deps.ledger.run(position)
         try:
-            return around.entries.message(run.index, run.offset + position - run.first)
+            return deps.entries.message(run.index, run.offset + position - run.first)
         except DamagedEntryError as error:
-            around.leadership.damaged(error)
+            deps.leadership.damaged(error)
             return None
 
     def _bytes_of(self, place: Position) -> bytes | None:
         """Return the stored message for a position or for a letter's pseudo-position."""
         if place > 0:
             return self._stored(place)
-        return self._around.leadership.letter(letter_number(place))
+        return self._deps.leadership.letter(letter_number(place))
 
-    def _learn_held_keys(self, now_s: float) -> None:
+    def _load_blocked_keys(self, now_s: float) -> None:
         """Block the keys of existing letters, delaying delivery until all of them can be read.
 
         This includes letters that a previous pipeline proposed and that are not applied yet.
         """
         if now_s < self._read_from_s:
             return
-        ledger = self._around.ledger
-        unread = list(ledger.letters_of(self.consumer, 0, HOLDING_MAX + 1))
-        if len(unread) <= HOLDING_MAX:
-            unread = [n for n in unread if n not in self._read and not self._holds(n)]
+        ledger = self._deps.ledger
+        unread = list(ledger.letters_of(self.consumer, 0, BLOCKING_LETTERS_MAX + 1))
+        if len(unread) <= BLOCKING_LETTERS_MAX:
+            unread = [n for n in unread if n not in self._read and not self._block_letter_key(n)]
         self._keys_unknown = bool(unread) or ledger.applied_index < self._told
         if self._keys_unknown:
             self._read_from_s = now_s + LEASE_S
-            self.plan.begin_at(self._read_from_s, "cannot tell yet what its letters hold", now_s)
+            self.plan.suspend_until(
+                self._read_from_s, "cannot tell yet what its letters hold", now_s
+            )
 
-    def _holds(self, number: int) -> bool:
+    def _block_letter_key(self, number: int) -> bool:
         """Block a letter's ordering key; return False if its payload is missing locally."""
-        stored = self._around.leadership.letter(number)
+        stored = self._deps.leadership.letter(number)
         if stored is None:
             return False
-        self.plan.hold_key(self._around.ledger.letters[number].position, self._key(stored))
+        self.plan.block_key(self._deps.ledger.letters[number].position, self._key(stored))
         self._read.add(number)
         return True
 
@@ -491,98 +496,98 @@ class Lane:
 
     # --- Letters ------------------------------------------------------------------------------------
 
-    def _look_at_letters(self, now_s: float) -> None:
+    def _poll_letters(self, now_s: float) -> None:
         """Queue the letters to be attempted, and unblock keys whose letters no longer exist."""
-        ledger, plan = self._around.ledger, self.plan
+        ledger, scheduler = self._deps.ledger, self.plan
         if self._keys_unknown:
-            self._learn_held_keys(now_s)
+            self._load_blocked_keys(now_s)
         self._letters_skipped = now_s < self._letters_s
         if self._letters_skipped:
             return
         numbers = ledger.letters_due(self.consumer, 0, LETTERS_MAX)
-        if numbers or plan.knows_letters:
-            whole = plan.take_letters(
+        if numbers or scheduler.has_letters:
+            whole = scheduler.sync_letters(
                 numbers, now_s, lambda number: ledger.letters[number].position
             )
             self._letters_skipped = not whole
-        if self._lacking:
+        if self._missing:
             there = {letter_place(number) for number in numbers}
-            self._lacking = {place: None for place in self._lacking if place in there}
-        for position in plan.holding if plan.holds else ():
-            if not plan.rules.holds_dead or not ledger.is_letter(self.consumer, position):
-                plan.release_key(position)
-        if numbers or plan.holds:
+            self._missing = {place: None for place in self._missing if place in there}
+        for position in scheduler.holding if scheduler.holds else ():
+            if not scheduler.rules.holds_dead or not ledger.is_letter(self.consumer, position):
+                scheduler.unblock_key(position)
+        if numbers or scheduler.holds:
             self._letters_s = now_s + LETTERS_EVERY_S
 
-    def _open_letters(self, now_s: float) -> None:
+    def _read_letter_keys(self, now_s: float) -> None:
         """Read the ordering keys of the next letters in sequence, while payloads are available.
 
         A letter whose payload is still missing after `LEASE_S` proceeds without a key.
         """
-        plan, self._opening_s = self.plan, None
+        scheduler, self._opening_s = self.plan, None
         for _ in range(READ_MAX):
-            number = plan.letter_to_open
+            number = scheduler.letter_to_open
             if not number:
                 return
             key: bytes | None = ALL
-            if plan.rules.order.reads:
-                stored = self._around.leadership.letter(number)
-                if stored is None and number != self._sought:
-                    self._sought, self._sought_until_s = number, now_s + LEASE_S
-                if stored is None and now_s < self._sought_until_s:
-                    self._lacking[letter_place(number)] = None
-                    self._opening_s = self._sought_until_s
+            if scheduler.rules.order.reads:
+                stored = self._deps.leadership.letter(number)
+                if stored is None and number != self._awaited_letter:
+                    self._awaited_letter, self._awaited_until_s = number, now_s + LEASE_S
+                if stored is None and now_s < self._awaited_until_s:
+                    self._missing[letter_place(number)] = None
+                    self._opening_s = self._awaited_until_s
                     return
                 key = None if stored is None else self._key(stored)
-            plan.open_letter(key)
+            scheduler.open_letter(key)
         self._opening_s = now_s
 
-    def letters_came(self) -> bool:
+    def on_letters_received(self) -> bool:
         """Recheck missing letter payloads in the next turn; return whether any are missing."""
-        self._came += CAME_MAX
-        self.stirred = True
-        return bool(self._lacking)
+        self._came += RECHECK_LETTERS_MAX
+        self.needs_turn = True
+        return bool(self._missing)
 
-    def _hasten_letters(self, now_s: float) -> None:
+    def _recheck_missing_letters(self, now_s: float) -> None:
         """Make letters due whose payloads may have arrived, in the order they were requested."""
-        if self._lacking:
-            here = set(islice(self._lacking, self._came))
+        if self._missing:
+            here = set(islice(self._missing, self._came))
             for place in here:
-                del self._lacking[place]
-            self.plan.hasten(here, now_s)
+                del self._missing[place]
+            self.plan.prioritize_letters(here, now_s)
         self._came = 0
 
-    def _start_letter(self, attempt: Attempt, courier: Courier) -> None:
-        around, number = self._around, attempt.letter
-        letter = around.ledger.letters.get(number)
+    def _start_letter(self, attempt: Attempt, sender: Courier) -> None:
+        deps, number = self._deps, attempt.letter
+        letter = deps.ledger.letters.get(number)
         if letter is None or letter.target != self.consumer:  # the last scan may be stale
-            self._lacking.pop(attempt.position, None)
+            self._missing.pop(attempt.position, None)
             self.plan.drop(attempt.position)
             return
-        stored = around.leadership.letter(number)
+        stored = deps.leadership.letter(number)
         if stored is None:
-            self._lacking[attempt.position] = None
-            self.plan.postpone(attempt.position, around.clock.seconds() + LEASE_S)
+            self._missing[attempt.position] = None
+            self.plan.postpone(attempt.position, deps.clock.seconds() + LEASE_S)
             return
-        self._lacking.pop(attempt.position, None)
-        self._send(attempt, courier, stored, letter.position, replay=letter.state == "replay")
+        self._missing.pop(attempt.position, None)
+        self._send(attempt, sender, stored, letter.position, replay=letter.state == "replay")
 
     # --- Waiting clients ---
 
-    def puts_off(self, position: Position) -> bool:
+    def defers_response(self, position: Position) -> bool:
         """Return whether a message's waiter is told at once that the response is delayed."""
-        is_put_off = self._own.puts_off(position)
+        is_deferred = self._passthrough.defers_response(position)
         if self.plan.urgent:
-            self._stir()
-        return is_put_off
+            self._request_turn()
+        return is_deferred
 
-    def _stir(self) -> None:
-        self.stirred = True
-        self._around.wake()
+    def _request_turn(self) -> None:
+        self.needs_turn = True
+        self._deps.wake()
 
-    def _body_is_slow(self, position: Position) -> None:
-        self._own.record_slow_body(position)
-        self._stir()
+    def _on_slow_body(self, position: Position) -> None:
+        self._passthrough.record_slow_body(position)
+        self._request_turn()
 
     def _message(self, position: Position) -> Message | None:
         """Return a decoded message, or None if it is corrupt or malformed."""
@@ -592,12 +597,12 @@ class Lane:
         except MalformedMessageError:
             return None
 
-    def _once_asked(self, answer: Answer, position: Position) -> Answer | Deferred[Answer]:
+    def _await_waiter(self, answer: Answer, position: Position) -> Answer | Deferred[Answer]:
         """Delay handling a rejection while its producer may be about to request the response."""
         answers = self.plan.rules.answers
         is_refusal = is_rejection(answer, answers) or is_final(answer, answers)
         if is_refusal and outcome_of(answer, answers) is not Outcome.DELIVERED:
-            return self._own.once_asked(answer, position)
+            return self._passthrough.await_waiter(answer, position)
         return answer
 
     # --- Attempts -----------------------------------------------------------------------------------
@@ -608,27 +613,31 @@ class Lane:
         A newly queued message is pending. One that waited may have been settled by an operator, or
         by the previous pipeline's last proposals.
         """
-        plan, ledger = self.plan, self._around.ledger
-        may_be = again or plan.rules.order.any or position <= plan.backlog.watermark
+        scheduler, ledger = self.plan, self._deps.ledger
+        may_be = again or scheduler.rules.order.any or position <= scheduler.backlog.watermark
         may_be = may_be or ledger.is_rejected(position)
         return may_be and ledger.is_settled(self.consumer, position)
 
-    def _start(self, attempt: Attempt, courier: Courier, now_s: float) -> None:
+    def _start(self, attempt: Attempt, sender: Courier, now_s: float) -> None:
         """Start an attempt, or postpone it until the corrupt log entry is repaired."""
-        plan, position = self.plan, attempt.position
+        scheduler, position = self.plan, attempt.position
         if self._is_settled_meanwhile(position, again=attempt.number > 1):
-            plan.drop(position)
+            scheduler.drop(position)
             return
         stored = self._stored(position)
         if stored is None:
-            plan.postpone(position, now_s + MEND_S)
+            scheduler.postpone(position, now_s + REPAIR_WAIT_S)
             return
-        if attempt.number == 1 and (not plan.rules.order.any or plan.rules.order.by == "all"):
-            self._own.note_turn(position)  # else the delay may be specific to its key
-        self._send(attempt, courier, stored, position)
+        if attempt.number == 1 and (
+            not scheduler.rules.order.any or scheduler.rules.order.by == "all"
+        ):
+            self._passthrough.record_first_attempt(
+                position
+            )  # else the delay may be specific to its key
+        self._send(attempt, sender, stored, position)
 
     def _send(
-        self, attempt: Attempt, courier: Courier, stored: bytes, position: Position,
+        self, attempt: Attempt, sender: Courier, stored: bytes, position: Position,
         *, replay: bool = False,
     ) -> None:  # fmt: skip
         self.counts.attempts += 1
@@ -644,34 +653,34 @@ class Lane:
         )
         # Letters are never awaited: their producers got a response long ago.
         awaited = headers[-1:] == self._mark and attempt.position > 0
-        naming = Naming(
-            self._around.ledger.ids.of(position), position, attempt.number, replay, awaited,
-            repeatable, partial(self._body_is_slow, position) if awaited else None,
+        metadata = Naming(
+            self._deps.ledger.ids.of(position), position, attempt.number, replay, awaited,
+            repeatable, partial(self._on_slow_body, position) if awaited else None,
         )  # fmt: skip
         # Waiters register quickly, so by the time of a retry the waiter table is reliable.
         awaited = awaited and (
-            attempt.number == 1 or self._around.awaited.asks(self.consumer, position)
+            attempt.number == 1 or self._deps.awaited.asks(self.consumer, position)
         )
-        own = naming.awaited and self._own.is_of(headers)
+        own = metadata.awaited and self._passthrough.is_responder_for(headers)
         if own and not repeatable:
-            self._own.record_unrepeatable(position)
-        memory = self._around.memory
+            self._passthrough.record_unrepeatable(position)
+        memory = self._deps.memory
         memory.reserve(self, len(stored))
-        answered = self._ask(courier, message, naming).addCallback(
+        answered = self._ask(sender, message, metadata).addCallback(
             memory.release, self, len(stored)
         )
         if own:
-            answered.addCallback(self._once_asked, position)
-        began = self._around.clock.seconds(), 0 if replay else message.received_us
+            answered.addCallback(self._await_waiter, position)
+        started_s = self._deps.clock.seconds(), 0 if replay else message.received_us
         answered.addCallback(
-            self._answered, attempt.position, awaited=awaited, own=own, began=began,
-            marked=naming.awaited, repeatable=repeatable,
+            self._answered, attempt.position, awaited=awaited, own=own, began=started_s,
+            marked=metadata.awaited, repeatable=repeatable,
         )  # fmt: skip
-        answered.addErrback(self._broke)
+        answered.addErrback(self._on_handler_error)
 
-    def _ask(self, courier: Courier, message: Message, naming: Naming) -> Deferred[Answer]:
+    def _ask(self, sender: Courier, message: Message, metadata: Naming) -> Deferred[Answer]:
         """Send one message. `BatchLane` overrides this to send it as a batch of one."""
-        return courier.attempt(message, naming)
+        return sender.attempt(message, metadata)
 
     def _answered(
         self, answer: Answer, position: Position, *, awaited: bool = False, own: bool = False,
@@ -685,35 +694,37 @@ class Lane:
         microseconds since 1970, or 0.
         """
         if self._closed:
-            self._heard_late({position: answer}, {position} if awaited or own else set())
+            self._on_late_results({position: answer}, {position} if awaited or own else set())
             return
-        around, plan = self._around, self.plan
-        now_s = around.clock.seconds()
-        dead, was_open = len(plan.endings.dead), plan.hold.held
+        deps, scheduler = self._deps, self.plan
+        now_s = deps.clock.seconds()
+        dead, was_open = len(scheduler.endings.dead), scheduler.hold.held
         if own:
-            awaited = self._own.is_expected(position)
+            awaited = self._passthrough.is_expected(position)
         else:
-            awaited = awaited or around.awaited.asks(self.consumer, position)
-        key = plan.line_of(position)
-        is_heard = own and self._own.is_heard(position) and _has_response(answer)
-        is_rejected = marked and is_rejection(answer, plan.rules.answers)
-        is_rejected = is_rejected and (is_heard if own else self._own.may_receive(position))
+            awaited = awaited or deps.awaited.asks(self.consumer, position)
+        key = scheduler.queue_key_of(position)
+        is_heard = own and self._passthrough.is_heard(position) and _has_response(answer)
+        is_rejected = marked and is_rejection(answer, scheduler.rules.answers)
+        is_rejected = is_rejected and (is_heard if own else self._passthrough.may_receive(position))
         is_logged = is_rejected and self._reports.rejections.prepare()
         given = is_heard and (is_logged or not is_rejected)  # else it becomes a dead letter
-        outcome = plan.answered(
-            position, answer, now_s, around.chance.random(), given=given, repeatable=repeatable,
+        outcome = scheduler.answered(
+            position, answer, now_s, deps.chance.random(), given=given, repeatable=repeatable,
             told=is_heard or (awaited and not own),
         )  # fmt: skip
         self._note(position, answer, outcome, now_s, began)
-        has_died = len(plan.endings.dead) > dead
-        self._own.note_line(key, failed=outcome is not Outcome.DELIVERED and not has_died)
-        self._count(position, answer, outcome, now_s, has_died=has_died, was_open=was_open)
+        has_died = len(scheduler.endings.dead) > dead
+        self._passthrough.record_key_result(
+            key, failed=outcome is not Outcome.DELIVERED and not has_died
+        )
+        self._count_result(position, answer, outcome, now_s, has_died=has_died, was_open=was_open)
         if is_logged and (has_died or outcome is Outcome.DELIVERED):
             self._reports.rejections.add(position, as_letter=has_died)
         if marked:
-            self._own.record_end(position)
+            self._passthrough.record_end(position)
         if not repeatable:
-            self._reports.hurry(
+            self._reports.expedite(
                 now_s
             )  # until it is logged, the next leader would repeat the request
         if awaited and has_died:
@@ -721,16 +732,16 @@ class Lane:
         elif awaited and own and outcome is Outcome.DELIVERED:
             self._ended("rejected" if is_logged else "delivered", position, answer, now_s)
         elif awaited and own:
-            around.awaited.put_off(self.consumer, position, now_s)
+            deps.awaited.notify_deferred(self.consumer, position, now_s)
         elif awaited and outcome is Outcome.DELIVERED:
-            ending = self._response("delivered", answer)
-            around.awaited.delivered(self.consumer, position, ending, now_s)
-        self.stirred = True
-        rests = outcome is Outcome.DELIVERED and not self._more and plan.next_due_s() is None
+            result = self._response("delivered", answer)
+            deps.awaited.delivered(self.consumer, position, result, now_s)
+        self.needs_turn = True
+        rests = outcome is Outcome.DELIVERED and not self._more and scheduler.next_due_s() is None
         log_s = self._reports.due_s() if rests else None  # only the outcome remains to be proposed
-        around.wake(0.0 if log_s is None else max(0.0, log_s - now_s))
+        deps.wake(0.0 if log_s is None else max(0.0, log_s - now_s))
 
-    def _count(
+    def _count_result(
         self, place: Position, answer: Answer, outcome: Outcome, now_s: float,
         *, has_died: bool, was_open: bool,
     ) -> None:  # fmt: skip
@@ -741,7 +752,7 @@ class Lane:
             self._reports.heard(now_s)
         else:
             if has_died:
-                self._buries(1, now_s, answer)
+                self._on_dead_lettered(1, now_s, answer)
             elif outcome is Outcome.UNKNOWN:
                 self.counts.unknown += 1
             else:
@@ -749,77 +760,77 @@ class Lane:
             self.last_problem = in_words(answer)
         if self.plan.hold.delivered != self._successes:
             self._successes = self.plan.hold.delivered
-            self._own.record_success(was_open=was_open)
+            self._passthrough.record_success(was_open=was_open)
         elif outcome is not Outcome.DELIVERED and place > 0 and self._is_original:
-            self._own.record_failure(place, answer, outcome)
+            self._passthrough.record_failure(place, answer, outcome)
 
     def _note(
         self, place: Position, answer: Answer, outcome: Outcome, now_s: float,
-        began: tuple[float, int] | None,
+        started_s: tuple[float, int] | None,
     ) -> None:  # fmt: skip
         """Record an attempt's result and duration; for a letter, under its original message."""
         if isinstance(answer, Failed) and answer.kind is FailureKind.FENCED:
             return  # nothing was sent
-        if began is not None:
-            self.times.attempts.note(now_s - began[0])
-            if began[1] and outcome is Outcome.DELIVERED:
-                self.times.delivered((began[1],), now_s)
+        if started_s is not None:
+            self.times.attempts.note(now_s - started_s[0])
+            if started_s[1] and outcome is Outcome.DELIVERED:
+                self.times.delivered((started_s[1],), now_s)
         whose, position = self.consumer, place
         if place < 0:
-            letter = self._around.ledger.letters.get(letter_number(place))
+            letter = self._deps.ledger.letters.get(letter_number(place))
             if letter is None:
                 return
             whose, position = letter.consumer, letter.position
-        tried = tried_of(answer, now_s, is_done=outcome is Outcome.DELIVERED)
-        self.lately.tried.append(tried)
-        self._around.attempts.note(whose, position, tried)
+        tried = make_attempt_record(answer, now_s, is_done=outcome is Outcome.DELIVERED)
+        self.activity.tried.append(tried)
+        self._deps.attempts.note(whose, position, tried)
 
-    def _buries(self, count: int, now_s: float, answer: Answer) -> None:
+    def _on_dead_lettered(self, count: int, now_s: float, answer: Answer) -> None:
         """Count new dead letters and schedule their proposal."""
         self.counts.dead += count
-        self.flood.died(count, now_s, in_words(answer))
+        self.burst.died(count, now_s, in_words(answer))
         self._reports.heard(now_s)
 
     def _ended(self, state: State, position: Position, answer: Answer, now_s: float) -> None:
         """Expedite the outcome's proposal; waiters get the response once it is committed."""
-        self._around.awaited.ended(self.consumer, position, self._response(state, answer), now_s)
-        self._reports.hurry(now_s)
+        self._deps.awaited.ended(self.consumer, position, self._response(state, answer), now_s)
+        self._reports.expedite(now_s)
 
     def _response(self, state: State, answer: Answer) -> Ending:
         """Return what a waiting client gets for an attempt that left its message in `state`."""
         if isinstance(answer, Failed) and outcome_of(answer) is Outcome.UNKNOWN:
             return no_response(state, answer)
-        ending = response_to(state, answer)
-        has_room = self._around.awaited.has_room_for(ending)
-        return ending if has_room else unavailable(state, NO_MEMORY)
+        result = client_result(state, answer)
+        has_room = self._deps.awaited.has_capacity_for(result)
+        return result if has_room else unavailable(state, NO_MEMORY)
 
     @property
     def _is_original(self) -> bool:
         return gets_original_request(self.definition)
 
-    def _broke(self, failure: Failure) -> None:
+    def _on_handler_error(self, failure: Failure) -> None:
         """Stop the node: after an error in a result handler, the scheduler's state is inconsistent."""
         self._log.failure("an answer could not be taken", failure)
-        self._around.fail(FatalError(f"delivery failed: {failure.getErrorMessage()}"))
+        self._deps.fail(FatalError(f"delivery failed: {failure.getErrorMessage()}"))
 
-    def _trouble(self, words: str) -> None:
-        self.last_problem = words
-        self._log.warn("consumer {consumer} {words}", consumer=self.definition.name, words=words)
+    def _report_problem(self, reason: str) -> None:
+        self.last_problem = reason
+        self._log.warn("consumer {consumer} {words}", consumer=self.definition.name, words=reason)
 
     # --- Outcomes -------------------------------------------------------------------------------------
 
     def settle(self, now_s: float, *, at_once: bool = False) -> None:
         """Propose outcomes and retry state when they are due, or immediately if `at_once`."""
         self._reports.send(now_s, at_once=at_once)
-        self.flood.look(now_s)
-        self.lately.look(now_s, self.counts.delivered)
-        self._herald.look(self, now_s)
+        self.burst.look(now_s)
+        self.activity.look(now_s, self.counts.delivered)
+        self._health_logger.look(self, now_s)
 
     @property
-    def held_s(self) -> float:
+    def breaker_open_s(self) -> float:
         """How long the circuit breaker has been open; 0 if it is closed."""
         hold = self.plan.hold
-        return self._around.clock.seconds() - hold.since_s if hold.held else 0.0
+        return self._deps.clock.seconds() - hold.since_s if hold.held else 0.0
 
     @property
     def no_room(self) -> str:
@@ -834,39 +845,41 @@ class Lane:
         Call it before the lane's last outcomes are proposed: its successor would send them again.
         """
         if not self.plan.rules.idempotent:
-            for courier in self._couriers:
-                courier.abort()
-            self._make_courier()  # an aborted one would fail every later attempt without sending it
+            for sender in self._sender_factory:
+                sender.abort()
+            self._make_sender()  # an aborted one would fail every later attempt without sending it
 
-    def give_way(self) -> None:
+    def close_for_replacement(self) -> None:
         """Close for a replacement, whose delayed start lets late successes be settled."""
-        self._gives_way = True
+        self._is_replaced = True
         self.close()
 
-    def _heard_late(self, answers: Mapping[Position, Answer], awaited: Container[Position]) -> None:
+    def _on_late_results(
+        self, answers: Mapping[Position, Answer], awaited: Container[Position]
+    ) -> None:
         """Propose deliveries that succeeded after this pipeline was replaced."""
-        around, now_s = self._around, self._around.clock.seconds()
-        rules, done = self.plan.rules.answers, []
-        for position, answer in answers.items() if self._gives_way else ():
-            if outcome_of(answer, rules) is Outcome.DELIVERED:
+        deps, now_s = self._deps, self._deps.clock.seconds()
+        settings, done = self.plan.rules.answers, []
+        for position, answer in answers.items() if self._is_replaced else ():
+            if outcome_of(answer, settings) is Outcome.DELIVERED:
                 done.append(position)
                 self._note(position, answer, Outcome.DELIVERED, now_s, None)
-                if position in awaited or around.awaited.asks(self.consumer, position):
-                    ending = self._response("delivered", answer)
-                    around.awaited.ended(self.consumer, position, ending, now_s)
+                if position in awaited or deps.awaited.asks(self.consumer, position):
+                    result = self._response("delivered", answer)
+                    deps.awaited.ended(self.consumer, position, result, now_s)
         if messages := sorted(position for position in done if position > 0):
-            around.leadership.propose(Settle(self.consumer, ranges_of(messages)))
+            deps.leadership.propose(Settle(self.consumer, ranges_of(messages)))
         if letters := sorted(letter_number(position) for position in done if position < 0):
-            around.leadership.propose(Conclude(self.consumer, tuple(letters)))
+            deps.leadership.propose(Conclude(self.consumer, tuple(letters)))
 
     def close(self, *, at_once: bool = False) -> None:
         """Close the pipeline. Attempts in flight finish unreported, or are aborted if `at_once`."""
         self._closed = True
-        for courier in self._couriers:
+        for sender in self._sender_factory:
             if at_once:
-                courier.abort()
+                sender.abort()
             else:
-                courier.close()
+                sender.close()
 
 
 def _has_response(answer: Answer) -> bool:
@@ -874,7 +887,7 @@ def _has_response(answer: Answer) -> bool:
     return isinstance(answer, Answered) and (answer.whole is not None or bool(answer.dropped))
 
 
-def _rules_of(definition: ConsumerDefinition) -> Rules:
+def _scheduler_settings(definition: ConsumerDefinition) -> Rules:
     """Return a definition's scheduler settings.
 
     An invalid order becomes ``all`` and gets no sender.

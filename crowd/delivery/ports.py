@@ -116,7 +116,7 @@ class LedgerView(Protocol):
     def is_rejected(self, position: Position) -> bool:
         """Return whether the API rejected a write while its client was waiting."""
 
-    def ended_as(
+    def final_outcome(
         self, consumer: ConsumerId, position: Position
     ) -> Literal["delivered", "rejected", "dead", "settled"] | None:
         """Return a message's recorded final state for a consumer, or None if it is pending."""
@@ -151,8 +151,8 @@ class LedgerView(Protocol):
     def is_letter(self, consumer: ConsumerId, position: Position) -> bool:
         """Return whether a consumer has a letter of this position, in whatever state."""
 
-    def has_room_for_letters(self, count: int, words_bytes: int) -> bool:
-        """Return whether `count` more letters with `words_bytes` of error text fit."""
+    def has_room_for_letters(self, count: int, detail_bytes: int) -> bool:
+        """Return whether `count` more letters with `detail_bytes` of error text fit."""
 
     def dead_bytes(self, consumer: ConsumerId) -> int:
         """Return the total size of a consumer's letters."""
@@ -207,7 +207,7 @@ class Leadership(Protocol):
 class Courier(Protocol):
     """Sends messages to one consumer."""
 
-    def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
         """Make one attempt. The Deferred fires once, in bounded time, and never fails."""
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:

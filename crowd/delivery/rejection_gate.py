@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.model.errors import MalformedMessageError
-from crowd.model.message import ANSWER_MARK, ConsumerId, glance, pack_headers
+from crowd.model.message import RESPONSE_MARK, ConsumerId, pack_headers, peek_message
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 GATE_POLL_S: Final = 0.01
 """How soon a delayed write is examined again."""
 
-_MARK: Final = pack_headers([ANSWER_MARK])[1:]
+_MARK: Final = pack_headers([RESPONSE_MARK])[1:]
 _HEAD_BYTES_MAX: Final = 64 << 10
 """A stored message's headers end within this many bytes."""
 
@@ -47,7 +47,9 @@ class RejectionGate:
         if len(self._ledger.consumers) > 1:
             for count, position in enumerate(pending):
                 is_new = position > old_through
-                may_wait = is_new or (self._awaited.asked and self._awaited.is_asked_for(position))
+                may_wait = is_new or (
+                    self._awaited.asked and self._awaited.has_waiter_for(position)
+                )
                 if may_wait and self._is_undecided(position, now_s, is_new=is_new):
                     return count
         return len(pending)
@@ -67,7 +69,7 @@ class RejectionGate:
         if stored is None or stored.find(_MARK, 0, _HEAD_BYTES_MAX) < 0:
             return None  # nearly always, and without decoding
         try:
-            marks, _ = glance(stored)
+            marks, _ = peek_message(stored)
         except MalformedMessageError:
             return None
-        return ConsumerId(int(marks[1][1])) if marks[:1] == (ANSWER_MARK,) and marks[1:] else None
+        return ConsumerId(int(marks[1][1])) if marks[:1] == (RESPONSE_MARK,) and marks[1:] else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.model.command import REJECT_SINCE, REJECTED_AT_ONCE, RaiseFormat, Reject
+from crowd.model.command import REJECT_BATCH_MAX, REJECT_SINCE, RaiseFormat, Reject
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -68,7 +68,7 @@ class RejectionReports:
         ordered = tuple(sorted(set(positions)))
         return all(
             self._leadership.propose(
-                Reject(self._consumer, ordered[start : start + REJECTED_AT_ONCE], as_letters)
+                Reject(self._consumer, ordered[start : start + REJECT_BATCH_MAX], as_letters)
             )
-            for start in range(0, len(ordered), REJECTED_AT_ONCE)
+            for start in range(0, len(ordered), REJECT_BATCH_MAX)
         )

@@ -41,7 +41,7 @@ SETTLE_EVERY_S: Final = 0.1
 repeats at most a tenth of a second of deliveries.
 """
 
-UNBURIED_EVERY_S: Final = 1.0
+OVERFLOW_RETRY_S: Final = 1.0
 """How often a message that must not be repeated is offered to a full dead-letter queue again."""
 
 SETTLE_AT: Final = 500
@@ -52,18 +52,18 @@ second.
 SETTLE_PROPOSED_MAX: Final = 8
 """Maximum uncommitted proposals per pipeline. While commits stall, outcomes accumulate instead."""
 
-BURY_BYTES_MAX: Final = 512 << 10
+LETTERS_BYTES_MAX: Final = 512 << 10
 """Maximum message bytes in one `Bury`: half of a typical entry. A larger message is proposed alone.
 """
 
 PARKED_MAX: Final = 16
 """Maximum messages parked at once to free the window. Each may require reading a log entry."""
 
-REMEMBER_EVERY_S: Final = 1.0
+SAVE_STATE_EVERY_S: Final = 1.0
 """Interval between proposals of retry state. A leader crash loses at most a second of failures."""
 
 
-BURIED_S: Final = 5.0
+LETTERS_TIMEOUT_S: Final = 5.0
 """A `Bury` that has had no effect after this long is proposed again, capacity permitting. Other
 letters may have used its capacity. Duplicates are harmless, and a commit takes milliseconds.
 """
@@ -74,7 +74,7 @@ class _UnderWay(NamedTuple):
 
     position: Position
     letters: int
-    words_bytes: int
+    detail_bytes: int
     message_bytes: int
     since_s: float
 
@@ -96,18 +96,18 @@ class Reports:
         last_failure: Callable[[ConsumerId, Position], Answer | None],
     ) -> None:
         self._consumer = consumer
-        self._plan = plan
+        self._scheduler = plan
         self._ledger = ledger
         self._leadership = leadership
         self._stored = stored
         self._last_failure = last_failure
         self._due_s: float | None = None
         self._is_urgent = False
-        self._unburied_s = float("-inf")
+        self._overflow_retry_s = float("-inf")
         self.rejections = RejectionReports(consumer, ledger, leadership)
-        self._told_revision = plan.revision
-        self._tell_s = float("-inf")
-        self._burials: list[_UnderWay] = []
+        self._saved_revision = plan.revision
+        self._save_s = float("-inf")
+        self._proposed_letters: list[_UnderWay] = []
         self.dead_bytes_max = 0
         self.no_room = ""
         """A description of the limit that prevents storing the next letter."""
@@ -117,7 +117,7 @@ class Reports:
         if self._due_s is None or self._due_s > now_s + within_s:
             self._due_s = now_s + within_s
 
-    def hurry(self, now_s: float) -> None:
+    def expedite(self, now_s: float) -> None:
         """Propose the outcomes as soon as no earlier ones are uncommitted: a client waits for them.
 
         Under load this is group commit: one entry carries what ended during the previous commit.
@@ -126,42 +126,42 @@ class Reports:
         self.heard(now_s)
 
     @property
-    def _may_hurry(self) -> bool:
-        is_idle = not self._plan.endings.proposed
+    def _may_expedite(self) -> bool:
+        is_idle = not self._scheduler.endings.proposed
         return self._is_urgent and is_idle and not self.rejections.awaits_format
 
     def due_s(self) -> float | None:
         """Return when `send` is next due, or None if only an event requires it."""
-        if self._may_hurry:
+        if self._may_expedite:
             return float("-inf")
         due_s = self._due_s
-        if self._plan.has_unburied:
-            due_s = self._unburied_s if due_s is None else min(due_s, self._unburied_s)
-        if self._plan.endings.proposed >= SETTLE_PROPOSED_MAX:
+        if self._scheduler.has_overflow:
+            due_s = self._overflow_retry_s if due_s is None else min(due_s, self._overflow_retry_s)
+        if self._scheduler.endings.proposed >= SETTLE_PROPOSED_MAX:
             due_s = None
-        if self._burials:
-            again_s = self._burials[0].since_s + BURIED_S
+        if self._proposed_letters:
+            again_s = self._proposed_letters[0].since_s + LETTERS_TIMEOUT_S
             due_s = again_s if due_s is None else min(due_s, again_s)
-        if self._plan.revision == self._told_revision:
+        if self._scheduler.revision == self._saved_revision:
             return due_s
-        return self._tell_s if due_s is None else min(due_s, self._tell_s)
+        return self._save_s if due_s is None else min(due_s, self._save_s)
 
     def send(self, now_s: float, *, at_once: bool = False) -> None:
         """Propose outcomes and retry state when due, when a batch is full, or if `at_once`."""
-        plan = self._plan
-        plan.park(now_s, PARKED_MAX)
-        if self._burials:
-            self._look_at_burials(now_s)
-        if plan.has_unburied and now_s >= self._unburied_s:
-            self._unburied_s = now_s + UNBURIED_EVERY_S
-            plan.bury_unburied()
-        if plan.endings.dead:
+        scheduler = self._scheduler
+        scheduler.park(now_s, PARKED_MAX)
+        if self._proposed_letters:
+            self._check_proposed_letters(now_s)
+        if scheduler.has_overflow and now_s >= self._overflow_retry_s:
+            self._overflow_retry_s = now_s + OVERFLOW_RETRY_S
+            scheduler.requeue_overflow()
+        if scheduler.endings.dead:
             self.heard(now_s)
         if self._due_s is not None:
-            due = at_once or self._due_s <= now_s or self._may_hurry
-            if due or len(plan.endings.delivered) + len(plan.endings.dead) >= SETTLE_AT:
+            due = at_once or self._due_s <= now_s or self._may_expedite
+            if due or len(scheduler.endings.delivered) + len(scheduler.endings.dead) >= SETTLE_AT:
                 self._due_s = None if self._propose_outcomes(now_s) else now_s + SETTLE_EVERY_S
-        if plan.revision != self._told_revision and (at_once or self._tell_s <= now_s):
+        if scheduler.revision != self._saved_revision and (at_once or self._save_s <= now_s):
             self._remember(now_s)
 
     def _propose_outcomes(self, now_s: float) -> bool:
@@ -171,8 +171,8 @@ class Reports:
         self._is_urgent = False
         if not self.rejections.propose_writes():
             return False
-        all_gone = (self._settle(), self._bury(now_s), self._conclude(now_s))
-        self.rejections.propose_letters({dead.position for dead in self._plan.endings.dead})
+        all_gone = (self._settle(), self._make_letters(now_s), self._conclude(now_s))
+        self.rejections.propose_letters({dead.position for dead in self._scheduler.endings.dead})
         return all(all_gone)
 
     def _propose(self, command: Command) -> bool:
@@ -181,58 +181,64 @@ class Reports:
 
     def _settle(self) -> bool:
         """Propose deliveries; return whether none is left."""
-        plan = self._plan
-        while plan.endings.delivered and plan.endings.proposed < SETTLE_PROPOSED_MAX:
-            if not self._propose(Settle(self._consumer, plan.endings.to_settle())):
+        scheduler = self._scheduler
+        while scheduler.endings.delivered and scheduler.endings.proposed < SETTLE_PROPOSED_MAX:
+            if not self._propose(Settle(self._consumer, scheduler.endings.to_settle())):
                 return False
-            plan.endings.settle_proposed()
-        return not plan.endings.delivered
+            scheduler.endings.settle_proposed()
+        return not scheduler.endings.delivered
 
     def _conclude(self, now_s: float) -> bool:
         """Propose the delivered letters; return whether none is left."""
-        concluded = self._plan.endings.concluded[:LETTERS_MAX]
+        concluded = self._scheduler.endings.concluded[:LETTERS_MAX]
         if not concluded:
             return True
         if not self._propose(Conclude(self._consumer, tuple(sorted(concluded)))):
             return False
-        self._plan.endings.conclude_proposed(len(concluded), now_s)
-        return not self._plan.endings.concluded
+        self._scheduler.endings.delivered_letters_proposed(len(concluded), now_s)
+        return not self._scheduler.endings.concluded
 
     # --- Dead letters ---
 
-    def _bury(self, now_s: float) -> bool:
+    def _make_letters(self, now_s: float) -> bool:
         """Propose turning failed messages into letters; return whether none is left.
 
         A message that exceeds the letter limits is set aside, never discarded, and the others
         proceed.
         """
-        plan = self._plan
-        while plan.endings.dead and plan.endings.proposed < SETTLE_PROPOSED_MAX:
-            plan.endings.forget_dead_letters(self._waits)
-            if not plan.endings.dead:
+        scheduler = self._scheduler
+        while scheduler.endings.dead and scheduler.endings.proposed < SETTLE_PROPOSED_MAX:
+            scheduler.endings.forget_dead_letters(self._is_letter_pending)
+            if not scheduler.endings.dead:
                 break
-            burials = self._next_burials(now_s)
-            if burials is None:
-                plan.set_aside(plan.endings.dead.pop(0), now_s)
+            letter_payloads = self._next_letter_payloads(now_s)
+            if letter_payloads is None:
+                scheduler.set_aside(scheduler.endings.dead.pop(0), now_s)
                 continue
-            if not burials:
+            if not letter_payloads:
                 return False
-            ordered = tuple(sorted(burials, key=lambda burial: burial.position))
-            owner = self._owner(plan.endings.dead[0])
+            ordered = tuple(
+                sorted(letter_payloads, key=lambda letter_payload: letter_payload.position)
+            )
+            owner = self._owner(scheduler.endings.dead[0])
             target = ConsumerId(0) if owner == self._consumer else self._consumer
             if not self._propose(Bury(owner, ordered, target)):
                 return False
-            if plan.endings.dead[0].position > 0:
-                words_bytes = sum(_words_bytes(burial) for burial in burials)
-                message_bytes = sum(len(burial.message) for burial in burials)
-                last = ordered[-1].position
-                self._burials.append(
-                    _UnderWay(last, len(burials), words_bytes, message_bytes, now_s)
+            if scheduler.endings.dead[0].position > 0:
+                detail_bytes = sum(
+                    _error_text_bytes(letter_payload) for letter_payload in letter_payloads
                 )
-            plan.endings.bury_proposed(len(burials), now_s)
-        return not plan.endings.dead
+                message_bytes = sum(
+                    len(letter_payload.message) for letter_payload in letter_payloads
+                )
+                last = ordered[-1].position
+                self._proposed_letters.append(
+                    _UnderWay(last, len(letter_payloads), detail_bytes, message_bytes, now_s)
+                )
+            scheduler.endings.on_letters_proposed(len(letter_payloads), now_s)
+        return not scheduler.endings.dead
 
-    def _waits(self, number: int) -> bool:
+    def _is_letter_pending(self, number: int) -> bool:
         """Return whether a letter exists and targets this consumer."""
         letter = self._ledger.letters.get(number)
         return letter is not None and letter.target == self._consumer
@@ -243,55 +249,62 @@ class Reports:
             return self._consumer
         return self._ledger.letters[letter_number(dead.position)].consumer
 
-    def _look_at_burials(self, now_s: float) -> None:
-        """Drop the `Bury` proposals that took effect, and retry those older than `BURIED_S`."""
-        plan, ledger = self._plan, self._ledger
-        self._burials = [each for each in self._burials if plan.endings.buries(each.position)]
-        if self._burials and self._burials[0].since_s + BURIED_S <= now_s:
-            plan.bury_again(lambda position: ledger.is_settled(self._consumer, position))
-            self._burials = [
+    def _check_proposed_letters(self, now_s: float) -> None:
+        """Drop the `Bury` proposals that took effect, and retry those older than `LETTERS_TIMEOUT_S`."""
+        scheduler, ledger = self._scheduler, self._ledger
+        self._proposed_letters = [
+            each for each in self._proposed_letters if scheduler.endings.buries(each.position)
+        ]
+        if (
+            self._proposed_letters
+            and self._proposed_letters[0].since_s + LETTERS_TIMEOUT_S <= now_s
+        ):
+            scheduler.retry_dead_letter_proposal(
+                lambda position: ledger.is_settled(self._consumer, position)
+            )
+            self._proposed_letters = [
                 each._replace(since_s=now_s)
-                for each in self._burials
-                if plan.endings.buries(each.position)
+                for each in self._proposed_letters
+                if scheduler.endings.buries(each.position)
             ]
 
-    def _next_burials(self, now_s: float) -> list[Burial] | None:
+    def _next_letter_payloads(self, now_s: float) -> list[Burial] | None:
         """Return the letters for the next `Bury`.
 
         Returns None and sets `no_room` if the first exceeds a limit, or an empty list if it is
         unreadable.
         """
-        ledger, under_way = self._ledger, self._burials
+        ledger, in_flight = self._ledger, self._proposed_letters
         kept_bytes = ledger.dead_bytes(self._consumer)
-        kept_bytes += sum(each.message_bytes for each in under_way)
-        words_bytes = sum(each.words_bytes for each in under_way)
-        count = sum(each.letters for each in under_way)
-        burials: list[Burial] = []
+        kept_bytes += sum(each.message_bytes for each in in_flight)
+        detail_bytes = sum(each.detail_bytes for each in in_flight)
+        count = sum(each.letters for each in in_flight)
+        letter_payloads: list[Burial] = []
         entry_bytes = 0
-        for dead in map(self._answered, self._plan.endings.dead[:LETTERS_MAX]):
+        for dead in map(self._answered, self._scheduler.endings.dead[:LETTERS_MAX]):
             is_letter = dead.position < 0
-            if burials and is_letter:
+            if letter_payloads and is_letter:
                 break  # proposed alone: it may belong to another consumer
             stored = self._stored(dead.position)
             if stored is None:
                 break
             entry_bytes += len(stored) + len(dead.words.encode())
-            if burials and entry_bytes > BURY_BYTES_MAX:
+            if letter_payloads and entry_bytes > LETTERS_BYTES_MAX:
                 break
-            burial = self._burial(dead, stored, now_s)
+            letter_payload = self._letter_payload(dead, stored, now_s)
             count += 1
-            words_bytes += _words_bytes(burial)
-            if not ledger.has_room_for_letters(count, words_bytes):
+            detail_bytes += _error_text_bytes(letter_payload)
+            if not ledger.has_room_for_letters(count, detail_bytes):
                 self.no_room = "the cluster's letters are at their bound"
-                return burials or None
+                return letter_payloads or None
             if is_letter:
-                return [burial]  # its payload is already stored
+                return [letter_payload]  # its payload is already stored
             kept_bytes += len(stored)
             if kept_bytes > self.dead_bytes_max:
                 self.no_room = "its dead letters are at their bound"
-                return burials or None
-            burials.append(burial)
-        return burials
+                return letter_payloads or None
+            letter_payloads.append(letter_payload)
+        return letter_payloads
 
     def _answered(self, dead: Dead) -> Dead:
         """Add the last failure to a parked message, for which the scheduler does not keep it."""
@@ -303,7 +316,7 @@ class Reports:
         status = answer.status if isinstance(answer, Answered) else 0
         return replace(dead, status=status, words=last_words(answer))
 
-    def _burial(self, dead: Dead, stored: bytes, now_s: float) -> Burial:
+    def _letter_payload(self, dead: Dead, stored: bytes, now_s: float) -> Burial:
         first_us, last_us = self._log_us(dead.first_s, now_s), self._log_us(dead.last_s, now_s)
         state: Literal["dead", "parked"] = "parked" if dead.reason == "window" else "dead"
         position = dead.position
@@ -321,10 +334,10 @@ class Reports:
     # --- Retry state for the next leader ---
 
     def _remember(self, now_s: float) -> None:
-        told, log_us = self._plan.remember(now_s), self._log_us(now_s, now_s)
+        told, log_us = self._scheduler.remember(now_s), self._log_us(now_s, now_s)
         trials = []
-        for trial in told.trials:
-            position, letter = trial.position, 0
+        for retry in told.trials:
+            position, letter = retry.position, 0
             if position < 0:
                 letter = letter_number(position)
                 known = self._ledger.letters.get(letter)
@@ -335,28 +348,30 @@ class Reports:
                 RememberedTrial(
                     position,
                     letter,
-                    trial.attempts,
-                    max(0, log_us + round((trial.first_s - now_s) * 1e6)),
-                    max(0, log_us + round((trial.due_s - now_s) * 1e6)),
-                    trial.spared,
-                    round(trial.aged_s * 1e6),
+                    retry.attempts,
+                    max(0, log_us + round((retry.first_s - now_s) * 1e6)),
+                    max(0, log_us + round((retry.due_s - now_s) * 1e6)),
+                    retry.spared,
+                    round(retry.aged_s * 1e6),
                 )
             )
-        trials.sort(key=lambda trial: (trial.position, trial.letter))
+        trials.sort(key=lambda retry: (retry.position, retry.letter))
         # The next leader determines for itself how long the breaker stays open.
         command = Remember(
             self._consumer, int(told.held), 0, round(told.aged_s * 1e6), tuple(trials)
         )
         if self._propose(command):
-            self._told_revision = self._plan.revision
-        self._tell_s = now_s + REMEMBER_EVERY_S
+            self._saved_revision = self._scheduler.revision
+        self._save_s = now_s + SAVE_STATE_EVERY_S
 
 
-def _words_bytes(burial: Burial) -> int:
-    return len(burial.words.encode())
+def _error_text_bytes(letter_payload: Burial) -> int:
+    return len(letter_payload.words.encode())
 
 
-def remembered_of(command: Remember | None, now_s: float, log_time_us: int) -> Remembered | None:
+def restore_retry_state(
+    command: Remember | None, now_s: float, log_time_us: int
+) -> Remembered | None:
     """Convert a previous leader's retry state to this node's clock.
 
     `now_s` and `log_time_us` must denote the same instant.
@@ -369,13 +384,13 @@ def remembered_of(command: Remember | None, now_s: float, log_time_us: int) -> R
 
     trials = tuple(
         Trial(
-            at_s(trial.due_us),
-            letter_place(trial.letter) if trial.letter else trial.position,
-            trial.attempts,
-            trial.spared,
-            at_s(trial.first_us),
-            trial.aged_us / 1e6,
+            at_s(retry.due_us),
+            letter_place(retry.letter) if retry.letter else retry.position,
+            retry.attempts,
+            retry.spared,
+            at_s(retry.first_us),
+            retry.aged_us / 1e6,
         )
-        for trial in command.trials
+        for retry in command.trials
     )
     return Remembered(command.aged_us / 1e6, trials, command.opened > 0)

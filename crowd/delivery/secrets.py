@@ -56,9 +56,9 @@ class Keyring(Generic[K]):
         self._seconds = seconds
         self._variable = variable
         self._parse = parse
-        self._tell = tell
+        self._report = tell
         self._keys: tuple[K, ...] = ()
-        self._trouble: SecretUnreadableError | None = None
+        self._error: SecretUnreadableError | None = None
         self._read_at_s = float("-inf")
 
     def current(self) -> tuple[K, ...]:
@@ -72,8 +72,8 @@ class Keyring(Generic[K]):
         now_s = self._seconds()
         if now_s >= self._read_at_s:
             self._read(now_s)
-        if self._trouble is not None:
-            raise self._trouble.with_traceback(None)
+        if self._error is not None:
+            raise self._error.with_traceback(None)
         return self._keys
 
     def _read(self, now_s: float) -> None:
@@ -82,11 +82,11 @@ class Keyring(Generic[K]):
                 [read_key(each, self._variable, self._parse) for each in self._references]
             )
         except SecretUnreadableError as trouble:
-            self._keys, self._trouble = (), trouble
+            self._keys, self._error = (), trouble
             self._read_at_s = now_s + READ_AGAIN_S
-            self._tell(trouble)
+            self._report(trouble)
         else:
-            self._trouble = None
+            self._error = None
             self._read_at_s = now_s + READ_EVERY_S
 
 

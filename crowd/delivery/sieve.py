@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Position
 
-SIFTED_MAX: Final = 64
+SCAN_MESSAGES_MAX: Final = 64
 """Maximum messages searched per turn: typically half a millisecond, while other work waits."""
 
-SIFTED_BYTES: Final = 256 << 10
+SCAN_BYTES_MAX: Final = 256 << 10
 """Maximum decoded bytes searched per turn. The search of a larger message resumes in the next turn.
 """
 
-SIFT_EVERY_S: Final = 0.002
+SCAN_EVERY_S: Final = 0.002
 """Pause between turns, so that a long run of non-matching messages leaves the leader mostly free.
 """
 
@@ -45,11 +45,11 @@ class Sieve:
         self.is_damaged = False
         """Whether the last call stopped at an unreadable message."""
 
-    def sift(self, positions: Sequence[Position]) -> tuple[Sequence[Position], list[Position]]:
+    def scan(self, positions: Sequence[Position]) -> tuple[Sequence[Position], list[Position]]:
         """Return the prefix of `positions` that was searched, and its positions that do not match."""
-        left, self.is_damaged = SIFTED_BYTES, False
+        left, self.is_damaged = SCAN_BYTES_MAX, False
         others: list[Position] = []
-        for count, position in enumerate(positions[:SIFTED_MAX]):
+        for count, position in enumerate(positions[:SCAN_MESSAGES_MAX]):
             if self._search is None or position != self._position:
                 stored = self._stored(position)
                 self.is_damaged = stored is None
@@ -66,10 +66,10 @@ class Sieve:
                     break
             else:
                 return positions[:count], others
-        return positions[:SIFTED_MAX], others
+        return positions[:SCAN_MESSAGES_MAX], others
 
 
-def sieve_of(
+def make_replay_filter(
     definition: ConsumerDefinition, stored: Callable[[Position], bytes | None]
 ) -> Sieve | None:
     """Return a replay's filter, or None if it has none. Redefinition does not change the filter."""

@@ -30,11 +30,11 @@ def backlog_of(ledger: Questions) -> PendingTotal:
     parts = []
     for consumer in _consumers(ledger):
         if consumer.watermark < consumer.routes_changed_after:  # it may hold other routes' messages
-            parts.append(_own(consumer))
+            parts.append(_pending_of(consumer))
         elif consumer.backlog:
             groups.setdefault(consumer.routes, []).append(consumer)
     for routes, group in groups.items():
-        total = _sum([_own(consumer) for consumer in group])
+        total = _sum([_pending_of(consumer) for consumer in group])
         if len(group) > 1:
             oldest = min(consumer.watermark for consumer in group)
             total = _min(total, PendingTotal(*ledger.amount_after(oldest, routes)))
@@ -44,7 +44,7 @@ def backlog_of(ledger: Questions) -> PendingTotal:
 
 def upper_bound_of(ledger: Questions) -> PendingTotal:
     """Return a bound on `backlog_of` that is cheap enough to compute after every entry."""
-    return _within_log(ledger, [_own(consumer) for consumer in _consumers(ledger)])
+    return _within_log(ledger, [_pending_of(consumer) for consumer in _consumers(ledger)])
 
 
 def _consumers(ledger: Questions) -> list[Consumer]:
@@ -56,7 +56,7 @@ def _within_log(ledger: Questions, parts: Sequence[PendingTotal]) -> PendingTota
     return _min(log, _sum(parts)) if ledger.consumers else log
 
 
-def _own(consumer: Consumer) -> PendingTotal:
+def _pending_of(consumer: Consumer) -> PendingTotal:
     return PendingTotal(consumer.backlog, consumer.backlog_bytes)
 
 

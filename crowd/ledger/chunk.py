@@ -40,7 +40,7 @@ summaries of 40 million rows can be scanned in 1 ms.
 ROWS_MAX: Final = CHUNK_ROWS + MESSAGES_MAX
 """Maximum rows in a chunk, which exceeds `CHUNK_ROWS` because entries are never split."""
 
-_LEVEL: Final = 1  # the deltas are nearly constant, so higher levels gain little
+_COMPRESSION_LEVEL: Final = 1  # the deltas are nearly constant, so higher levels gain little
 
 _FEW: Final = 4
 """Up to this many routes, one C-level scan per route is faster than one Python loop."""
@@ -109,7 +109,7 @@ class Columns:
     def state(self) -> list[bytes]:
         """Return the columns as little-endian integers of 8, 8, 2, 4 and 2 bytes."""
         columns = (self.indexes, self.firsts, self.routes, self.sizes, self.gaps)
-        return [_swapped(column).tobytes() for column in columns]
+        return [_little_endian(column).tobytes() for column in columns]
 
     def restore(self, part: RowsPart, last: int) -> None:
         """Load empty columns from a snapshot in which the last row ends at position `last`.
@@ -132,7 +132,7 @@ class Columns:
                 0 < min(counts) <= max(counts) <= MESSAGES_MAX,
                 min(self.routes) > 0,
                 all(a <= b for a, b in pairwise(self.indexes)),
-                _fit(self.indexes, counts, self.gaps),
+                _entries_fit(self.indexes, counts, self.gaps),
                 what="open rows",
             )
 
@@ -173,7 +173,7 @@ class Chunk(msgspec.Struct, frozen=True, gc=False):
 
     def open(self) -> Columns:
         """Decompress and return the columns."""
-        steps, counts, routes, sizes, gaps = _inflated(self.section, self.columns_at, self.rows)
+        steps, counts, routes, sizes, gaps = _decompress(self.section, self.columns_at, self.rows)
         columns = Columns()
         columns.routes, columns.sizes, columns.gaps = routes, sizes, gaps
         columns.indexes = array("Q", accumulate(steps[1:], initial=self.first_index))
@@ -202,10 +202,10 @@ def seal(columns: Columns, last: int, routes: int, bytes_before: int) -> Chunk:
     counts = array("H", (*map(sub, firsts[1:], firsts), last + 1 - firsts[-1]))
     packed = zlib.compress(
         b"".join(
-            _swapped(column).tobytes()
+            _little_endian(column).tobytes()
             for column in (steps, counts, columns.routes, columns.sizes, columns.gaps)
         ),
-        _LEVEL,
+        _COMPRESSION_LEVEL,
     )
     mask = routes.to_bytes((routes.bit_length() + 7) // 8, "big")
     section = pack(
@@ -227,7 +227,7 @@ def read_chunk(section: bytes) -> tuple[Chunk, int]:
     except msgspec.ValidationError as error:
         raise MalformedError(f"a chunk of rows: {error}") from error
     columns_at = len(section) - len(head.columns)
-    steps, counts, routes, sizes, gaps = _inflated(section, columns_at, head.rows)
+    steps, counts, routes, sizes, gaps = _decompress(section, columns_at, head.rows)
     mask = int.from_bytes(head.routes, "big")
     expect(
         steps[0] == 0,
@@ -236,7 +236,7 @@ def read_chunk(section: bytes) -> tuple[Chunk, int]:
         sum(counts) == head.last - head.first + 1,
         min(routes) > 0,
         sum(1 << route for route in set(routes)) == mask,
-        _fit(accumulate(steps), counts, gaps),
+        _entries_fit(accumulate(steps), counts, gaps),
         what="chunk of rows",
     )
     chunk = Chunk(
@@ -246,7 +246,7 @@ def read_chunk(section: bytes) -> tuple[Chunk, int]:
     return chunk, sum(sizes)
 
 
-def _fit(indexes: Iterable[int], counts: Sequence[int], gaps: array[int]) -> bool:
+def _entries_fit(indexes: Iterable[int], counts: Sequence[int], gaps: array[int]) -> bool:
     """Return whether every entry fits in a batch, counting its deduplicated messages."""
     if not any(gaps):
         return True  # without gaps, the message counts were limited when they were made
@@ -274,7 +274,7 @@ def _totals(
     return array("I", messages.values()), array("Q", held.values())
 
 
-def _inflated(
+def _decompress(
     section: bytes, columns_at: int, rows: int
 ) -> tuple[array[int], array[int], array[int], array[int], array[int]]:
     """Decompress steps, counts, routes, sizes and gaps, with the output limited by `rows`."""
@@ -296,7 +296,7 @@ def _inflated(
     return columns
 
 
-def _swapped(column: array[int]) -> array[int]:
+def _little_endian(column: array[int]) -> array[int]:
     """Return `column` in little-endian order, copying only on big-endian machines."""
     if sys.byteorder == "little":
         return column

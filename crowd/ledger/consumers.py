@@ -95,7 +95,7 @@ class Consumer:
 
     def begin(self, rows: Rows) -> None:
         """Count the initial backlog: the existing messages after ``from_position``."""
-        self.own, self.backlog_bytes = self._amount_own(self.from_position + 1, rows.last, rows)
+        self.own, self.backlog_bytes = self._own_amount(self.from_position + 1, rows.last, rows)
         self.advance(rows)
 
     def redefine(self, definition: ConsumerDefinition) -> None:
@@ -103,7 +103,7 @@ class Consumer:
         self.definition = definition
         self.replay_of = options.REPLAY_OF.of(definition)
         """Name of the target consumer if this is a replay, otherwise None."""
-        self.is_choosy = options.REPLAY_TEXT.of(definition) is not None
+        self.is_filtered = options.REPLAY_TEXT.of(definition) is not None
         """Whether this is a replay with a text filter, which settles non-matching messages."""
         self._bytes_full = definition.backlog_bytes or INTEGER_MAX
         self._messages_full = definition.backlog_messages or INTEGER_MAX
@@ -190,7 +190,7 @@ class Consumer:
         if is_skipped:
             self.skip(Position(before + 1), rows.last, rows)
 
-    def pass_over(self, through: Position, rows: Rows) -> None:
+    def skip_through(self, through: Position, rows: Rows) -> None:
         """Skip all existing messages up to `through`, at an operator's request."""
         self._passed = None
         self.skip(Position(1), through, rows)
@@ -233,14 +233,14 @@ class Consumer:
             if first > last:
                 continue
             for a, b in self.settled.gaps(first, last):
-                messages, size = self._amount_own(a, b, rows)
+                messages, size = self._own_amount(a, b, rows)
                 self.done += messages
                 self.backlog_bytes -= size
                 self.settled_bytes += size
-            self.settled.add(self._behind_unsettled(first, rows), last)
+            self.settled.add(self._settled_run_start(first, rows), last)
         self.advance(rows)
 
-    def _behind_unsettled(self, first: int, rows: Rows) -> int:
+    def _settled_run_start(self, first: int, rows: Rows) -> int:
         """Return the start of the run without pending messages that ends just below `first`."""
         below = max(self.watermark, self.settled.previous_end(first - 1) or 0)
         if first - 1 in self.settled:  # fast path for the usual case
@@ -259,7 +259,7 @@ class Consumer:
         while True:
             end = self.settled.end_of_range(watermark + 1)
             start = (watermark if end is None else end) + 1
-            following = next(self._own(start, rows.last, rows), None)
+            following = next(self._own_runs(start, rows.last, rows), None)
             reached = rows.last if following is None else following[0] - 1
             if reached == watermark:
                 break
@@ -280,7 +280,7 @@ class Consumer:
         found: list[Position] = []
         until = rows.last
         for gap_first, gap_last in self.settled.gaps(start, rows.last):
-            for a, b in self._own(gap_first, gap_last, rows):
+            for a, b in self._own_runs(gap_first, gap_last, rows):
                 if not found:
                     until = Position(min(rows.last, a + SPAN_MAX))
                 stop = min(b, until, a + limit - len(found) - 1)
@@ -296,13 +296,13 @@ class Consumer:
         return (
             position <= self.watermark
             or position in self.settled
-            or next(self._own(position, position, rows), None) is None
+            or next(self._own_runs(position, position, rows), None) is None
         )
 
     def settled_of(self, positions: Collection[Position]) -> list[Position]:
         """Return the settled ones of `positions`, which are this consumer's and not empty."""
         first, last = min(positions), max(positions)
-        if first > self.watermark and not self.settled.meets(first, last):
+        if first > self.watermark and not self.settled.overlaps(first, last):
             return []  # the usual case
         return [position for position in positions if self.has_settled(position)]
 
@@ -315,7 +315,7 @@ class Consumer:
         if not self.from_position < position <= rows.last:
             return False
         if position > self._epochs[0].after:
-            return next(self._own(position, position, rows), None) is not None
+            return next(self._own_runs(position, position, rows), None) is not None
         return bool(self.routes >> rows.place(position).route & 1)
 
     def has_settled(self, position: Position) -> bool:
@@ -335,7 +335,7 @@ class Consumer:
             if epoch.after < last and end >= first
         ]
 
-    def _own(self, first: int, last: int, rows: Rows) -> Iterator[tuple[int, int]]:
+    def _own_runs(self, first: int, last: int, rows: Rows) -> Iterator[tuple[int, int]]:
         """Yield this consumer's runs of positions in first-last, settled or not, ascending."""
         for epoch, end in self._spans(first, last):
             start = max(first, epoch.after + 1)
@@ -345,7 +345,7 @@ class Consumer:
             elif epoch.routes:
                 yield from rows.matches(start, end, epoch.routes)
 
-    def _amount_own(self, first: int, last: int, rows: Rows) -> tuple[int, int]:
+    def _own_amount(self, first: int, last: int, rows: Rows) -> tuple[int, int]:
         """Return the count and bytes of this consumer's messages in first-last.
 
         The range must exist and lie above the watermark, so that none of it has been forgotten.
@@ -357,9 +357,9 @@ class Consumer:
                 count += end - start + 1
                 size += rows.bytes_through(end) - rows.bytes_through(start - 1)
             elif epoch.routes:
-                more, bytes_more = rows.amount(start, end, epoch.routes)
+                more, extra_bytes = rows.amount(start, end, epoch.routes)
                 count += more
-                size += bytes_more
+                size += extra_bytes
         return count, size
 
     def state(self) -> list[Any]:
@@ -393,16 +393,16 @@ class Consumer:
         except ValueError as error:
             raise MalformedError(f"a consumer's settled messages: {error}") from error
         settled = list(self.settled)
-        tip = head.accepted.tip
+        last_position = head.accepted.tip
         expect(
-            part.from_position <= part.watermark <= tip,
+            part.from_position <= part.watermark <= last_position,
             head.rows.first <= part.watermark + 1 or head.released.relocation is not None,
-            not settled or part.watermark + 1 < settled[0][0] <= settled[-1][1] <= tip,
-            part.skipped <= part.done <= part.own <= tip - part.from_position,
+            not settled or part.watermark + 1 < settled[0][0] <= settled[-1][1] <= last_position,
+            part.skipped <= part.done <= part.own <= last_position - part.from_position,
             part.backlog_bytes <= head.accepted.bytes_total,
             part.backlog_bytes == 0 or part.done < part.own,
             self._epochs[0].after <= part.watermark,
-            self._epochs[-1].after <= tip,
+            self._epochs[-1].after <= last_position,
             all(a.after < b.after for a, b in pairwise(self._epochs)),
             all(epoch.routes >> (head.last_route + 1) in {0, ALL_ROUTES} for epoch in self._epochs),
             what="consumer",

@@ -59,17 +59,17 @@ class Starts(msgspec.Struct, frozen=True, gc=False):
     marks: Marks
     horizon: Position = Position(0)
 
-    def resolve(self, text: str, tip: Position) -> Position:
+    def resolve(self, text: str, last_position: Position) -> Position:
         """Return the last position before the start of a consumer whose ``from`` is `text`.
 
-        `tip` is the newest position. A future time means now. A past time resolves to the last
+        `last_position` is the newest position. A future time means now. A past time resolves to the last
         sample before it, so no later message is missed, but some earlier ones may be included.
         """
         start = read_start(text)
         if start.at == "now" or (start.at == "time" and start.value > self.log_time_us):
-            return tip
+            return last_position
         position = start.value - 1 if start.at == "position" else self.marks.before(start.value)
-        return Position(min(max(position, self.beginning, self.horizon), tip))
+        return Position(min(max(position, self.beginning, self.horizon), last_position))
 
 
 class Gone(msgspec.Struct, frozen=True, gc=False):
@@ -101,7 +101,7 @@ class Definitions:
         self.last_consumer = 0
         """Highest consumer id assigned."""
         self.gone: dict[ConsumerId, Gone] = {}
-        """Tombstones of the last `GONE_MAX` removed consumers, oldest first."""
+        """Tombstones of the last `REMOVED_CONSUMERS_MAX` removed consumers, oldest first."""
         self.file_hashes: dict[str, bytes] = {}
         self._named = NamedRoutes()
 
@@ -126,7 +126,9 @@ class Definitions:
         if routes > routes_max or consumers > consumers_max:
             return False
         if routes < len(self._paths(file)):
-            for path in self._idle(rows, starts.beginning, members) - {r.path for r in file.routes}:
+            for path in self._unused_routes(rows, starts.beginning, members) - {
+                r.path for r in file.routes
+            }:
                 self._named.accepted += self.accepted.pop(self.routes.pop(path).id)
         for route in file.routes:
             known = self.routes.get(route.path)
@@ -145,10 +147,10 @@ class Definitions:
                 self._add_consumer(definition, rows, starts)
             else:
                 self.consumers[consumer_id].redefine(definition)
-        self._follow(rows)
+        self._update_subscriptions(rows)
         return True
 
-    def _follow(self, rows: Rows) -> None:
+    def _update_subscriptions(self, rows: Rows) -> None:
         """Recompute subscriptions, and copy each consumer's settings to its replays.
 
         Covers all consumers, because one file may define a route that another file's consumer uses.
@@ -176,18 +178,20 @@ class Definitions:
         if ever > ROUTE_IDS_MAX:
             return ever, len(names)
         if len(paths) > ROUTES_MAX:
-            paths -= self._idle(rows, beginning, members) - {route.path for route in file.routes}
+            paths -= self._unused_routes(rows, beginning, members) - {
+                route.path for route in file.routes
+            }
         return len(paths), len(names)
 
     def _paths(self, file: Define) -> set[str]:
         return {route.path for route in file.routes} | self.routes.keys()
 
-    def _idle(self, rows: Rows, beginning: Position, members: Collection[str]) -> set[str]:
+    def _unused_routes(self, rows: Rows, beginning: Position, members: Collection[str]) -> set[str]:
         """Return the paths of routes that no member references and that have no messages."""
         named = self._named.mask(members)
         if named is None:
             return set()
-        needed = named | rows.routes_behind(beginning)
+        needed = named | rows.routes_after(beginning)
         return {path for path, route in self.routes.items() if not needed >> route.id & 1}
 
     def forget_node(self, node: str) -> None:
@@ -273,14 +277,14 @@ class Definitions:
             self.consumer_ids[part.definition.name] = part.id
             before = part.id
         expect(len(self.consumer_ids) == len(self.consumers), what="consumers")
-        self._restore_gone(head)
+        self._restore_removed(head)
         self.file_hashes = dict(head.file_hashes)
         expect(
             self.file_hashes.keys() <= {member.name for member in head.members.members},
             what="file hashes",
         )
 
-    def _restore_gone(self, head: Head) -> None:
+    def _restore_removed(self, head: Head) -> None:
         before = Index(0)
         for part in head.gone.consumers:
             expect(

@@ -124,11 +124,11 @@ class Erasures:
         """Drop the positions up to `through`, where no new consumer can start."""
         self._positions.discard_through(through)
 
-    def hashed_blanks(self) -> None:
+    def mark_tombstones_hashed(self) -> None:
         """Record that the hash chain includes tombstones whose `Erase` is not yet applied."""
         self._is_hashed = True
 
-    def repeated(self, index: Index, batch: Accept, session: Session) -> None:
+    def on_duplicates(self, index: Index, batch: Accept, session: Session) -> None:
         """Queue the erasure of duplicates, in `batch`, of messages that are already erased."""
         first = session.accepted.get(batch.number)
         if first is None or not self._positions:
@@ -169,12 +169,12 @@ class Erasures:
             if has_erased_text(each):
                 self._erased_texts.add(each.name)
 
-    def dismissed(self, index: Index, consumer: Consumer, rows: Rows) -> None:
+    def on_consumer_removed(self, index: Index, consumer: Consumer, rows: Rows) -> None:
         """Schedule the erasure of a replay's search text: the entry at `index` ends the replay."""
         name = consumer.definition.name
         self._erased_texts.discard(name)
         logged = self._texts.pop(name, [])
-        if consumer.is_choosy and consumer.is_restored:
+        if consumer.is_filtered and consumer.is_restored:
             # It was defined at some time after the last message that it takes.
             last = options.REPLAY_THROUGH.of(consumer.definition) or 0
             is_known = rows.first <= last <= rows.last

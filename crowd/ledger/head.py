@@ -17,7 +17,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from crowd.ledger.heard import HEARD_MAX, ORDER_BYTES
+from crowd.ledger.heard import APPLIED_REQUESTS_MAX, REQUEST_ID_BYTES
 from crowd.model.codec import unpack
 from crowd.model.command import FORMAT, MEMBERS_MAX, Index, SessionId, Term
 from crowd.model.definition import (
@@ -35,10 +35,10 @@ from crowd.model.value import INTEGER_MAX
 ORIGINS_MAX: Final = 256
 """Maximum predecessor clusters recorded: enough for one disaster recovery a year."""
 
-GONE_MAX: Final = 1_024
+REMOVED_CONSUMERS_MAX: Final = 1_024
 """Maximum tombstones of removed consumers. The oldest one without letters is dropped first."""
 
-MARKS_MAX: Final = 4_096
+TIME_SAMPLES_MAX: Final = 4_096
 """Maximum samples in the time index: 64 KiB, copied in microseconds."""
 
 KEY_SEGMENTS_MAX: Final = 2_048
@@ -46,7 +46,7 @@ KEY_SEGMENTS_MAX: Final = 2_048
 sealed by age.
 """
 
-KEY_SHARES_MAX: Final = 34
+KEY_PARTITIONS_MAX: Final = 34
 """Maximum key partitions: one per producer with over 1/32 of the keys, plus two shared ones."""
 
 DIGEST_EVERY: Final = 4_096
@@ -55,13 +55,13 @@ DIGEST_EVERY: Final = 4_096
 DIGESTS_KEPT: Final = 4
 """Number of digests kept. Nodes within 12,288 entries of each other have one in common."""
 
-_FROM_0: Final = Meta(ge=0, le=INTEGER_MAX)
-_FROM_1: Final = Meta(ge=1, le=INTEGER_MAX)
-_Amount = Annotated[int, _FROM_0]
-_Index = Annotated[Index, _FROM_0]
-_Position = Annotated[Position, _FROM_0]
-_Id = Annotated[ConsumerId, _FROM_1]
-_Target = Annotated[ConsumerId, _FROM_0]
+_NON_NEGATIVE: Final = Meta(ge=0, le=INTEGER_MAX)
+_POSITIVE: Final = Meta(ge=1, le=INTEGER_MAX)
+_Amount = Annotated[int, _NON_NEGATIVE]
+_Index = Annotated[Index, _NON_NEGATIVE]
+_Position = Annotated[Position, _NON_NEGATIVE]
+_Id = Annotated[ConsumerId, _POSITIVE]
+_Target = Annotated[ConsumerId, _NON_NEGATIVE]
 _Name = Annotated[str, Meta(min_length=1, max_length=255)]
 _Bytes16 = Annotated[bytes, Meta(min_length=16, max_length=16)]
 _Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -99,7 +99,7 @@ class AppliedPart(_Part, frozen=True):
     """The last applied entry."""
 
     index: _Index
-    term: Annotated[Term, _FROM_0]
+    term: Annotated[Term, _NON_NEGATIVE]
     log_time_us: _Amount
 
 
@@ -148,12 +148,12 @@ class SessionPart(_Part, frozen=True):
     `crowd.model.idempotency.pack_left_out`.
     """
 
-    id: Annotated[SessionId, _FROM_1]
+    id: Annotated[SessionId, _POSITIVE]
     node: _Name
     nonce: _Bytes16
     is_open: bool
-    low: Annotated[int, _FROM_1]
-    numbers: tuple[Annotated[int, _FROM_1], ...]
+    low: Annotated[int, _POSITIVE]
+    numbers: tuple[Annotated[int, _POSITIVE], ...]
     left_out: tuple[tuple[_Amount, bytes], ...]
 
 
@@ -167,7 +167,7 @@ class SessionsPart(_Part, frozen=True):
 class RoutePart(_Part, frozen=True):
     """One route. ``accepted`` is the total number of messages accepted on it."""
 
-    id: Annotated[RouteId, _FROM_1]
+    id: Annotated[RouteId, _POSITIVE]
     definition: RouteDefinition
     accepted: _Amount
 
@@ -214,7 +214,7 @@ class GoneConsumersPart(_Part, frozen=True):
     """
 
     last_consumer: _Amount
-    consumers: Annotated[tuple[GonePart, ...], Meta(max_length=GONE_MAX)]
+    consumers: Annotated[tuple[GonePart, ...], Meta(max_length=REMOVED_CONSUMERS_MAX)]
     routes: GoneRoutesPart | None = None
 
 
@@ -264,7 +264,7 @@ class KeysPart(_Part, frozen=True):
     segments: _Segments
     open: OpenKeysPart
     shares: Annotated[
-        tuple[tuple[_Owner, _Segments, OpenKeysPart], ...], Meta(max_length=KEY_SHARES_MAX)
+        tuple[tuple[_Owner, _Segments, OpenKeysPart], ...], Meta(max_length=KEY_PARTITIONS_MAX)
     ] = ()
 
     @property
@@ -276,7 +276,7 @@ class KeysPart(_Part, frozen=True):
 class RowsPart(_Part, frozen=True):
     """The lowest position that has a row, and the columns of the unsealed chunk."""
 
-    first: Annotated[Position, _FROM_1]
+    first: Annotated[Position, _POSITIVE]
     indexes: bytes
     firsts: bytes
     routes: bytes
@@ -302,8 +302,8 @@ class Head(_Part, frozen=True):
     gone: GoneConsumersPart
     letters: LettersPart
     memories: Annotated[tuple[tuple[_Id, _Bytes32], ...], Meta(max_length=CONSUMERS_MAX)]
-    marks: Annotated[bytes, Meta(max_length=16 * MARKS_MAX)]
-    heard: Annotated[bytes, Meta(max_length=ORDER_BYTES * HEARD_MAX)]
+    marks: Annotated[bytes, Meta(max_length=16 * TIME_SAMPLES_MAX)]
+    heard: Annotated[bytes, Meta(max_length=REQUEST_ID_BYTES * APPLIED_REQUESTS_MAX)]
     keys: KeysPart
     rows: RowsPart
     digests: Annotated[tuple[tuple[_Index, _Bytes32], ...], Meta(max_length=DIGESTS_KEPT)]
@@ -338,8 +338,8 @@ def read_head(section: bytes) -> Head:
 def _check(head: Head) -> None:
     """Raise MalformedError if an invariant that spans several parts is violated."""
     index, released = head.applied.index, head.released
-    born = head.tag is not None
-    expect(born == (head.cluster is not None) == (head.format > 0), what="birth")
+    is_bootstrapped = head.tag is not None
+    expect(is_bootstrapped == (head.cluster is not None) == (head.format > 0), what="birth")
     expect(head.members.index <= index, what="members")
     expect(
         released.index <= index,

@@ -4,7 +4,7 @@ A node proposes an operator's request until its ledger has applied it, so the lo
 twice, with other requests in between. Without deduplication the second copy could re-create a
 consumer that was added and then removed, or pause one that was paused and then resumed.
 
-Invariant: a request never takes effect twice while it is among the last `HEARD_MAX`.
+Invariant: a request never takes effect twice while it is among the last `APPLIED_REQUESTS_MAX`.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from crowd.model.errors import MalformedError
 if TYPE_CHECKING:
     from crowd.model.command import Once
 
-ORDER_BYTES: Final = 16
+REQUEST_ID_BYTES: Final = 16
 
-HEARD_MAX: Final = 16_384
+APPLIED_REQUESTS_MAX: Final = 16_384
 """Number of request ids kept: 256 KiB in a snapshot and about 2 MB in memory. A node retries a
 request for at most a minute (`crowd.admin.operator_commands.PATIENCE_S`). In that time its 16
 concurrent letter jobs make at most 9,600 requests, at 160 per second.
@@ -29,30 +29,30 @@ class HeardOrders:
     """Ids of the most recently applied operator requests, oldest first."""
 
     def __init__(self) -> None:
-        self._orders: dict[bytes, None] = {}
+        self._request_ids: dict[bytes, None] = {}
 
-    def __contains__(self, order: object) -> bool:
-        return order in self._orders
+    def __contains__(self, request_id: object) -> bool:
+        return request_id in self._request_ids
 
-    def hear(self, once: Once) -> bool:
+    def hear(self, request: Once) -> bool:
         """Record a request's id and return whether it is new and should be applied."""
-        if once.order in self._orders:
+        if request.order in self._request_ids:
             return False
-        self._orders[once.order] = None
-        if len(self._orders) > HEARD_MAX:
-            del self._orders[next(iter(self._orders))]
+        self._request_ids[request.order] = None
+        if len(self._request_ids) > APPLIED_REQUESTS_MAX:
+            del self._request_ids[next(iter(self._request_ids))]
         return True
 
     def state(self) -> bytes:
         """Return the concatenated ids, oldest first."""
-        return b"".join(self._orders)
+        return b"".join(self._request_ids)
 
     def restore(self, state: bytes) -> None:
         """Load the ids from a snapshot. Raises MalformedError if the last one is truncated.
 
         The caller detects duplicates by re-encoding the header and comparing the bytes.
         """
-        if len(state) % ORDER_BYTES:
+        if len(state) % REQUEST_ID_BYTES:
             raise MalformedError("orders that were heard: not whole")
-        starts = range(0, len(state), ORDER_BYTES)
-        self._orders = {state[start : start + ORDER_BYTES]: None for start in starts}
+        starts = range(0, len(state), REQUEST_ID_BYTES)
+        self._request_ids = {state[start : start + REQUEST_ID_BYTES]: None for start in starts}

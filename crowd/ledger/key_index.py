@@ -3,7 +3,7 @@
 Finds one of half a million keys in microseconds without searching each segment. The index is not
 replicated: it is rebuilt from the segments and differs between processes.
 
-There are `PARTS` buckets, each a byte string with eight bytes per key: a four-byte fingerprint, the
+There are `BUCKETS` buckets, each a byte string with eight bytes per key: a four-byte fingerprint, the
 segment number and the row. Bucket and fingerprint come from Python's `hash` (SipHash with a
 per-process seed), so a client cannot choose colliding keys.
 
@@ -24,17 +24,17 @@ if TYPE_CHECKING:
 RECORD_BYTES: Final = 2 * DIGEST_BYTES + 8
 """Size of a key record: the key's digest, the request's digest and a position."""
 
-PARTS: Final = 4_096
+BUCKETS: Final = 4_096
 """Number of buckets. With half a million keys, a bucket is 122 keys or 1 KB to scan."""
 
-_PART_BITS: Final = 12
-_TELLING: Final = 0xFFFF_FFFF
+_BUCKET_BITS: Final = 12
+_FINGERPRINT_MASK: Final = 0xFFFF_FFFF
 _ENTRY: Final = Struct("<IHH")  # fingerprint, segment number, row
-_PLACE: Final = Struct("<HH")
-_AHEAD_OF_PLACE: Final = 4
+_LOCATION: Final = Struct("<HH")
+_LOCATION_OFFSET: Final = 4
 _NAMES: Final = Struct(f"{NAME_BYTES}s{RECORD_BYTES - NAME_BYTES}x")
 
-NUMBERS: Final = 1 << 16
+SEGMENT_NUMBERS: Final = 1 << 16
 """Modulus of segment numbers, far above the number of segments that can exist at once."""
 
 
@@ -52,47 +52,49 @@ class KeyIndex:
     def begin(self, records: bytes | bytearray) -> int:
         """Register a new segment without indexing its keys, and return its number."""
         while self._next in self.segments:
-            self._next = (self._next + 1) % NUMBERS
+            self._next = (self._next + 1) % SEGMENT_NUMBERS
         self.segments[self._next] = records
         return self._next
 
     def add(self, name: bytes, segment: int, row: int) -> None:
         """Index the key stored at `row` of `segment`."""
         if not self._parts:
-            self._make_parts()
+            self._make_buckets()
         hashed = hash(name)
-        part = self._parts[hashed % PARTS]
-        part += _ENTRY.pack(hashed >> _PART_BITS & _TELLING, segment, row)
+        bucket = self._parts[hashed % BUCKETS]
+        bucket += _ENTRY.pack(hashed >> _BUCKET_BITS & _FINGERPRINT_MASK, segment, row)
 
     def add_all(self, records: bytes | bytearray) -> int:
         """Register a segment, index its keys (about 1 µs each) and return its number."""
         segment = self.begin(records)
         if not self._parts:
-            self._make_parts()
-        parts, entry = self._parts, _ENTRY.pack
+            self._make_buckets()
+        buckets, entry = self._parts, _ENTRY.pack
         for row, hashed in enumerate(map(hash, names_of(records))):
-            part = parts[hashed % PARTS]
-            part += entry(hashed >> _PART_BITS & _TELLING, segment, row)
+            bucket = buckets[hashed % BUCKETS]
+            bucket += entry(hashed >> _BUCKET_BITS & _FINGERPRINT_MASK, segment, row)
         return segment
 
-    def _make_parts(self) -> None:
-        self._parts = [bytearray() for _ in range(PARTS)]
+    def _make_buckets(self) -> None:
+        self._parts = [bytearray() for _ in range(BUCKETS)]
 
     def find(self, name: bytes) -> bytes | bytearray | None:
         """Return the record of the key with this name, or None."""
         if not self._parts:
             return None
         hashed = hash(name)
-        part = self._parts[hashed % PARTS]
-        telling = (hashed >> _PART_BITS & _TELLING).to_bytes(_AHEAD_OF_PLACE, "little")
-        at = part.find(telling)
+        bucket = self._parts[hashed % BUCKETS]
+        fingerprint = (hashed >> _BUCKET_BITS & _FINGERPRINT_MASK).to_bytes(
+            _LOCATION_OFFSET, "little"
+        )
+        at = bucket.find(fingerprint)
         while at >= 0:
             if at % _ENTRY.size == 0:
-                segment, row = _PLACE.unpack_from(part, at + _AHEAD_OF_PLACE)
+                segment, row = _LOCATION.unpack_from(bucket, at + _LOCATION_OFFSET)
                 records, start = self.segments[segment], row * RECORD_BYTES
                 if records[start : start + NAME_BYTES] == name:
                     return records[start : start + RECORD_BYTES]
-            at = part.find(telling, at + 1)
+            at = bucket.find(fingerprint, at + 1)
         return None
 
     def drop(self, segment: int) -> None:
@@ -103,12 +105,12 @@ class KeyIndex:
     def remove(self, name: bytes, segment: int, row: int) -> None:
         """Remove the key stored at `row` of `segment` from the index."""
         hashed = hash(name)
-        part = self._parts[hashed % PARTS]
-        entry = _ENTRY.pack(hashed >> _PART_BITS & _TELLING, segment, row)
-        at = part.index(entry)
+        bucket = self._parts[hashed % BUCKETS]
+        entry = _ENTRY.pack(hashed >> _BUCKET_BITS & _FINGERPRINT_MASK, segment, row)
+        at = bucket.index(entry)
         while at % _ENTRY.size:
-            at = part.index(entry, at + 1)
-        del part[at : at + _ENTRY.size]
+            at = bucket.index(entry, at + 1)
+        del bucket[at : at + _ENTRY.size]
 
 
 def names_of(records: bytes | bytearray) -> Iterator[bytes]:

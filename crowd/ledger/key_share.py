@@ -138,7 +138,7 @@ class KeyShare:
         """Return the log time at which the oldest sealed segment expires."""
         return self.sealed[0].last_us + window_us if self.sealed else INTEGER_MAX
 
-    def past_through(self, since_us: int) -> int:
+    def expired_through(self, since_us: int) -> int:
         """Return the last position in the segments with no key newer than `since_us`, or 0."""
         through = 0
         for segment in self.sealed:
@@ -176,9 +176,9 @@ class KeyShare:
         for last_us, _ in segments:
             section = next(sections)
             expect(section != b"", before_us <= last_us, what="segments of keys")
-            before, before_us = _checked(section, before, known), last_us
+            before, before_us = _validate_segment(section, before, known), last_us
             self._put(self._index.add_all(section), last_us, section)
-        before = _checked(opened.records, before, known)
+        before = _validate_segment(opened.records, before, known)
         if opened.records:
             expect(before_us <= opened.since_us <= opened.last_us, what="open keys")
             self._open = bytearray(opened.records)
@@ -205,7 +205,7 @@ def _row_of(records: bytes | bytearray, position: int) -> int | None:
     return row if row < count and position_at(row) == position else None
 
 
-def _checked(records: bytes, before: int, known: set[bytes]) -> int:
+def _validate_segment(records: bytes, before: int, known: set[bytes]) -> int:
     """Validate a segment, add its keys to `known`, and return its last position or `before`.
 
     Raises MalformedError if a key is a duplicate or the positions do not ascend from `before`.

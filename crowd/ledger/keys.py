@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.ledger.head import KEY_SEGMENTS_MAX, KEY_SHARES_MAX, expect
+from crowd.ledger.head import KEY_PARTITIONS_MAX, KEY_SEGMENTS_MAX, expect
 from crowd.ledger.key_index import RECORD_BYTES, KeyIndex
 from crowd.ledger.key_share import SEGMENT_KEYS_MAX, KeyShare, position_of
 from crowd.model.definition import KeyBounds
@@ -42,7 +42,7 @@ from crowd.model.idempotency import (
     MISMATCH,
     NAME_BYTES,
     OWNERS_SINCE,
-    keyed_messages,
+    key_records,
     pack_left_out,
 )
 from crowd.model.value import INTEGER_MAX
@@ -52,10 +52,10 @@ if TYPE_CHECKING:
 
     from crowd.ledger.head import Head
 
-WINDOW_PARTS: Final = 16
+SEGMENTS_PER_WINDOW: Final = 16
 """A segment spans at most 1/16 of the window and, in format 1, 1/16 of the key limit."""
 
-OWN_PARTS: Final = 32
+OWN_PARTITION_DIVISOR: Final = 32
 """A producer with over 1/32 of the key limit gets its own partition. A segment holds the same
 fraction, so a sole producer keeps at least 7/8 of the limit, as it would without partitions.
 """
@@ -65,10 +65,10 @@ DROPPED_MAX: Final = SEGMENT_KEYS_MAX
 an idle period or a lowered limit, the excess stays valid until later entries drop it.
 """
 
-EARLIER: Final = b""
+LEGACY_PARTITION: Final = b""
 """Partition of the format 1 keys, which do not identify a producer. It always exists."""
 
-TOGETHER: Final = b"*"
+SHARED_PARTITION: Final = b"*"
 """Partition shared by producers with few keys. The others are named by a two-byte producer tag."""
 
 _OWNERS: Final = Struct(f"{NAME_BYTES}x{DIGEST_BYTES - NAME_BYTES}s{RECORD_BYTES - DIGEST_BYTES}x")
@@ -94,14 +94,14 @@ class Keys:
         self.bounds = KeyBounds()
         self.tally = KeyTally()
         self.due_us = INTEGER_MAX
-        """Log time at which `tidy` next has work to do."""
-        self._have_owners = False
+        """Log time at which `seal_and_expire` next has work to do."""
+        self._is_partitioned = False
         self._room = self._segment_keys()
         self._index = KeyIndex()
-        self._shares = {EARLIER: KeyShare(self._index)}
+        self._partitions = {LEGACY_PARTITION: KeyShare(self._index)}
         self._few = Counter[bytes]()  # keys in the shared partition, per producer
         self._sealed_keys = self._open_keys = self._segments = 0  # over all partitions
-        self._may_drop = 0  # remaining drop budget of the current entry
+        self._drop_budget = 0  # remaining drop budget of the current entry
 
     @property
     def held(self) -> int:
@@ -114,30 +114,30 @@ class Keys:
         """Set new limits. Excess keys are dropped gradually by the following entries."""
         self.bounds = bounds
         self._room = self._segment_keys()
-        self._may_drop = DROPPED_MAX
-        for share in list(self._shares.values()):
-            if share.open_count >= self._room:
-                self._seal(share)
+        self._drop_budget = DROPPED_MAX
+        for partition in list(self._partitions.values()):
+            if partition.open_count >= self._room:
+                self._seal(partition)
                 self._drop(log_time_us)
-        self._look()
+        self._update_due()
 
-    def have_owners(self, log_time_us: int) -> None:
+    def enable_partitions(self, log_time_us: int) -> None:
         """Enable per-producer partitions."""
-        if not self._have_owners:
-            self._have_owners = True
+        if not self._is_partitioned:
+            self._is_partitioned = True
             self.bound(self.bounds, log_time_us)
 
-    def tidy(self, log_time_us: int) -> None:
+    def seal_and_expire(self, log_time_us: int) -> None:
         """Seal segments that are due, and drop expired or excess ones within the drop budget.
 
         Call this before accepting a batch once the log time has reached `due_us`.
         """
-        self._may_drop = DROPPED_MAX
-        for share in self._shares.values():
-            if share.seal_due_us(self._span_us) <= log_time_us:
-                self._seal(share)
+        self._drop_budget = DROPPED_MAX
+        for partition in self._partitions.values():
+            if partition.seal_due_us(self._span_us) <= log_time_us:
+                self._seal(partition)
         self._drop(log_time_us)
-        self._look()
+        self._update_due()
 
     def take(self, packed: bytes, first: int, log_time_us: int) -> bytes:
         """Record a batch's new keys and return its deduplicated messages in packed form.
@@ -148,20 +148,20 @@ class Keys:
         """
         if not self.bounds.count_max:
             return b""
-        self._may_drop = DROPPED_MAX + len(packed) // KEYED_BYTES
+        self._drop_budget = DROPPED_MAX + len(packed) // KEYED_BYTES
         left_out: list[tuple[int, int, int]] = []
         without = mismatches = 0
-        for place, count, key, request in keyed_messages(packed):
+        for place, count, key, request in key_records(packed):
             record = self._index.find(key[:NAME_BYTES])
             if record is None:
                 self._remember(key, request, first + place - without, log_time_us)
                 continue
             without += count
-            position = _first_of(record, request)
+            position = _original_position(record, request)
             left_out.append((place, count, position))
             if position == MISMATCH:
                 mismatches += count
-        self._look()
+        self._update_due()
         if not left_out:
             return b""
         self.tally = msgspec.structs.replace(
@@ -173,8 +173,8 @@ class Keys:
 
     def release(self, position: int) -> None:
         """Make the key of the message at `position` usable again, if it has one."""
-        for share in self._shares.values():
-            share.release(position)
+        for partition in self._partitions.values():
+            partition.release(position)
 
     def known(self, packed: bytes, log_time_us: int) -> bytes:
         """Return what `take` would return if all the keys exist, otherwise empty bytes.
@@ -183,139 +183,149 @@ class Keys:
         stays stored until the next batch.
         """
         since_us = log_time_us - self.bounds.window_us
-        past = max(share.past_through(since_us) for share in self._shares.values())
+        past = max(share.expired_through(since_us) for share in self._partitions.values())
         spans: list[tuple[int, int, int]] = []
-        for place, count, key, request in keyed_messages(packed):
+        for place, count, key, request in key_records(packed):
             record = self._index.find(key[:NAME_BYTES]) if self.bounds.count_max else None
             if record is None or position_of(record) <= past:
                 return b""
-            spans.append((place, count, _first_of(record, request)))
+            spans.append((place, count, _original_position(record, request)))
         return pack_left_out(spans)
 
     def _remember(self, key: bytes, request: bytes, position: int, log_time_us: int) -> None:
-        share = self._share_for(key[NAME_BYTES:])
-        share.remember(key, request, position, log_time_us)
+        partition = self._partition_for(key[NAME_BYTES:])
+        partition.remember(key, request, position, log_time_us)
         self._open_keys += 1
-        if share.open_count >= self._room:
-            self._seal(share)
+        if partition.open_count >= self._room:
+            self._seal(partition)
             self._drop(log_time_us)
-        elif self._open_keys > self._room and self._is_over():
+        elif self._open_keys > self._room and self._is_over_limit():
             self._drop(log_time_us)
 
-    def _share_for(self, owner: bytes) -> KeyShare:
+    def _partition_for(self, owner: bytes) -> KeyShare:
         """Return the partition for a new key of producer `owner`."""
-        if not self._have_owners:
-            return self._shares[EARLIER]
-        own = self._shares.get(owner)
+        if not self._is_partitioned:
+            return self._partitions[LEGACY_PARTITION]
+        own = self._partitions.get(owner)
         if own is not None:
             return own
-        if self._few[owner] < self._own_from or len(self._shares) >= KEY_SHARES_MAX:
+        if (
+            self._few[owner] < self._own_partition_threshold
+            or len(self._partitions) >= KEY_PARTITIONS_MAX
+        ):
             self._few[owner] += 1
-            owner = TOGETHER
-        share = self._shares.get(owner)
-        if share is None:
-            share = self._shares[owner] = KeyShare(self._index)
-        return share
+            owner = SHARED_PARTITION
+        partition = self._partitions.get(owner)
+        if partition is None:
+            partition = self._partitions[owner] = KeyShare(self._index)
+        return partition
 
-    def _seal(self, share: KeyShare) -> None:
-        self._open_keys -= share.open_count
-        self._sealed_keys += share.open_count
+    def _seal(self, partition: KeyShare) -> None:
+        self._open_keys -= partition.open_count
+        self._sealed_keys += partition.open_count
         self._segments += 1
-        share.seal()
+        partition.seal()
 
     def _drop(self, log_time_us: int) -> None:
         """Drop expired segments, then evict while over the limit, within the drop budget."""
-        while self._may_drop > 0:
-            owner = self._past(log_time_us)
+        while self._drop_budget > 0:
+            owner = self._expired_partition(log_time_us)
             is_early = owner is None
             if owner is None:
-                if not self.held or not self._is_over():
+                if not self.held or not self._is_over_limit():
                     break
-                owner = self._largest()
+                owner = self._largest_partition()
             count = self._drop_oldest(owner)
-            self._may_drop -= count
+            self._drop_budget -= count
             if is_early:
                 evicted = self.tally.evicted + count
                 self.tally = msgspec.structs.replace(
                     self.tally, evicted=evicted, evicted_us=log_time_us
                 )
 
-    def _past(self, log_time_us: int) -> bytes | None:
+    def _expired_partition(self, log_time_us: int) -> bytes | None:
         """Return the name of a partition whose oldest segment has expired, or None."""
         window_us = self.bounds.window_us
-        for owner, share in self._shares.items():
-            if share.drop_due_us(window_us) <= log_time_us:
+        for owner, partition in self._partitions.items():
+            if partition.drop_due_us(window_us) <= log_time_us:
                 return owner
         return None
 
-    def _largest(self) -> bytes:
+    def _largest_partition(self) -> bytes:
         """Return the partition to evict from.
 
         This is the largest unshared one, unless it is small and the shared one is larger.
         """
-        shares = self._shares
-        owner = max((one for one in shares if one != TOGETHER), key=lambda one: shares[one].held)
-        together, held = shares.get(TOGETHER), shares[owner].held
-        if together is None or held > self._own_from or held >= together.held:
+        partitions = self._partitions
+        owner = max(
+            (one for one in partitions if one != SHARED_PARTITION),
+            key=lambda one: partitions[one].held,
+        )
+        together, held = partitions.get(SHARED_PARTITION), partitions[owner].held
+        if together is None or held > self._own_partition_threshold or held >= together.held:
             return owner
-        return TOGETHER
+        return SHARED_PARTITION
 
     def _drop_oldest(self, owner: bytes) -> int:
         """Drop a partition's oldest segment, even if it is open, and return its key count."""
-        share = self._shares[owner]
-        if not share.sealed:
-            self._seal(share)
-        oldest = share.drop_oldest()
+        partition = self._partitions[owner]
+        if not partition.sealed:
+            self._seal(partition)
+        oldest = partition.drop_oldest()
         self._sealed_keys -= oldest.count
         self._segments -= 1
-        if owner == TOGETHER:
+        if owner == SHARED_PARTITION:
             for one, count in Counter(_owners_of(oldest.section)).items():
                 self._few[one] -= count
                 if not self._few[one]:
                     del self._few[one]
-        if not share.held and owner != EARLIER:
-            del self._shares[owner]
+        if not partition.held and owner != LEGACY_PARTITION:
+            del self._partitions[owner]
         return oldest.count
 
-    def _is_over(self) -> bool:
+    def _is_over_limit(self) -> bool:
         """Return whether the limits leave no room for a full open segment."""
         over = self._sealed_keys + max(self._room, self._open_keys) > self.bounds.count_max
         return over or self._segments >= KEY_SEGMENTS_MAX
 
     def _segment_keys(self) -> int:
         """Return the number of keys at which a segment is sealed."""
-        parts = OWN_PARTS if self._have_owners else WINDOW_PARTS
+        parts = OWN_PARTITION_DIVISOR if self._is_partitioned else SEGMENTS_PER_WINDOW
         return max(1, min(SEGMENT_KEYS_MAX, self.bounds.count_max // parts))
 
     @property
-    def _own_from(self) -> int:
-        return max(1, self.bounds.count_max // OWN_PARTS)
+    def _own_partition_threshold(self) -> int:
+        return max(1, self.bounds.count_max // OWN_PARTITION_DIVISOR)
 
     @property
     def _span_us(self) -> int:
-        return max(1, self.bounds.window_us // WINDOW_PARTS)
+        return max(1, self.bounds.window_us // SEGMENTS_PER_WINDOW)
 
-    def _look(self) -> None:
+    def _update_due(self) -> None:
         """Recompute `due_us`, which is 0 while the table is still over its limit."""
-        shares, span_us, window_us = self._shares.values(), self._span_us, self.bounds.window_us
-        self.due_us = min(
-            min(share.seal_due_us(span_us), share.drop_due_us(window_us)) for share in shares
+        partitions, span_us, window_us = (
+            self._partitions.values(),
+            self._span_us,
+            self.bounds.window_us,
         )
-        if self.held and self._is_over():
+        self.due_us = min(
+            min(share.seal_due_us(span_us), share.drop_due_us(window_us)) for share in partitions
+        )
+        if self.held and self._is_over_limit():
             self.due_us = 0
 
     # --- Snapshots --------------------------------------------------------------------------------
 
     def sections(self) -> Iterator[bytes]:
         """Yield each partition's sealed segments, oldest first, without re-encoding them."""
-        return (segment.section for share in self._shares.values() for segment in share.sealed)
+        return (segment.section for share in self._partitions.values() for segment in share.sealed)
 
     def state(self) -> list[Any]:
         """Return the state as CBOR-encodable values, with sealed segments as hashes."""
-        bounds, tally = msgspec.structs.astuple(self.bounds), msgspec.structs.astuple(self.tally)
-        (_, earlier), *others = self._shares.items()
+        bounds, counters = msgspec.structs.astuple(self.bounds), msgspec.structs.astuple(self.tally)
+        (_, earlier), *others = self._partitions.items()
         named = [[owner, *share.state()] for owner, share in others]
-        return [list(bounds), list(tally), *earlier.state(), *([named] if named else [])]
+        return [list(bounds), list(counters), *earlier.state(), *([named] if named else [])]
 
     def restore(self, head: Head, sections: Sequence[bytes]) -> None:
         """Load an empty table from a snapshot. Takes about 2 µs per key.
@@ -324,31 +334,31 @@ class Keys:
         caller must compare the segment hashes with the header.
         """
         part, known, left = head.keys, set[bytes](), iter(sections)
-        self.bounds, self._have_owners = part.bounds, head.format >= OWNERS_SINCE
+        self.bounds, self._is_partitioned = part.bounds, head.format >= OWNERS_SINCE
         self._room = self._segment_keys()
         self.tally = KeyTally(*msgspec.structs.astuple(part.tally))
         expect(
             self.tally.evicted_us <= head.applied.log_time_us,
-            self._have_owners or not part.shares,
+            self._is_partitioned or not part.shares,
             what="keys",
         )
-        for owner, segments, opened in ((EARLIER, part.segments, part.open), *part.shares):
-            share = self._shares[owner] = KeyShare(self._index)
-            last, last_us = share.restore(segments, opened, left, known)
+        for owner, segments, opened in ((LEGACY_PARTITION, part.segments, part.open), *part.shares):
+            partition = self._partitions[owner] = KeyShare(self._index)
+            last, last_us = partition.restore(segments, opened, left, known)
             expect(
-                share.held > 0 or owner == EARLIER,
-                share.open_count < self._room,
+                partition.held > 0 or owner == LEGACY_PARTITION,
+                partition.open_count < self._room,
                 last <= head.accepted.tip,
                 last_us <= head.applied.log_time_us,
                 what="keys",
             )
-            self._sealed_keys += share.sealed_count
-            self._open_keys += share.open_count
-            self._segments += len(share.sealed)
-        if TOGETHER in self._shares:
-            for records in self._shares[TOGETHER].records():
+            self._sealed_keys += partition.sealed_count
+            self._open_keys += partition.open_count
+            self._segments += len(partition.sealed)
+        if SHARED_PARTITION in self._partitions:
+            for records in self._partitions[SHARED_PARTITION].records():
                 self._few.update(_owners_of(records))
-        self._look()
+        self._update_due()
 
 
 def _owners_of(records: bytes | bytearray) -> Iterator[bytes]:
@@ -356,7 +366,7 @@ def _owners_of(records: bytes | bytearray) -> Iterator[bytes]:
     return chain.from_iterable(_OWNERS.iter_unpack(records))
 
 
-def _first_of(record: bytes | bytearray, request: bytes) -> int:
+def _original_position(record: bytes | bytearray, request: bytes) -> int:
     """Return the record's position, or `MISMATCH` if its key was used for another request."""
     if record[DIGEST_BYTES:DIGESTS_BYTES] == request:
         return position_of(record)

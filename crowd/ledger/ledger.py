@@ -30,15 +30,15 @@ import msgspec
 from crowd.ledger.head import (
     DIGEST_EVERY,
     DIGESTS_KEPT,
-    GONE_MAX,
     ORIGINS_MAX,
+    REMOVED_CONSUMERS_MAX,
     Head,
     expect,
     read_head,
 )
 from crowd.ledger.questions import Questions
 from crowd.ledger.relocations import relocate
-from crowd.model.blank import NO_MESSAGE
+from crowd.model.blank import TOMBSTONE_UPPER_BOUND
 from crowd.model.codec import pack
 from crowd.model.command import (
     ERASE_SINCE,
@@ -74,7 +74,7 @@ from crowd.model.command import (
     Term,
 )
 from crowd.model.errors import MalformedError, NeedsNewerCrowdError
-from crowd.model.idempotency import OWNERS_SINCE, left_out_places
+from crowd.model.idempotency import OWNERS_SINCE, left_out_offsets
 from crowd.model.message import MessageIds, Origin, Position
 
 if TYPE_CHECKING:
@@ -100,14 +100,14 @@ class Ledger(Questions):
         unchanged. Takes a few microseconds plus under 1 µs per message. `Define`, and the digest
         every `DIGEST_EVERY` entries, take up to a few milliseconds.
         """
-        self._expect(index, term)
+        self._check_next_entry(index, term)
         self._check_format(command)
         self.applied_index, self.applied_term = index, term
         self.log_time_us = max(self.log_time_us, log_time_us)
         if isinstance(command, Accept):  # checked first as the most common
             self._accept(command)
         elif isinstance(command, Settle):
-            self._apply_to_one(command)
+            self._apply_to_consumer(command)
         elif isinstance(command, Reject):
             self._reject(command)
         else:
@@ -118,13 +118,13 @@ class Ledger(Questions):
             self._erasures.applied(index, command, self._definitions.consumer_ids)
             for consumer in self.consumers.values():  # rare enough to notify every consumer
                 consumer.news += 1
-        self._remember_digest()
+        self._record_digest()
 
     def skip(self, index: Index, term: Term) -> None:
         """Advance past the no-op entry at `index`. The preconditions of `apply` hold."""
-        self._expect(index, term)
+        self._check_next_entry(index, term)
         self.applied_index, self.applied_term = index, term
-        self._remember_digest()
+        self._record_digest()
 
     def forget(self, below: Index) -> None:
         """Drop the rows of entries below `below`, which the local log no longer contains.
@@ -136,7 +136,7 @@ class Ledger(Questions):
         assert below <= self.released_index + 1, (below, self.released_index)
         self._rows.forget(below)
 
-    def _expect(self, index: Index, term: Term) -> None:
+    def _check_next_entry(self, index: Index, term: Term) -> None:
         if index != self.applied_index + 1 or term < self.applied_term:
             raise AssertionError(
                 f"entry {index} of term {term} after {self.applied_index} of {self.applied_term}"
@@ -156,7 +156,7 @@ class Ledger(Questions):
     def _apply_rare(self, command: Command) -> None:
         """Apply an infrequent command. Before bootstrap, only `Birth` has an effect."""
         if isinstance(command, Birth):
-            self._be_born(command)
+            self._bootstrap(command)
         elif self.tag is None:
             return
         elif isinstance(command, OpenSession):
@@ -172,11 +172,11 @@ class Ledger(Questions):
             self._relocate(command)
         elif isinstance(command, RaiseFormat):
             self.format = max(self.format, command.version)
-            self._mind_owners()
+            self._update_key_partitioning()
         elif isinstance(command, Conclude | Purge | Erase):
-            self._let_go(command)
+            self._apply_removal(command)
         elif not isinstance(command, Accept | Once | Reject):
-            self._apply_to_one(command)
+            self._apply_to_consumer(command)
 
     def _define(self, file: Define) -> None:
         if file.node not in self.members:
@@ -213,19 +213,19 @@ class Ledger(Questions):
             self._rejections.add(position)
             self._keys.release(position)
 
-    def _apply_to_one(
+    def _apply_to_consumer(
         self, command: Settle | Control | Bury | Replay | Remember | Dismiss | Skip
     ) -> None:
         """Apply a command that addresses one consumer, if that consumer exists."""
         consumer = self.consumers.get(command.consumer)
         if isinstance(command, Bury):  # letters outlive their consumer
-            self._bury(command, consumer)
+            self._make_letters(command, consumer)
         if consumer is None:
             return
         if isinstance(command, Settle):
             consumer.settle(command.ranges, self._rows)
         elif isinstance(command, Remember):
-            self._memories.keep(command)
+            self._retry_states.keep(command)
         elif isinstance(command, Replay):
             self._letters.replay(consumer.id, command.letters)
             for number in command.letters:  # the operator overrides a rejection
@@ -235,12 +235,12 @@ class Ledger(Questions):
             for each in (consumer, *self._replays_of(consumer.definition.name)):
                 each.paused = command.action == "pause"
         elif isinstance(command, Skip):
-            consumer.pass_over(command.through, self._rows)
+            consumer.skip_through(command.through, self._rows)
         elif isinstance(command, Dismiss):
             self._dismiss(consumer, command)
 
-    def _bury(self, command: Bury, consumer: Consumer | None) -> None:
-        self._letters.bury(command, consumer, self._rows, self.log_time_us)
+    def _make_letters(self, command: Bury, consumer: Consumer | None) -> None:
+        self._letters.make_letters(command, consumer, self._rows, self.log_time_us)
         number_of = self._letters.number_of
         self._erasures.buried(
             self.applied_index, command.letters,
@@ -257,13 +257,13 @@ class Ledger(Questions):
             consumer.erase([(position, position) for position in positions], self._rows)
         self._history = hashlib.sha256(pack([self.applied_index, positions])).digest()
 
-    def _let_go(self, command: Conclude | Purge | Erase) -> None:
+    def _apply_removal(self, command: Conclude | Purge | Erase) -> None:
         if isinstance(command, Erase):
             self._erase([position for position in command.positions if position <= self.tip])
         elif isinstance(command, Conclude):
             self._letters.conclude(command.consumer, command.letters)
         elif command.reason == "age":
-            self._letters.expire(command.letters, self._buried_until_us(self.log_time_us))
+            self._letters.expire(command.letters, self._expiry_cutoff_us(self.log_time_us))
         else:
             self._letters.purge(command.letters)
 
@@ -272,43 +272,43 @@ class Ledger(Questions):
         if command.backlog == "refuse" and consumer.backlog:
             return
         name, gone = consumer.definition.name, self._definitions.gone
-        if len(gone) >= GONE_MAX:
-            oldest = next((one for one in gone if not self._letters.tally_of(one).held), None)
+        if len(gone) >= REMOVED_CONSUMERS_MAX:
+            oldest = next((one for one in gone if not self._letters.counters_of(one).held), None)
             if oldest is None:
                 return
             del gone[oldest]
             self._letters.forget_consumer(oldest)
         self._definitions.dismiss(consumer, self.applied_index, self.log_time_us)
         self._letters.dismiss(consumer.id)
-        self._erasures.dismissed(self.applied_index, consumer, self._rows)
-        self._memories.forget(consumer.id)
+        self._erasures.on_consumer_removed(self.applied_index, consumer, self._rows)
+        self._retry_states.forget(consumer.id)
         for replay in self._replays_of(name):
             self._dismiss(replay, Dismiss(consumer=replay.id, backlog="drop"))
 
     def _replays_of(self, name: str) -> list[Consumer]:
         return [each for each in self.consumers.values() if each.replay_of == name]
 
-    def _be_born(self, birth: Birth) -> None:
+    def _bootstrap(self, command: Birth) -> None:
         if self.tag is None:
-            self.cluster, self.tag, self.format = birth.cluster, birth.tag, birth.format
-            self.ids = MessageIds(birth.tag)
-            self._members.be_born(birth.members, self.applied_index)
-            self._mind_owners()
+            self.cluster, self.tag, self.format = command.cluster, command.tag, command.format
+            self.ids = MessageIds(command.tag)
+            self._members.bootstrap(command.members, self.applied_index)
+            self._update_key_partitioning()
 
-    def _mind_owners(self) -> None:
+    def _update_key_partitioning(self) -> None:
         if self.format >= OWNERS_SINCE:
-            self._keys.have_owners(self.log_time_us)
+            self._keys.enable_partitions(self.log_time_us)
 
     def _change_members(self, command: Enroll | Promote | Demote | Expel | Refound) -> None:
         if isinstance(command, Refound):
-            self._refound(command)
+            self._fork_cluster(command)
             return
         changed = self._members.change(command, self.applied_index)
         if changed and isinstance(command, Expel):
             self._sessions.close_all(command.name)
             self._definitions.forget_node(command.name)
 
-    def _refound(self, command: Refound) -> None:
+    def _fork_cluster(self, command: Refound) -> None:
         """Give the state a new cluster identity and membership, keeping its data."""
         for name in self.members:
             self._sessions.close_all(name)
@@ -321,7 +321,7 @@ class Ledger(Questions):
         origins = *self.ids.origins, Origin(through, self.tag, self.applied_index)
         self.ids = MessageIds(command.tag, origins[-ORIGINS_MAX:])
         self.cluster, self.tag = command.cluster, command.tag
-        self._members.be_born([command.founder], self.applied_index, command.learners)
+        self._members.bootstrap([command.founder], self.applied_index, command.learners)
 
     def _release(self, floor: Index) -> None:
         """Allow compaction up to `floor`, if those entries are applied and no longer needed.
@@ -353,12 +353,12 @@ class Ledger(Questions):
         ):
             self.refused += 1
             if session is not None:
-                self._erasures.repeated(self.applied_index, batch, session)
+                self._erasures.on_duplicates(self.applied_index, batch, session)
                 if session.is_open:
                     session.raise_low(batch.low)
             return
         if self.log_time_us >= self._keys.due_us:
-            self._keys.tidy(self.log_time_us)
+            self._keys.seal_and_expire(self.log_time_us)
         first, left_out = Position(self.tip + 1), b""
         if batch.keys:
             left_out = self._keys.take(batch.keys, first, self.log_time_us)
@@ -370,11 +370,11 @@ class Ledger(Questions):
         self._store(batch.routes, sizes, counts, left_out)
         messages: Sequence[bytes] = batch.messages
         if left_out:
-            self._erasures.repeated(self.applied_index, batch, session)
+            self._erasures.on_duplicates(self.applied_index, batch, session)
             if self.format >= ERASE_SINCE:
-                messages = _without(messages, left_out_places(left_out))
-        if messages and min(messages) < NO_MESSAGE:
-            self._erasures.hashed_blanks()
+                messages = _without(messages, left_out_offsets(left_out))
+        if messages and min(messages) < TOMBSTONE_UPPER_BOUND:
+            self._erasures.mark_tombstones_hashed()
         # Hash the messages too, so that equal digests imply equal messages.
         head = pack(
             [self.applied_index, batch.session, batch.number, batch.routes, sizes, left_out]
@@ -395,7 +395,7 @@ class Ledger(Questions):
 
         `counts` is the number of messages per route, including the deduplicated ones.
         """
-        before, without = self.tip, left_out_places(left_out)
+        before, without = self.tip, left_out_offsets(left_out)
         if len(without) == len(routes):
             return
         if self.log_time_us >= self._marks.due_us or before >= self._marks.due_position:
@@ -429,19 +429,19 @@ class Ledger(Questions):
                 self._rows.bytes_total,
                 self._history,
                 self.refused,
-                *self._more_of_messages(),
+                *self._extra_accepted_fields(),
             ],
             [self.released_index, self.beginning, *self.relocations.state()],
             self._sessions.state(),
             *self._definitions.state(),
             self._letters.state(),
-            self._memories.state(),
+            self._retry_states.state(),
             self._marks.state(),
             self._heard.state(),
             self._keys.state(),
         ]
 
-    def _more_of_messages(self) -> list[Any]:
+    def _extra_accepted_fields(self) -> list[Any]:
         """Return the fields added after log format 1, omitting trailing empty ones."""
         origins = list(map(msgspec.structs.astuple, self.ids.origins))
         parts = [self._erasures.state(), origins, self._rejections.state()]
@@ -453,7 +453,7 @@ class Ledger(Questions):
         """Return the SHA-256 of the state, which is equal on nodes at the same index (I5)."""
         return hashlib.sha256(pack(self.state())).digest()
 
-    def _remember_digest(self) -> None:
+    def _record_digest(self) -> None:
         if self.applied_index % DIGEST_EVERY == 0 and self.is_whole:
             self.digests[self.applied_index] = self.digest()
             while len(self.digests) > DIGESTS_KEPT:
@@ -473,7 +473,7 @@ class Ledger(Questions):
             *self._rows.sections(),
             *self._keys.sections(),
             *self._letters.sections(),
-            *self._memories.sections(),
+            *self._retry_states.sections(),
         )
 
     def _head(self) -> bytes:
@@ -490,12 +490,12 @@ class Ledger(Questions):
             raise MalformedError("a captured ledger without a section")
         head = read_head(sections[0])
         ledger = Ledger(chunk_rows=self._chunk_rows)
-        ledger._become(head, sections[1:])
+        ledger._load_snapshot(head, sections[1:])
         # The header has one canonical encoding, so this also detects duplicates and wrong order.
         expect(ledger._head() == sections[0], what="byte form")
         vars(self).update(vars(ledger))
 
-    def _become(self, head: Head, sections: Sequence[bytes]) -> None:
+    def _load_snapshot(self, head: Head, sections: Sequence[bytes]) -> None:
         """Load a snapshot into this empty ledger. Raises MalformedError if it is inconsistent."""
         self.format, self.cluster, self.tag = head.format, head.cluster, head.tag
         self.applied_index, self.applied_term = head.applied.index, head.applied.term
@@ -506,15 +506,15 @@ class Ledger(Questions):
         self._members.restore(head.members, born=self.tag is not None)
         self._sessions.restore(head)
         self._definitions.restore(head)
-        memories = len(sections) - len(head.memories)
-        letters = memories - head.letters.sections
+        retry_states = len(sections) - len(head.memories)
+        letters = retry_states - head.letters.sections
         keys = letters - head.keys.sections
         expect(keys >= 0, what="number of sections")
         self._rows.restore(head, sections[:keys])
         self._keys.restore(head, sections[keys:letters])
         consumers = self.consumers
-        self._letters.restore(head, sections[letters:memories], consumers, self.gone)
-        self._memories.restore(head, sections[memories:], consumers)
+        self._letters.restore(head, sections[letters:retry_states], consumers, self.gone)
+        self._retry_states.restore(head, sections[retry_states:], consumers)
         self._marks.restore(head)
         self._heard.restore(head.heard)
         self._erasures.restore(head.accepted.erased)
@@ -522,9 +522,9 @@ class Ledger(Questions):
         self.ids = MessageIds(head.tag or "", head.accepted.origins)
 
 
-def _without(values: Sequence[T], places: Sequence[int]) -> list[T]:
-    """Return `values` without the items at the offsets `places`."""
-    gone = set(places)
+def _without(values: Sequence[T], offsets: Sequence[int]) -> list[T]:
+    """Return `values` without the items at the offsets `offsets`."""
+    gone = set(offsets)
     return [value for place, value in enumerate(values) if place not in gone]
 
 

@@ -130,42 +130,46 @@ class Letters(Mapping[int, Letter]):
         self.last = 0
         """Highest letter number assigned."""
         self._records = Records()
-        self._kept: dict[ConsumerId, _ConsumerLetters] = {}
+        self._by_consumer: dict[ConsumerId, _ConsumerLetters] = {}
         # Not replicated: changes that the letter store has not collected yet.
-        self._came: list[tuple[int, bytes]] = []
-        self._went: list[int] = []
+        self._added: list[tuple[int, bytes]] = []
+        self._removed: list[int] = []
 
     # --- Changes ----------------------------------------------------------------------------------
 
-    def bury(self, command: Bury, consumer: Consumer | None, rows: Rows, log_time_us: int) -> None:
+    def make_letters(
+        self, command: Bury, consumer: Consumer | None, rows: Rows, log_time_us: int
+    ) -> None:
         """Turn a consumer's pending messages into letters, and settle them.
 
         An existing letter that is waiting for the command's target and is buried as dead becomes a
         dead letter with a new number. Only this case applies to a removed consumer (`consumer` is
         None). All other burials, and those that exceed the limits, are ignored.
         """
-        if consumer is None and command.consumer not in self._kept:
+        if consumer is None and command.consumer not in self._by_consumer:
             return
-        kept = self._kept.setdefault(command.consumer, _ConsumerLetters())
+        kept = self._by_consumer.setdefault(command.consumer, _ConsumerLetters())
         target = command.target or command.consumer
         taken: list[tuple[Burial, Record]] = []
         died: list[int] = []
-        words_bytes = 0
-        for burial in command.letters:
-            words_bytes += len(burial.words.encode())
-            if not self._records.has_room(len(taken) + 1, words_bytes):
+        detail_bytes = 0
+        for letter_payload in command.letters:
+            detail_bytes += len(letter_payload.words.encode())
+            if not self._records.has_room(len(taken) + 1, detail_bytes):
                 break
-            older = kept.numbers.get(burial.position)
+            older = kept.numbers.get(letter_payload.position)
             if older is None:
-                if consumer is None or consumer.is_settled(burial.position, rows):
+                if consumer is None or consumer.is_settled(letter_payload.position, rows):
                     continue
-            elif burial.state == "parked" or kept.state_of(older)[1] != target:
+            elif letter_payload.state == "parked" or kept.state_of(older)[1] != target:
                 continue
             else:
                 died.append(older)
             self.last += 1
-            taken.append((burial, _record(self.last, command.consumer, burial, log_time_us)))
-        self._remove(list(self._found(sorted(died))))
+            taken.append(
+                (letter_payload, _record(self.last, command.consumer, letter_payload, log_time_us))
+            )
+        self._remove(list(self._existing_records(sorted(died))))
         self._add(kept, taken)
         kept.tally.dead -= len(died)
         kept.tally.again += len(died)
@@ -174,26 +178,26 @@ class Letters(Mapping[int, Letter]):
 
     def _add(self, kept: _ConsumerLetters, taken: Sequence[tuple[Burial, Record]]) -> None:
         self._records.add([record for _, record in taken])
-        for burial, record in taken:
+        for letter_payload, record in taken:
             kept.numbers[record.position] = record.number
             kept.size += record.size
-            if burial.state == "dead":
+            if letter_payload.state == "dead":
                 kept.tally.dead += 1
                 kept.put(record.number, "dead", NOBODY)
             else:
                 kept.tally.parked += 1
                 kept.put(record.number, "parked", record.consumer)
-            self._came.append((record.number, burial.message))
+            self._added.append((record.number, letter_payload.message))
 
     def _remove(self, records: Sequence[Record]) -> None:
         for record in records:
-            kept = self._kept[record.consumer]
+            kept = self._by_consumer[record.consumer]
             kept.take(record.number)
             kept.size -= record.size
             del kept.numbers[record.position]
         numbers = [record.number for record in records]
         self._records.remove(numbers)
-        self._went.extend(numbers)
+        self._removed.extend(numbers)
 
     def conclude(self, target: ConsumerId, numbers: Iterable[int]) -> None:
         """Remove the letters in `numbers` that are waiting for `target`, which received them.
@@ -201,32 +205,36 @@ class Letters(Mapping[int, Letter]):
         A letter that was redirected to another consumer in the meantime stays. If it was then
         redirected back it is removed, because its current target has received it.
         """
-        gone = [record for record in self._found(numbers) if self._target_of(record) == target]
+        gone = [
+            record
+            for record in self._existing_records(numbers)
+            if self._target_of(record) == target
+        ]
         self._remove(gone)
         for record in gone:
-            self._kept[record.consumer].tally.concluded += 1
+            self._by_consumer[record.consumer].tally.concluded += 1
 
     def replay(self, target: ConsumerId, numbers: Iterable[int]) -> None:
         """Queue dead or replaying letters for delivery to `target`. Parked ones are ignored."""
-        for record in self._found(numbers):
+        for record in self._existing_records(numbers):
             if self._state_of(record) != "parked":
-                kept = self._kept[record.consumer]
+                kept = self._by_consumer[record.consumer]
                 kept.take(record.number)
                 kept.put(record.number, "replay", target)
 
     def purge(self, numbers: Iterable[int]) -> None:
         """Delete letters in any state."""
-        gone = list(self._found(numbers))
+        gone = list(self._existing_records(numbers))
         self._remove(gone)
         for record in gone:
-            self._kept[record.consumer].tally.purged += 1
+            self._by_consumer[record.consumer].tally.purged += 1
 
     def purge_at(self, positions: Iterable[Position]) -> None:
         """Delete every consumer's letters for the messages at `positions`."""
         found = {
             kept.numbers[position]
             for position in positions
-            for kept in self._kept.values()
+            for kept in self._by_consumer.values()
             if position in kept.numbers
         }
         self.purge(sorted(found))
@@ -238,22 +246,24 @@ class Letters(Mapping[int, Letter]):
         """
         gone = [
             record
-            for record in self._found(numbers)
+            for record in self._existing_records(numbers)
             if record.buried_us <= until_us(record.consumer) and self._state_of(record) == "dead"
         ]
         self._remove(gone)
         for record in gone:
-            self._kept[record.consumer].tally.expired += 1
+            self._by_consumer[record.consumer].tally.expired += 1
 
     def dismiss(self, consumer: ConsumerId) -> None:
         """Mark all letters that are waiting for a removed consumer as dead."""
-        for kept in self._kept.values():
+        for kept in self._by_consumer.values():
             for standing in [standing for standing in kept.sets if standing[1] == consumer]:
-                kept.sets.setdefault(("dead", NOBODY), RangeSet()).unite(kept.sets.pop(standing))
+                kept.sets.setdefault(("dead", NOBODY), RangeSet()).union_update(
+                    kept.sets.pop(standing)
+                )
 
     def forget_consumer(self, consumer: ConsumerId) -> None:
         """Drop the counters of a consumer that has no letters."""
-        kept = self._kept.pop(consumer, None)
+        kept = self._by_consumer.pop(consumer, None)
         assert kept is None or not kept.numbers
 
     # --- Queries ----------------------------------------------------------------------------------
@@ -272,13 +282,13 @@ class Letters(Mapping[int, Letter]):
         record = self._records.get(number)
         if record is None:
             raise KeyError(number)
-        state, target = self._kept[record.consumer].state_of(number)
+        state, target = self._by_consumer[record.consumer].state_of(number)
         number, consumer, position, *rest = msgspec.structs.astuple(record)
         return Letter(number, consumer, position, state, target, *rest)
 
-    def has_room(self, count: int, words_bytes: int) -> bool:
-        """Return whether `count` more letters, with `words_bytes` of error text in total, fit."""
-        return self._records.has_room(count, words_bytes)
+    def has_room(self, count: int, detail_bytes: int) -> bool:
+        """Return whether `count` more letters, with `detail_bytes` of error text in total, fit."""
+        return self._records.has_room(count, detail_bytes)
 
     def after(self, number: int, limit: int) -> list[int]:
         """Return up to `limit` letter numbers above `number`, in ascending order."""
@@ -286,21 +296,21 @@ class Letters(Mapping[int, Letter]):
 
     def number_of(self, consumer: ConsumerId, position: Position) -> int | None:
         """Return the number of the letter for this consumer and position, or None."""
-        kept = self._kept.get(consumer)
+        kept = self._by_consumer.get(consumer)
         return None if kept is None else kept.numbers.get(position)
 
     def due(self, target: ConsumerId, after: int, limit: int) -> list[int]:
         """Return up to `limit` numbers above `after` of letters waiting for `target`, sorted."""
         found: list[int] = []
-        for kept in self._kept.values():
-            for (_, whom), numbers in kept.sets.items():
-                if whom == target:
+        for kept in self._by_consumer.values():
+            for (_, target_id), numbers in kept.sets.items():
+                if target_id == target:
                     found.extend(numbers.values(after, limit))
         return sorted(found)[:limit]
 
     def of(self, consumer: ConsumerId, after: int, limit: int) -> list[int]:
         """Return up to `limit` numbers above `after` of this consumer's letters, sorted."""
-        kept = self._kept.get(consumer)
+        kept = self._by_consumer.get(consumer)
         found: list[int] = []
         for numbers in () if kept is None else kept.sets.values():
             found.extend(numbers.values(after, limit))
@@ -309,19 +319,21 @@ class Letters(Mapping[int, Letter]):
     def in_order(self, consumers: Collection[ConsumerId]) -> list[int]:
         """Return the numbers of these consumers' letters, sorted by message position."""
         kept = [
-            self._kept[consumer].numbers.items() for consumer in consumers if consumer in self._kept
+            self._by_consumer[consumer].numbers.items()
+            for consumer in consumers
+            if consumer in self._by_consumer
         ]
         return [number for _, number in sorted(chain.from_iterable(kept))]
 
     def expired(self, until_us: Callable[[ConsumerId], int], limit: int) -> list[int]:
         """Return up to `limit` numbers of expired dead letters, in ascending order."""
         found: list[int] = []
-        for consumer, kept in self._kept.items():
+        for consumer, kept in self._by_consumer.items():
             dead = kept.sets.get(("dead", NOBODY))
             if dead is None:
                 continue
             # Numbers ascend with creation time, so stop at the first unexpired letter.
-            for record in self._found(dead.values(0, limit)):
+            for record in self._existing_records(dead.values(0, limit)):
                 if record.buried_us > until_us(consumer):
                     break
                 found.append(record.number)
@@ -329,29 +341,29 @@ class Letters(Mapping[int, Letter]):
 
     def size_of(self, consumer: ConsumerId) -> int:
         """Return the total bytes of this consumer's letters in all states."""
-        kept = self._kept.get(consumer)
+        kept = self._by_consumer.get(consumer)
         return 0 if kept is None else kept.size
 
-    def tally_of(self, consumer: ConsumerId) -> LetterTally:
+    def counters_of(self, consumer: ConsumerId) -> LetterTally:
         """Return a copy of this consumer's letter counters."""
-        kept = self._kept.get(consumer)
+        kept = self._by_consumer.get(consumer)
         return LetterTally() if kept is None else msgspec.structs.replace(kept.tally)
 
     def counts_of(self, consumer: ConsumerId) -> dict[State, int]:
         """Return the number of this consumer's letters in each state."""
         counts: dict[State, int] = {"dead": 0, "parked": 0, "replay": 0}
-        kept = self._kept.get(consumer)
+        kept = self._by_consumer.get(consumer)
         for (state, _), numbers in () if kept is None else kept.sets.items():
             counts[state] += numbers.count()
         return counts
 
     def take_changes(self) -> tuple[list[tuple[int, bytes]], list[int]]:
         """Return and clear the added letters, with payloads, and the removed letter numbers."""
-        changes = self._came, self._went
-        self._came, self._went = [], []
+        changes = self._added, self._removed
+        self._added, self._removed = [], []
         return changes
 
-    def _found(self, numbers: Iterable[int]) -> Iterator[Record]:
+    def _existing_records(self, numbers: Iterable[int]) -> Iterator[Record]:
         """Yield the record of each letter in `numbers` that exists."""
         for number in numbers:
             record = self._records.get(number)
@@ -359,10 +371,10 @@ class Letters(Mapping[int, Letter]):
                 yield record
 
     def _state_of(self, record: Record) -> State:
-        return self._kept[record.consumer].state_of(record.number)[0]
+        return self._by_consumer[record.consumer].state_of(record.number)[0]
 
     def _target_of(self, record: Record) -> ConsumerId:
-        return self._kept[record.consumer].state_of(record.number)[1]
+        return self._by_consumer[record.consumer].state_of(record.number)[1]
 
     # --- Snapshots --------------------------------------------------------------------------------
 
@@ -372,7 +384,7 @@ class Letters(Mapping[int, Letter]):
 
     def state(self) -> list[Any]:
         """Return the state as CBOR-encodable values, with the records as a hash."""
-        kept = sorted(self._kept.items())
+        kept = sorted(self._by_consumer.items())
         return [
             self.last,
             len(self._records.sections()),
@@ -400,24 +412,26 @@ class Letters(Mapping[int, Letter]):
         """
         self.last = head.letters.last
         known = {*consumers, *gone}
-        for consumer, *tally in head.letters.tallies:
+        for consumer, *counters in head.letters.tallies:
             expect(consumer in known, what="letters' tallies")
-            self._kept.setdefault(consumer, _ConsumerLetters()).tally = LetterTally(*tally)
+            self._by_consumer.setdefault(consumer, _ConsumerLetters()).tally = LetterTally(
+                *counters
+            )
         for consumer, state, target, ranges in head.letters.sets:
             expect(
-                consumer in self._kept,
+                consumer in self._by_consumer,
                 (target == NOBODY) if state == "dead" else target in consumers,
                 bool(ranges),
                 state != "parked" or target == consumer,
                 what="letters' states",
             )
             try:
-                self._kept[consumer].sets[state, target] = RangeSet.from_bytes(ranges)
+                self._by_consumer[consumer].sets[state, target] = RangeSet.from_bytes(ranges)
             except ValueError as error:
                 raise MalformedError(f"letters' states: {error}") from error
         before_us = 0
         for record in self._records.restore(sections):
-            kept = self._kept.get(record.consumer)
+            kept = self._by_consumer.get(record.consumer)
             living = consumers.get(record.consumer)
             expect(
                 kept is not None,
@@ -436,16 +450,16 @@ class Letters(Mapping[int, Letter]):
                 sum(record.number in numbers for numbers in kept.sets.values()) == 1,
                 what="letters' states",
             )
-        for kept in self._kept.values():
+        for kept in self._by_consumer.values():
             count = sum(numbers.count() for numbers in kept.sets.values())
             expect(count == len(kept.numbers) == kept.tally.held, what="letters")
 
 
-def _record(number: int, consumer: ConsumerId, burial: Burial, log_time_us: int) -> Record:
+def _record(number: int, consumer: ConsumerId, letter_payload: Burial, log_time_us: int) -> Record:
     return Record(
-        number, consumer, burial.position, burial.reason, burial.status, burial.words,
-        burial.attempts, burial.first_us, burial.last_us, log_time_us, len(burial.message),
-        hashlib.sha256(burial.message).digest(),
+        number, consumer, letter_payload.position, letter_payload.reason, letter_payload.status, letter_payload.words,
+        letter_payload.attempts, letter_payload.first_us, letter_payload.last_us, log_time_us, len(letter_payload.message),
+        hashlib.sha256(letter_payload.message).digest(),
     )  # fmt: skip
 
 

@@ -12,21 +12,21 @@ from bisect import bisect_left, bisect_right
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
-from crowd.ledger.head import MARKS_MAX, expect
+from crowd.ledger.head import TIME_SAMPLES_MAX, expect
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
     from crowd.ledger.head import Head
 
-MARK_EVERY_US: Final = 60_000_000
+SAMPLE_EVERY_US: Final = 60_000_000
 """Sampling interval for a quiet log: one minute of log time, sampled at the next message."""
 
-MARK_EVERY: Final = 4_096
+SAMPLE_EVERY_POSITIONS: Final = 4_096
 """Sampling interval for a busy log, in positions: at most a few seconds of delivery."""
 
 
 class Marks:
-    """Up to `MARKS_MAX` (time, position) samples. Older samples are sparser."""
+    """Up to `TIME_SAMPLES_MAX` (time, position) samples. Older samples are sparser."""
 
     def __init__(self) -> None:
         self._times_us = array("Q")
@@ -35,37 +35,37 @@ class Marks:
         """Log time at which the next sample is due, unless `due_position` is reached first."""
         self.due_position = 0
 
-    def note(self, log_time_us: int, tip: int) -> None:
-        """Record that positions above `tip` are accepted at or after `log_time_us`.
+    def note(self, log_time_us: int, last_position: int) -> None:
+        """Record that positions above `last_position` are accepted at or after `log_time_us`.
 
         Call this before accepting a batch when a sample is due. At the limit, every second sample
         of the older half is dropped, which can only make a consumer start earlier.
         """
-        if len(self._positions) == MARKS_MAX:
-            del self._times_us[1 : MARKS_MAX // 2 : 2]
-            del self._positions[1 : MARKS_MAX // 2 : 2]
+        if len(self._positions) == TIME_SAMPLES_MAX:
+            del self._times_us[1 : TIME_SAMPLES_MAX // 2 : 2]
+            del self._positions[1 : TIME_SAMPLES_MAX // 2 : 2]
         self._times_us.append(log_time_us)
-        self._positions.append(tip)
-        self._look()
+        self._positions.append(last_position)
+        self._update_due()
 
     def before(self, time_us: int) -> Position:
         """Return a position that precedes every message accepted at or after `time_us`.
 
         Returns 0 if no sample is older than `time_us`.
         """
-        place = bisect_left(self._times_us, time_us)
-        return Position(self._positions[place - 1] if place else 0)
+        slot = bisect_left(self._times_us, time_us)
+        return Position(self._positions[slot - 1] if slot else 0)
 
     def forget(self, beginning: Position) -> None:
         """Drop the samples up to `beginning`, where no new consumer can start."""
-        place = bisect_right(self._positions, beginning)
-        del self._times_us[:place], self._positions[:place]
-        self._look()
+        slot = bisect_right(self._positions, beginning)
+        del self._times_us[:slot], self._positions[:slot]
+        self._update_due()
 
-    def _look(self) -> None:
+    def _update_due(self) -> None:
         if self._positions:
-            self.due_us = self._times_us[-1] + MARK_EVERY_US
-            self.due_position = self._positions[-1] + MARK_EVERY
+            self.due_us = self._times_us[-1] + SAMPLE_EVERY_US
+            self.due_position = self._positions[-1] + SAMPLE_EVERY_POSITIONS
         else:
             self.due_us = self.due_position = 0
 
@@ -95,4 +95,4 @@ class Marks:
             not half or self._positions[-1] < head.accepted.tip,
             what="marks",
         )
-        self._look()
+        self._update_due()

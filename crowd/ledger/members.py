@@ -63,7 +63,7 @@ class Members:
         self.states: dict[str, MemberState] = {}
         self.index = Index(0)
 
-    def be_born(
+    def bootstrap(
         self, voters: Iterable[Member], index: Index, learners: Iterable[tuple[str, str]] = ()
     ) -> None:
         """Replace the membership with `voters` and `learners`, the latter as (name, address)."""
@@ -84,14 +84,14 @@ class Members:
                 return False
             del self.states[command.name]
         else:
-            changed = self._changed(command, known, index)
+            changed = self._state_after(command, known, index)
             if changed is None or changed == known:
                 return False
             self.states[command.name] = changed
         self.index = index
         return True
 
-    def _changed(
+    def _state_after(
         self, command: Enroll | Promote | Demote, known: MemberState | None, index: Index
     ) -> MemberState | None:
         """Return the member's state after `command`, or None if the change is not allowed."""
@@ -108,10 +108,10 @@ class Members:
             return replace(known, journal_id=command.journal_id)
         return None if self._is_last_voter(command.name) else replace(known, journal_id=b"")
 
-    def _has_room_for(self, enroll: Enroll) -> bool:
+    def _has_room_for(self, command: Enroll) -> bool:
         """Return whether the membership stays within its count and size limits."""
         addresses = {name: state.address for name, state in self.states.items()}
-        addresses[enroll.name] = enroll.address
+        addresses[command.name] = command.address
         return len(addresses) <= MEMBERS_MAX and roster_bytes(addresses) <= ROSTER_BYTES_MAX
 
     def _is_last_voter(self, name: str) -> bool:

@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     from crowd.ledger.head import Head
     from crowd.model.message import ConsumerId
 
-MEMORIES_BYTES_MAX: Final = 64 << 20
+RETRY_STATES_BYTES_MAX: Final = 64 << 20
 """Size limit for all consumers: over a million per-message retry states of about 40 bytes."""
 
 
 class Memories:
     """The latest encoded `Remember` command of each consumer, up to `bytes_max` in total."""
 
-    def __init__(self, *, bytes_max: int = MEMORIES_BYTES_MAX) -> None:
+    def __init__(self, *, bytes_max: int = RETRY_STATES_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._packed: dict[ConsumerId, bytes] = {}
         self._hashes: dict[ConsumerId, bytes] = {}

@@ -20,7 +20,7 @@ from crowd.ledger.rejections import Rejections
 from crowd.ledger.rows import Place, Rows, Run
 from crowd.ledger.sessions import Sessions
 from crowd.model.command import Index, SessionId, Term
-from crowd.model.idempotency import left_out_places
+from crowd.model.idempotency import left_out_offsets
 from crowd.model.message import ConsumerId, MessageIds, Position, RouteId
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class Questions:
         self._sessions = Sessions()
         self._rows = Rows(chunk_rows=chunk_rows)
         self._letters = Letters()
-        self._memories = Memories()
+        self._retry_states = Memories()
         self._marks = Marks()
         self._heard = HeardOrders()
         self._keys = Keys()
@@ -145,20 +145,20 @@ class Questions:
         holds only on this node. Takes a few microseconds per key.
         """
         left_out = self._keys.known(keys, self.log_time_us)
-        return left_out if len(left_out_places(left_out)) == messages else b""
+        return left_out if len(left_out_offsets(left_out)) == messages else b""
 
     @property
-    def keys_held(self) -> int:
+    def key_count(self) -> int:
         """Number of stored idempotency keys."""
         return self._keys.held
 
     @property
-    def key_bounds(self) -> KeyBounds:
+    def key_limits(self) -> KeyBounds:
         """Window and count limit for idempotency keys, from the latest configuration file."""
         return self._keys.bounds
 
     @property
-    def key_tally(self) -> KeyTally:
+    def key_counters(self) -> KeyTally:
         """Counters of idempotency key outcomes since the cluster was created."""
         return self._keys.tally
 
@@ -309,7 +309,7 @@ class Questions:
         """Return whether `position` is settled for the consumer or does not belong to it."""
         return self.consumers[consumer].is_settled(position, self._rows)
 
-    def ended_as(self, consumer: ConsumerId, position: Position) -> End | None:
+    def final_outcome(self, consumer: ConsumerId, position: Position) -> End | None:
         """Return a message's final outcome for a consumer; None if pending or not yet applied.
 
         The ledger records that a message is settled, but not why. A settled message that is not a
@@ -337,8 +337,10 @@ class Questions:
             is_own = position > known_after and known.owns(position, self._rows)
         except LookupError:
             return "settled"
-        tally = self.letter_tally(consumer)
-        surely = is_own and not (known.is_choosy or known.skipped or tally.purged or tally.expired)
+        counters = self.letter_counters(consumer)
+        surely = is_own and not (
+            known.is_filtered or known.skipped or counters.purged or counters.expired
+        )
         return "delivered" if surely else "settled"
 
     def settled_of(
@@ -403,11 +405,11 @@ class Questions:
         return self.tip - self._backlog_after
 
     @property
-    def passed_bytes(self) -> int:
+    def drained_bytes(self) -> int:
         """Cumulative bytes that have left the backlog: those up to the lowest watermark."""
         return self._rows.bytes_total - self.backlog_bytes
 
-    def bytes_behind(self, position: int) -> int:
+    def bytes_after(self, position: int) -> int:
         """Return the bytes of all messages after `position`, counted like `backlog_bytes`."""
         return self._rows.bytes_total - self._rows.bytes_through(position)
 
@@ -461,15 +463,15 @@ class Questions:
 
         The numbers ascend. Expired letters are only deleted when the leader proposes a purge.
         """
-        return self._letters.expired(self._buried_until_us(log_time_us), limit)
+        return self._letters.expired(self._expiry_cutoff_us(log_time_us), limit)
 
-    def has_room_for_letters(self, count: int, words_bytes: int) -> bool:
-        """Return whether `count` more letters, with `words_bytes` of error text in total, fit.
+    def has_room_for_letters(self, count: int, detail_bytes: int) -> bool:
+        """Return whether `count` more letters, with `detail_bytes` of error text in total, fit.
 
         A message that does not fit stays pending. The limits are cluster-wide and defined in
         `crowd.ledger.records`.
         """
-        return self._letters.has_room(count, words_bytes)
+        return self._letters.has_room(count, detail_bytes)
 
     def dead_bytes(self, consumer: ConsumerId) -> int:
         """Return the total bytes of the consumer's letters in all states."""
@@ -479,9 +481,9 @@ class Questions:
         """Return the number of the consumer's letters in each state."""
         return self._letters.counts_of(consumer)
 
-    def letter_tally(self, consumer: ConsumerId) -> LetterTally:
+    def letter_counters(self, consumer: ConsumerId) -> LetterTally:
         """Return the cumulative letter counters of a current or removed consumer."""
-        return self._letters.tally_of(consumer)
+        return self._letters.counters_of(consumer)
 
     def take_letter_changes(self) -> tuple[list[tuple[int, bytes]], list[int]]:
         """Return and clear the added letters, with payloads, and the removed letter numbers.
@@ -497,16 +499,16 @@ class Questions:
 
         Takes a few microseconds per message in it.
         """
-        return self._memories.of(consumer)
+        return self._retry_states.of(consumer)
 
     @property
     def gone(self) -> Mapping[ConsumerId, Gone]:
         """Tombstones of recently removed consumers, oldest first."""
         return self._definitions.gone
 
-    def has_heard(self, order: bytes) -> bool:
+    def has_applied_request(self, request_id: bytes) -> bool:
         """Return whether the operator request with this id has been applied."""
-        return order in self._heard
+        return request_id in self._heard
 
     def full_routes(self) -> dict[RouteId, list[str]]:
         """Return the routes that must refuse messages, with the full consumers that cause it.
@@ -526,7 +528,7 @@ class Questions:
         """Return the names of the full consumers that make this route refuse messages."""
         return self.full_routes().get(route, [])
 
-    def _buried_until_us(self, log_time_us: int) -> Callable[[ConsumerId], int]:
+    def _expiry_cutoff_us(self, log_time_us: int) -> Callable[[ConsumerId], int]:
         """Return a function giving the creation time up to which a consumer's letters expire."""
 
         def until_us(consumer: ConsumerId) -> int:

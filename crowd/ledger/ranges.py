@@ -34,8 +34,8 @@ class RangeSet:
     def __iter__(self) -> Iterator[tuple[int, int]]:
         """Yield the ranges in ascending order. The set must not change during iteration."""
         bounds = self._bounds
-        for place in range(0, len(bounds), 2):
-            yield bounds[place], bounds[place + 1] - 1
+        for slot in range(0, len(bounds), 2):
+            yield bounds[slot], bounds[slot + 1] - 1
 
     def __len__(self) -> int:
         """Return the number of ranges, not of values."""
@@ -73,11 +73,11 @@ class RangeSet:
     def discard_through(self, last: int) -> None:
         """Remove every value up to and including `last`."""
         bounds = self._bounds
-        place = bisect_right(bounds, last + 1)
-        if place % 2 == 0:
-            del bounds[:place]
+        slot = bisect_right(bounds, last + 1)
+        if slot % 2 == 0:
+            del bounds[:slot]
         else:
-            bounds[:place] = array("Q", (last + 1,))
+            bounds[:slot] = array("Q", (last + 1,))
 
     def discard(self, first: int, last: int) -> None:
         """Remove a range. Costs a binary search and a move of the higher boundaries."""
@@ -93,7 +93,7 @@ class RangeSet:
             new.append(last + 1)
         bounds[left:right] = new
 
-    def unite(self, other: RangeSet) -> None:
+    def union_update(self, other: RangeSet) -> None:
         """Add all values of `other`, which must be disjoint. Costs a merge of the two arrays."""
         new = array("Q")
         for bound in sorted(chain(self._bounds, other._bounds)):
@@ -106,9 +106,9 @@ class RangeSet:
     def values(self, after: int, limit: int) -> list[int]:
         """Return the lowest `limit` values above `after`, in ascending order."""
         bounds = self._bounds
-        place = bisect_right(bounds, after + 1)
-        found = list(range(after + 1, min(bounds[place], after + 1 + limit))) if place % 2 else []
-        for start in range(place + place % 2, len(bounds), 2):
+        slot = bisect_right(bounds, after + 1)
+        found = list(range(after + 1, min(bounds[slot], after + 1 + limit))) if slot % 2 else []
+        for start in range(slot + slot % 2, len(bounds), 2):
             if len(found) >= limit:
                 break
             first = bounds[start]
@@ -119,27 +119,27 @@ class RangeSet:
         """Return the number of values, in time linear in the number of ranges."""
         return sum(self._bounds[1::2]) - sum(self._bounds[::2])
 
-    def meets(self, first: int, last: int) -> bool:
+    def overlaps(self, first: int, last: int) -> bool:
         """Return whether any value of the range is in the set."""
-        place = bisect_right(self._bounds, first)
-        return place % 2 == 1 or place < bisect_right(self._bounds, last)
+        slot = bisect_right(self._bounds, first)
+        return slot % 2 == 1 or slot < bisect_right(self._bounds, last)
 
     def end_of_range(self, value: int) -> int | None:
         """Return the last value of the range that contains `value`, or None."""
-        place = bisect_right(self._bounds, value)
-        return self._bounds[place] - 1 if place % 2 else None
+        slot = bisect_right(self._bounds, value)
+        return self._bounds[slot] - 1 if slot % 2 else None
 
     def next_start(self, value: int) -> int | None:
         """Return the first value of the lowest range that begins above `value`, or None."""
-        place = bisect_right(self._bounds, value)
-        place += place % 2
-        return self._bounds[place] if place < len(self._bounds) else None
+        slot = bisect_right(self._bounds, value)
+        slot += slot % 2
+        return self._bounds[slot] if slot < len(self._bounds) else None
 
     def previous_end(self, value: int) -> int | None:
         """Return the last value of the highest range that ends below `value`, or None."""
-        place = bisect_left(self._bounds, value + 1)
-        place -= place % 2
-        return self._bounds[place - 1] - 1 if place else None
+        slot = bisect_left(self._bounds, value + 1)
+        slot -= slot % 2
+        return self._bounds[slot - 1] - 1 if slot else None
 
     def gaps(self, first: int, last: int) -> Iterator[tuple[int, int]]:
         """Yield the ranges in first-last that are not in the set, in ascending order.
@@ -147,11 +147,11 @@ class RangeSet:
         The set must not change during iteration.
         """
         bounds = self._bounds
-        place = bisect_right(bounds, first)
-        if place % 2:
-            first = bounds[place]
-            place += 1
-        for following in range(place, len(bounds), 2):
+        slot = bisect_right(bounds, first)
+        if slot % 2:
+            first = bounds[slot]
+            slot += 1
+        for following in range(slot, len(bounds), 2):
             start = bounds[following]
             if start > last:
                 break

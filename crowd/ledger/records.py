@@ -5,7 +5,7 @@ unchanged records. The leaves form a one-level B-tree (Bayer and McCreight, 1972
 shrunk is merged with its neighbour.
 
 Invariant: records ascend by number. Each leaf has 1 to `LEAF_MAX` records, and adjacent leaves have
-more than `JOINED_MAX` together. So there are few leaves, and their layout depends only on the
+more than `MERGED_MAX` together. So there are few leaves, and their layout depends only on the
 sequence of additions and removals.
 """
 
@@ -23,7 +23,7 @@ from msgspec import Meta
 
 from crowd.ledger.head import expect
 from crowd.model.codec import pack, unpack
-from crowd.model.command import WORDS_MAX
+from crowd.model.command import DETAIL_LENGTH_MAX
 from crowd.model.errors import MalformedError
 from crowd.model.message import ConsumerId, Position
 from crowd.model.value import INTEGER_MAX
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 LEAF_MAX: Final = 64
 """Maximum records per leaf: about 15 KB, rebuilt in microseconds when a record is removed."""
 
-JOINED_MAX: Final = LEAF_MAX // 2
+MERGED_MAX: Final = LEAF_MAX // 2
 """Adjacent leaves with at most this many records in total are merged."""
 
 RECORDS_MAX: Final = 200_000
@@ -65,7 +65,7 @@ class Record(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unkn
     position: _Position
     reason: Literal["answer", "attempts", "age", "undeliverable", "operator", "window"]
     status: Annotated[int, Meta(ge=0, le=999)]
-    words: Annotated[str, Meta(max_length=WORDS_MAX)]
+    words: Annotated[str, Meta(max_length=DETAIL_LENGTH_MAX)]
     attempts: _Amount
     first_us: _Amount
     last_us: _Amount
@@ -129,9 +129,9 @@ class Records:
         self._leaves: list[_Leaf] = []
         self._digest: bytes | None = None
 
-    def has_room(self, count: int, words_bytes: int) -> bool:
-        """Return whether `count` more records, with `words_bytes` of error text in total, fit."""
-        more = count * _FIXED_BYTES + words_bytes
+    def has_room(self, count: int, detail_bytes: int) -> bool:
+        """Return whether `count` more records, with `detail_bytes` of error text in total, fit."""
+        more = count * _FIXED_BYTES + detail_bytes
         return self.count + count <= self._count_max and self._bytes + more <= self._bytes_max
 
     def add(self, records: Sequence[Record]) -> None:
@@ -154,27 +154,29 @@ class Records:
 
         Takes about 10 µs per affected leaf.
         """
-        groups = [(place, list(group)) for place, group in groupby(numbers, self._place_of)]
-        for place, group in reversed(groups):
-            leaf = self._leaves[place]
+        groups = [
+            (leaf_index, list(group)) for leaf_index, group in groupby(numbers, self._leaf_index)
+        ]
+        for leaf_index, group in reversed(groups):
+            leaf = self._leaves[leaf_index]
             left = leaf.without([bisect_left(leaf.numbers, number) for number in group])
             self._bytes -= len(leaf.body) - len(left.body)
-            self._leaves[place : place + 1] = [left] if left.numbers else []
-            self._join(place)
+            self._leaves[leaf_index : leaf_index + 1] = [left] if left.numbers else []
+            self._merge_leaves(leaf_index)
         self.count -= len(numbers)
         self._digest = None
 
-    def _join(self, place: int) -> None:
-        """Merge the leaf at index `place` with its neighbours while within `JOINED_MAX`."""
+    def _merge_leaves(self, leaf_index: int) -> None:
+        """Merge the leaf at index `leaf_index` with its neighbours while within `MERGED_MAX`."""
         leaves = self._leaves
-        for low in (place, place - 1):
+        for low in (leaf_index, leaf_index - 1):
             while 0 <= low < len(leaves) - 1:
                 one, other = leaves[low], leaves[low + 1]
-                if len(one.numbers) + len(other.numbers) > JOINED_MAX:
+                if len(one.numbers) + len(other.numbers) > MERGED_MAX:
                     break
                 leaves[low : low + 2] = [one.joined(other)]
 
-    def _place_of(self, number: int) -> int:
+    def _leaf_index(self, number: int) -> int:
         return max(0, bisect_right(self._leaves, number, key=lambda leaf: leaf.numbers[0]) - 1)
 
     def __contains__(self, number: int) -> bool:
@@ -183,7 +185,7 @@ class Records:
     def _find(self, number: int) -> tuple[_Leaf, int] | None:
         if not self._leaves:
             return None
-        leaf = self._leaves[self._place_of(number)]
+        leaf = self._leaves[self._leaf_index(number)]
         row = bisect_left(leaf.numbers, number)
         return (leaf, row) if row < len(leaf.numbers) and leaf.numbers[row] == number else None
 
@@ -202,12 +204,12 @@ class Records:
         The cost is proportional to the result, wherever it starts.
         """
         found: list[int] = []
-        place = self._place_of(number)
-        while place < len(self._leaves) and len(found) < limit:
-            numbers = self._leaves[place].numbers
+        leaf_index = self._leaf_index(number)
+        while leaf_index < len(self._leaves) and len(found) < limit:
+            numbers = self._leaves[leaf_index].numbers
             row = bisect_right(numbers, number)
             found.extend(numbers[row : row + limit - len(found)])
-            place += 1
+            leaf_index += 1
         return found
 
     def numbers(self) -> Iterator[int]:
@@ -246,7 +248,7 @@ class Records:
             leaf = _leaf_of(records)
             previous = len(self._leaves[-1].numbers) if self._leaves else LEAF_MAX
             expect(leaf.section == section, what="byte form of letters")
-            expect(previous + len(records) > JOINED_MAX, what="sections of letters")
+            expect(previous + len(records) > MERGED_MAX, what="sections of letters")
             self._leaves.append(leaf)
             self._bytes += len(leaf.body)
             self.count += len(records)

@@ -82,7 +82,7 @@ class Rejections:
         expect(
             head.format >= REJECT_SINCE,
             self.horizon <= head.accepted.tip,
-            not self._positions.meets(0, self.horizon),
+            not self._positions.overlaps(0, self.horizon),
             self._positions.next_start(head.accepted.tip) is None,
             head.accepted.tip + 1 not in self._positions,
             what="rejections",

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from crowd.ledger.chunk import Chunk
     from crowd.ledger.head import Head, RowsPart
 
-_OPENED_MAX: Final = 8
+_DECOMPRESSED_MAX: Final = 8
 """Size of the LRU cache of decompressed chunks: about 1 MiB at 30 bytes per row. Consumers read
 only a few places at a time, near their watermarks and near the newest position.
 """
@@ -87,7 +87,7 @@ class Rows:
         self._open_routes = 0
         self._open_bytes_before = 0
         self._sealed_rows = 0
-        self._opened: OrderedDict[int, Columns] = OrderedDict()  # by first position
+        self._decompressed: OrderedDict[int, Columns] = OrderedDict()  # by first position
 
     def append(
         self,
@@ -164,14 +164,14 @@ class Rows:
         if chunk == len(self._chunks):
             return self._open
         sealed = self._chunks[chunk]
-        columns = self._opened.get(sealed.first)
+        columns = self._decompressed.get(sealed.first)
         if columns is not None:
-            self._opened.move_to_end(sealed.first)
+            self._decompressed.move_to_end(sealed.first)
             return columns
         columns = sealed.open()
-        self._opened[sealed.first] = columns
-        if len(self._opened) > _OPENED_MAX:
-            self._opened.popitem(last=False)
+        self._decompressed[sealed.first] = columns
+        if len(self._decompressed) > _DECOMPRESSED_MAX:
+            self._decompressed.popitem(last=False)
         return columns
 
     def _chunk_of(self, position: int) -> int:
@@ -262,7 +262,7 @@ class Rows:
                     return end if end >= first else None
         return None
 
-    def routes_behind(self, position: Position) -> int:
+    def routes_after(self, position: Position) -> int:
         """Return the route mask of the messages after `position` and of relocated messages.
 
         `position` must be at least `first` - 1.
@@ -300,8 +300,8 @@ class Rows:
         count, size = self._amount_in_rows(first, last, routes)
         if first >= self.first:
             return count, size
-        more, bytes_more = self.relocations.amount(first, min(last, self.first - 1), routes)
-        return count + more, size + bytes_more
+        more, extra_bytes = self.relocations.amount(first, min(last, self.first - 1), routes)
+        return count + more, size + extra_bytes
 
     def _amount_in_rows(self, first: int, last: int, routes: int) -> tuple[int, int]:
         first, last = max(first, self.first), min(last, self.last)
@@ -310,14 +310,14 @@ class Rows:
         low, high = self._chunk_of(first), self._chunk_of(last)
         count, size = self._columns_of(high).amount(first, last, self._last_of(high), routes)
         for chunk in self._chunks[low + 1 : high]:
-            more, bytes_more = chunk.amount(routes)
+            more, extra_bytes = chunk.amount(routes)
             count += more
-            size += bytes_more
+            size += extra_bytes
         if low < high:
             end = self._last_of(low)
-            more, bytes_more = self._columns_of(low).amount(first, end, end, routes)
+            more, extra_bytes = self._columns_of(low).amount(first, end, end, routes)
             count += more
-            size += bytes_more
+            size += extra_bytes
         return count, size
 
     def last_through(self, index: Index) -> Position:
@@ -365,7 +365,7 @@ class Rows:
         """Drop the sealed chunks whose entries are all below `below`."""
         count = 0
         while count < len(self._chunks) and self._chunks[count].last_index < below:
-            self._opened.pop(self._chunks[count].first, None)
+            self._decompressed.pop(self._chunks[count].first, None)
             self._sealed_rows -= self._chunks[count].rows
             count += 1
         if count:

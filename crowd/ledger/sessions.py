@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from crowd.ledger.head import expect
 from crowd.model.command import MESSAGES_MAX, PROPOSALS_MAX
-from crowd.model.idempotency import is_left_out
+from crowd.model.idempotency import is_valid_left_out
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
@@ -70,8 +70,8 @@ class Session:
         left_out = sorted(self.left_out.items())
         return [self.id, self.node, self.nonce, self.is_open, self.low, numbers, left_out]
 
-    def restore(self, part: SessionPart, tip: int) -> None:
-        """Load a new session from the snapshot of a ledger whose last position is `tip`."""
+    def restore(self, part: SessionPart, last_position: int) -> None:
+        """Load a new session from the snapshot of a ledger whose last position is `last_position`."""
         self.is_open, self.low = part.is_open, part.low
         expect(len(part.numbers) % 2 == 0, what="accepted numbers")
         numbers = part.numbers[::2]
@@ -81,8 +81,13 @@ class Session:
         self.left_out = dict(part.left_out)
         expect(
             self.left_out.keys() <= self.accepted.keys(),
-            all(is_left_out(packed, MESSAGES_MAX, tip) for packed in self.left_out.values()),
-            all(first <= tip + (n in self.left_out) for n, first in self.accepted.items()),
+            all(
+                is_valid_left_out(packed, MESSAGES_MAX, last_position)
+                for packed in self.left_out.values()
+            ),
+            all(
+                first <= last_position + (n in self.left_out) for n, first in self.accepted.items()
+            ),
             what="accepted numbers",
         )
 

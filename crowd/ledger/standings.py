@@ -39,7 +39,7 @@ class Standing(msgspec.Struct, frozen=True):
     consumers: tuple[WithConsumer, ...]
 
 
-def standing_of(ledger: Questions, position: Position) -> Standing:
+def message_status_of(ledger: Questions, position: Position) -> Standing:
     """Return the status of the message at `position`.
 
     Raises LookupError if the position does not exist yet or was released. Takes a few microseconds
@@ -49,7 +49,7 @@ def standing_of(ledger: Questions, position: Position) -> Standing:
     if route is None:  # the route was removed after all its messages were released
         raise LookupError(f"position {position} is of a route that is gone")
     consumers = tuple(
-        with_consumer(ledger, consumer, position)
+        consumer_status_of(ledger, consumer, position)
         for consumer in ledger.consumers
         if ledger.is_own(consumer, position)
     )
@@ -59,17 +59,17 @@ def standing_of(ledger: Questions, position: Position) -> Standing:
     return Standing(position, route, state, consumers)
 
 
-def with_consumer(ledger: Questions, consumer: ConsumerId, position: Position) -> WithConsumer:
+def consumer_status_of(ledger: Questions, consumer: ConsumerId, position: Position) -> WithConsumer:
     """Return a message's status for one consumer that it belongs to."""
     name = ledger.consumers[consumer].definition.name
-    end = ledger.ended_as(consumer, position)
+    end = ledger.final_outcome(consumer, position)
     number = ledger.letter_at(consumer, position)
     if number is not None:
         return WithConsumer(name, end or "retrying", ledger.letters[number].attempts)
     if end is not None:
         return WithConsumer(name, end)
-    memory = ledger.remembered(consumer)
-    for trial in () if memory is None else memory.trials:
-        if trial.position == position and not trial.letter:
-            return WithConsumer(name, "retrying", trial.attempts)
+    saved = ledger.remembered(consumer)
+    for retry_state in () if saved is None else saved.trials:
+        if retry_state.position == position and not retry_state.letter:
+            return WithConsumer(name, "retrying", retry_state.attempts)
     return WithConsumer(name, "accepted")

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from crowd.ledger.questions import Questions
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
-NAMED_MOST: Final = 3
+NAMES_SHOWN_MAX: Final = 3
 """Maximum routes or consumers named in a warning, to keep it on one line."""
 
-LATELY_US: Final = 3600 * 1_000_000
+RECENT_US: Final = 3600 * 1_000_000
 """Log time for which unconsumed messages are reported after their route leaves the configuration.
 On a quiet cluster the warning lasts longer.
 """
@@ -50,38 +50,38 @@ class LooseEnd(NamedTuple):
         return f"{self.why}: {self.do}"
 
 
-def loose_ends(ledger: Questions, routes: Sequence[RouteDefinition]) -> Iterator[LooseEnd]:
+def config_warnings(ledger: Questions, routes: Sequence[RouteDefinition]) -> Iterator[LooseEnd]:
     """Yield the route and consumer mismatches seen by a node configured with `routes`."""
     consumers = [each.definition for each in ledger.consumers.values() if each.replay_of is None]
     if paths := unclaimed(routes, consumers):
-        yield _untaken(paths)
+        yield _unclaimed_warning(paths)
     served = {route.path for route in routes}
-    if paths := passed_by(ledger, served):
+    if paths := recently_unconsumed(ledger, served):
         yield LooseEnd(
             "Messages came that no consumer takes",
-            f"messages of {first_of(paths)} came lately, and no consumer takes them",
+            f"messages of {abbreviate_names(paths)} came lately, and no consumer takes them",
             f"`crowd replay CONSUMER --route {paths[0]}` gives a consumer those that are still there",
         )
-    lacking = {each.name: sorted({*each.routes} - served) for each in consumers}
-    if waiting := [name for name, paths in lacking.items() if paths]:
-        yield in_vain(waiting, sorted(set().union(*lacking.values())))
+    missing = {each.name: sorted({*each.routes} - served) for each in consumers}
+    if waiting := [name for name, paths in missing.items() if paths]:
+        yield missing_route_warning(waiting, sorted(set().union(*missing.values())))
 
 
-def in_vain(consumers: Sequence[str], paths: Sequence[str]) -> LooseEnd:
+def missing_route_warning(consumers: Sequence[str], paths: Sequence[str]) -> LooseEnd:
     """Return the warning for `consumers` that subscribe to `paths` missing from this node."""
     who = (
-        f"consumer {first_of(consumers)} waits"
+        f"consumer {abbreviate_names(consumers)} waits"
         if len(consumers) == 1
-        else f"consumers {first_of(consumers)} wait"
+        else f"consumers {abbreviate_names(consumers)} wait"
     )
     return LooseEnd(
         "A consumer waits for a route that is not there",
-        f"{who} for messages of {first_of(paths)}, which the node's file does not have",
+        f"{who} for messages of {abbreviate_names(paths)}, which the node's file does not have",
         "add the route to the nodes' files, or take it out of the consumer's `routes`",
     )
 
 
-def passed_by(ledger: Questions, served: Container[str]) -> list[str]:
+def recently_unconsumed(ledger: Questions, served: Container[str]) -> list[str]:
     """Return the paths outside `served` that recently received messages without a consumer.
 
     Messages from before the last subscription change or consumer removal are ignored, because they
@@ -97,7 +97,7 @@ def passed_by(ledger: Questions, served: Container[str]) -> list[str]:
     if not masks:
         return []
     after = max(
-        ledger.position_before(ledger.log_time_us - LATELY_US),
+        ledger.position_before(ledger.log_time_us - RECENT_US),
         *(consumer.routes_changed_after for consumer in consumers),
         *(Position(ledger.position_from(gone.index, 0) - 1) for gone in ledger.gone.values()),
     )
@@ -117,23 +117,23 @@ def unclaimed(
     return [route.path for route in routes if route.methods and route.path not in taken]
 
 
-def sentence_of(paths: Sequence[str]) -> str:
+def unclaimed_warning_text(paths: Sequence[str]) -> str:
     """Return the warning for routes without a consumer, or "" if `paths` is empty."""
-    return _untaken(paths).sentence if paths else ""
+    return _unclaimed_warning(paths).sentence if paths else ""
 
 
-def _untaken(paths: Sequence[str]) -> LooseEnd:
+def _unclaimed_warning(paths: Sequence[str]) -> LooseEnd:
     return LooseEnd(
         "Nobody gets the messages of some routes",
-        f"no consumer takes the messages of {first_of(paths)}, so nobody gets them",
+        f"no consumer takes the messages of {abbreviate_names(paths)}, so nobody gets them",
         'add a [[consumer]], with from = "beginning" for those that are there already',
     )
 
 
-def first_of(names: Sequence[str]) -> str:
+def abbreviate_names(names: Sequence[str]) -> str:
     """Format the first few names, followed by the number of remaining ones."""
-    more = len(names) - NAMED_MOST
-    return ", ".join(names[:NAMED_MOST]) + (f" and {more} more" if more > 0 else "")
+    more = len(names) - NAMES_SHOWN_MAX
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 def left_behind(ledger: Questions, definition: ConsumerDefinition) -> int:

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 _Batch = TypeVar("_Batch", "Accept", "Relocate")
 
-NO_MESSAGE: Final = b"\1"
+TOMBSTONE_UPPER_BOUND: Final = b"\1"
 """Sorts after every tombstone and before every stored message."""
 
-_OF_WIDTH: Final = ("", " ", "\xb7", "\u2026", "\U00010000")
+_FILLER_BY_WIDTH: Final = ("", " ", "\xb7", "\u2026", "\U00010000")
 """Filler characters indexed by UTF-8 length, so erased text keeps its byte and character counts."""
 
 
@@ -33,25 +33,25 @@ def is_blank(stored: bytes) -> bool:
     return stored.startswith(b"\0")
 
 
-def blank_messages(batch: _Batch, places: Collection[int]) -> _Batch:
-    """Return `batch` with tombstones in place of the messages at the 0-based offsets `places`."""
+def erase_messages(batch: _Batch, offsets: Collection[int]) -> _Batch:
+    """Return `batch` with tombstones in place of the messages at the 0-based offsets `offsets`."""
     messages = tuple(
-        bytes(len(message)) if place in places else message
-        for place, message in enumerate(batch.messages)
+        bytes(len(message)) if offset in offsets else message
+        for offset, message in enumerate(batch.messages)
     )
     return msgspec.structs.replace(batch, messages=messages)
 
 
-def blank_letters(bury: Bury, is_erased: Callable[[int], bool]) -> Bury:
-    """Return `bury` with the message and failure text overwritten for each erased position."""
+def erase_letters(make_letters: Bury, is_erased: Callable[[int], bool]) -> Bury:
+    """Return `make_letters` with the message and failure text overwritten for each erased position."""
     letters = tuple(
         msgspec.structs.replace(
             letter,
-            words="".join(_OF_WIDTH[len(each.encode())] for each in letter.words),
+            words="".join(_FILLER_BY_WIDTH[len(each.encode())] for each in letter.words),
             message=bytes(len(letter.message)),
         )
         if is_erased(letter.position)
         else letter
-        for letter in bury.letters
+        for letter in make_letters.letters
     )
-    return msgspec.structs.replace(bury, letters=letters)
+    return msgspec.structs.replace(make_letters, letters=letters)

@@ -30,15 +30,15 @@ not searched in decompressed form.
 CODED: Final = b"content-encoding"
 
 
-def spellings(text: str) -> tuple[bytes, ...]:
+def encodings_of(text: str) -> tuple[bytes, ...]:
     """Return the encodings of `text` that a body or URL may contain, with ASCII lowercased."""
     found: dict[bytes, None] = {}
     for one in (text, text.lower(), text.upper()):
         quoted = json.dumps(one)[1:-1]
         plain = json.dumps(one, ensure_ascii=False)[1:-1]
         escaped = (quoted, plain, quoted.replace("/", "\\/"), plain.replace("/", "\\/"))
-        for spelt in (one, *escaped, quote(one, safe=""), quote(one), quote_plus(one)):
-            found[spelt.encode("utf-8", "surrogatepass").lower()] = None
+        for needle in (one, *escaped, quote(one, safe=""), quote(one), quote_plus(one)):
+            found[needle.encode("utf-8", "surrogatepass").lower()] = None
         with suppress(UnicodeEncodeError):  # legacy HTML forms use Latin-1
             old = one.encode("latin-1")
             found |= dict.fromkeys((old.lower(), quote_plus(old).encode("ascii").lower()))
@@ -55,8 +55,8 @@ class BodyText:
 
     def __init__(self, text: str) -> None:
         """Prepare a search for `text`, which must not be empty."""
-        self._spelt = spellings(text)
-        self._overlap = max(map(len, self._spelt)) - 1
+        self._needles = encodings_of(text)
+        self._overlap = max(map(len, self._needles)) - 1
 
     def search(self, stored: bytes) -> Generator[int, None, bool]:
         """Search a stored message's body; the generator returns whether it contains the text.
@@ -69,13 +69,13 @@ class BodyText:
         if len(stored) <= PIECE_BYTES:  # fast path: most messages are small and do not match
             yield len(stored)
             lowered = stored.lower()
-            if CODED not in lowered and not self._is_in(lowered):
+            if CODED not in lowered and not self._matches(lowered):
                 return False
         try:
             message = decode_message(stored)
         except MalformedMessageError:
             return (yield from self._search((stored,)))
-        coding = coding_of(message)
+        coding = content_encoding_of(message)
         if coding:
             with suppress(TooLargeError, ValueError):
                 return (yield from self._search(pieces(message.body, coding, DECODED_BYTES_MAX)))
@@ -86,19 +86,19 @@ class BodyText:
         found, before = False, b""
         for part in parts:
             for start in range(0, len(part), PIECE_BYTES):
-                piece = part[start : start + PIECE_BYTES].lower()
-                yield len(piece)
+                chunk = part[start : start + PIECE_BYTES].lower()
+                yield len(chunk)
                 if not found:
-                    before += piece
-                    found = self._is_in(before)
+                    before += chunk
+                    found = self._matches(before)
                     before = before[max(0, len(before) - self._overlap) :]
         return found
 
-    def _is_in(self, lowered: bytes) -> bool:
-        return any(one in lowered for one in self._spelt)
+    def _matches(self, lowered: bytes) -> bool:
+        return any(one in lowered for one in self._needles)
 
 
-def coding_of(message: Message) -> bytes:
+def content_encoding_of(message: Message) -> bytes:
     """Return the message's Content-Encoding if it is a supported one, otherwise ``b""``."""
     codings = (value.lower() for name, value in message.headers if name.lower() == CODED)
     return next((coding for coding in codings if coding in WINDOWS), b"")

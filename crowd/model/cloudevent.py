@@ -18,16 +18,16 @@ _ESCAPED: Final = re.compile(rb"\\(.)")
 _NOT_PLAIN: Final = re.compile(rb'[^\x21-\x7e]|[%"]')
 
 
-def from_field(value: bytes) -> str:
+def decode_header_value(value: bytes) -> str:
     """Decode a header value into an attribute. Raises UnicodeDecodeError if it is not UTF-8."""
     quoted = _QUOTED.match(value)
     return unquote_to_bytes(value if quoted is None else _ESCAPED.sub(rb"\1", quoted[1])).decode()
 
 
-def to_field(attribute: bytes) -> bytes:
+def encode_header_value(attribute: bytes) -> bytes:
     """Encode a UTF-8 attribute as a header value."""
-    return _NOT_PLAIN.sub(_percent, attribute)
+    return _NOT_PLAIN.sub(_percent_encode, attribute)
 
 
-def _percent(match: re.Match[bytes]) -> bytes:
+def _percent_encode(match: re.Match[bytes]) -> bytes:
     return b"%%%02X" % match[0][0]

@@ -36,7 +36,7 @@ _TAGS: Final = dict.fromkeys(
     _refuse,
 )
 
-_spare: list[cbor2.CBORDecoder] = []
+_idle_decoders: list[cbor2.CBORDecoder] = []
 """Pool of idle decoders: creating one costs as much as decoding a small message. A decoder leaves
 the pool while in use, so threads never share one. It is discarded after an error, so no state from
 invalid input survives. Each keeps a reference to its last input.
@@ -61,7 +61,7 @@ pack = cbor2.dumps
 
 
 @lru_cache(maxsize=4096)  # hot paths see only a few hundred distinct lengths
-def head_of_bytes(length: int) -> bytes:
+def bytes_header(length: int) -> bytes:
     """Return the CBOR header of a byte string of `length` < 2**32 (RFC 8949, section 3)."""
     if length < 24:
         return bytes((0x40 + length,))
@@ -71,7 +71,7 @@ def head_of_bytes(length: int) -> bytes:
     return b"\x5a" + length.to_bytes(4, "big")
 
 
-def head_of_array(length: int) -> bytes:
+def array_header(length: int) -> bytes:
     """Return the CBOR header of an array of `length` < 65,536 items (RFC 8949, section 3)."""
     if length < 24:
         return bytes((0x80 + length,))
@@ -85,7 +85,7 @@ def unpack(data: bytes) -> Any:
     trailing bytes. Time and memory are proportional to ``len(data)``.
     """
     try:
-        decoder = _spare.pop()
+        decoder = _idle_decoders.pop()
     except IndexError:
         decoder = _make_decoder()
     try:
@@ -99,5 +99,5 @@ def unpack(data: bytes) -> Any:
         raise MalformedError(f"not CBOR: {error}") from error
     if stream.tell() != len(data):
         raise MalformedError(f"{len(data) - stream.tell()} bytes after the end of a CBOR value")
-    _spare.append(decoder)
+    _idle_decoders.append(decoder)
     return value

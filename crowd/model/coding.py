@@ -55,16 +55,16 @@ def pieces(body: bytes, coding: bytes, bytes_max: int) -> Iterator[bytes]:
             if not here:
                 here, rest = bytes(rest[:PIECE_BYTES]), rest[PIECE_BYTES:]
             try:
-                piece = decoder.decompress(here, PIECE_BYTES)
+                chunk = decoder.decompress(here, PIECE_BYTES)
             except zlib.error as error:
                 raise ValueError(str(error)) from None
             here = decoder.unconsumed_tail
-            left -= len(piece)
+            left -= len(chunk)
             if left < 0:
                 raise TooLargeError
-            if not (piece or here or rest or decoder.eof):
+            if not (chunk or here or rest or decoder.eof):
                 raise ValueError("it ends too early")
-            yield piece
+            yield chunk
         here = decoder.unused_data
         if not (here or rest):
             return

@@ -33,7 +33,7 @@ from crowd.model.definition import (
     plain_fields,
 )
 from crowd.model.errors import MalformedCommandError, MalformedError, NeedsNewerCrowdError
-from crowd.model.idempotency import KEYED_BYTES, is_keyed
+from crowd.model.idempotency import KEYED_BYTES, are_valid_key_records
 from crowd.model.message import ConsumerId, Position, RouteId
 from crowd.model.value import INTEGER_MAX, Amount, Bytes16, Bytes32, Counted, Name, Value, by_kind
 
@@ -55,7 +55,7 @@ FORMAT: Final = 3
 docs/internals/log-format.md lists what each version introduced, and when to raise this.
 """
 
-FORMAT_BEFORE: Final = 2
+PREVIOUS_FORMAT: Final = 2
 """The newest format of the previous release. A node can be downgraded until the log exceeds it."""
 
 ERASE_SINCE: Final = 2
@@ -69,7 +69,7 @@ REJECT_SINCE: Final = 3
 RELOCATE_SINCE: Final = 3
 """The format that introduced `Relocate`."""
 
-FORMAT_AT_BIRTH: Final = 1
+BOOTSTRAP_FORMAT: Final = 1
 """The format of a new log. `RaiseFormat` raises it when a feature first needs a later one."""
 
 MESSAGES_MAX: Final = 16_384
@@ -86,19 +86,19 @@ RANGES_MAX: Final = 16_384
 LETTERS_MAX: Final = 1_024
 """Maximum letters per command. A 1 MiB entry holds fewer if it includes realistic payloads."""
 
-ERASED_AT_ONCE: Final = 256
+ERASE_BATCH_MAX: Final = 256
 """Maximum messages per `Erase`. With a thousand consumers, applying it takes a second per node."""
 
-REJECTED_AT_ONCE: Final = 256
+REJECT_BATCH_MAX: Final = 256
 """Maximum messages per `Reject`. Each is settled for every consumer."""
 
-RELOCATED_AT_ONCE: Final = 1_024
+RELOCATE_BATCH_MAX: Final = 1_024
 """Maximum messages per `Relocate`, which then takes a few milliseconds to apply."""
 
-TRIALS_MAX: Final = 10_000
+RETRY_STATES_MAX: Final = 10_000
 """Maximum retry states per `Remember`. If there are more, the leader replicates a subset."""
 
-WORDS_MAX: Final = 1_024
+DETAIL_LENGTH_MAX: Final = 1_024
 """Maximum characters kept of the last response body or error text."""
 
 MEMBERS_MAX: Final = 32
@@ -256,7 +256,7 @@ class Burial(Value, frozen=True):
     state: Literal["dead", "parked"]
     reason: Literal["answer", "attempts", "age", "undeliverable", "operator", "window"]
     status: Annotated[int, Meta(ge=0, le=999)]
-    words: Annotated[str, Meta(max_length=WORDS_MAX)]
+    words: Annotated[str, Meta(max_length=DETAIL_LENGTH_MAX)]
     attempts: Amount
     first_us: Amount
     last_us: Amount
@@ -328,7 +328,7 @@ class Remember(Value, frozen=True, tag=17):
     opened: Amount
     held_until_us: Amount
     aged_us: Amount
-    trials: Annotated[tuple[RememberedTrial, ...], Meta(max_length=TRIALS_MAX)]
+    trials: Annotated[tuple[RememberedTrial, ...], Meta(max_length=RETRY_STATES_MAX)]
 
 
 class Dismiss(Value, frozen=True, tag=18):
@@ -352,7 +352,7 @@ class Skip(Value, frozen=True, tag=19):
 class Erase(Value, frozen=True, tag=22):
     """Erase the content of messages on every node and stop delivering them. Positions ascend."""
 
-    positions: Annotated[tuple[_Position, ...], Meta(min_length=1, max_length=ERASED_AT_ONCE)]
+    positions: Annotated[tuple[_Position, ...], Meta(min_length=1, max_length=ERASE_BATCH_MAX)]
 
 
 class Refound(Value, frozen=True, tag=23):
@@ -377,7 +377,7 @@ class Reject(Value, frozen=True, tag=24):
     """
 
     consumer: _ConsumerId
-    positions: Annotated[tuple[_Position, ...], Meta(min_length=1, max_length=REJECTED_AT_ONCE)]
+    positions: Annotated[tuple[_Position, ...], Meta(min_length=1, max_length=REJECT_BATCH_MAX)]
     as_letters: bool
 
 
@@ -400,9 +400,9 @@ class Relocate(Value, frozen=True, tag=26):
 
     after: Annotated[Position, Meta(ge=0, le=INTEGER_MAX)]
     through: Annotated[Position, Meta(ge=0, le=INTEGER_MAX)]
-    positions: Annotated[tuple[_Position, ...], Meta(max_length=RELOCATED_AT_ONCE)]
-    accepted_us: Annotated[tuple[Amount, ...], Meta(max_length=RELOCATED_AT_ONCE)]
-    messages: Annotated[tuple[bytes, ...], Meta(max_length=RELOCATED_AT_ONCE)]
+    positions: Annotated[tuple[_Position, ...], Meta(max_length=RELOCATE_BATCH_MAX)]
+    accepted_us: Annotated[tuple[Amount, ...], Meta(max_length=RELOCATE_BATCH_MAX)]
+    messages: Annotated[tuple[bytes, ...], Meta(max_length=RELOCATE_BATCH_MAX)]
 
 
 class Once(Value, frozen=True, tag=20):
@@ -447,7 +447,7 @@ _KINDS: Final[dict[object, type[Command]]] = by_kind(Command)
 DEFINE_WITH_OPTIONS: Final = 21
 """The type tag of a `Define` that does not fit log format 1. Introduced in format 2."""
 _DEFINE: Final = 5
-_ONCE: Final = 20
+_OPERATOR_REQUEST: Final = 20
 _KIND_MAX: Final = 26
 
 _STAMP_HEAD: Final = b"\x82\x1b"  # CBOR: array of two items, then an 8-byte unsigned integer
@@ -461,7 +461,7 @@ def encode_command(command: Command) -> bytes:
     return pack(msgspec.to_builtins(command, builtin_types=(bytes,)))
 
 
-def is_of_first_format(command: Define) -> bool:
+def fits_format_1(command: Define) -> bool:
     """Return whether a `Define` fits log format 1: few enough routes, and no options."""
     if any(each.options for each in command.routes):
         return False
@@ -478,7 +478,7 @@ def _with_definitions(command: Command) -> list[Any]:
     elif isinstance(command, Define):
         fields[3] = list(map(plain_fields, command.routes))
         fields[4] = list(map(plain_fields, command.consumers))
-        if not is_of_first_format(command):
+        if not fits_format_1(command):
             fields[0] = DEFINE_WITH_OPTIONS
     return fields
 
@@ -487,8 +487,8 @@ def _as_define(fields: Any) -> Any:
     """Replace the tag `DEFINE_WITH_OPTIONS` with that of `Define`, also inside a `Once`."""
     if fields[0] == DEFINE_WITH_OPTIONS:
         return (_DEFINE, *fields[1:])
-    is_once = fields[0] == _ONCE and len(fields) == 3 and type(fields[2]) is tuple
-    if is_once and fields[2][:1] == (DEFINE_WITH_OPTIONS,):
+    is_request = fields[0] == _OPERATOR_REQUEST and len(fields) == 3 and type(fields[2]) is tuple
+    if is_request and fields[2][:1] == (DEFINE_WITH_OPTIONS,):
         return (*fields[:2], _as_define(fields[2]))
     return fields
 
@@ -522,7 +522,7 @@ def read_command(data: bytes) -> Command:
         raise MalformedCommandError("a command does not start with its kind")
     if kind > _KIND_MAX:
         raise NeedsNewerCrowdError(f"a command of kind {kind}; this version knows 1-{_KIND_MAX}")
-    if kind >= _ONCE:
+    if kind >= _OPERATOR_REQUEST:
         fields = _as_define(fields)
     try:
         # Look the class up by tag: msgspec re-analyses a union on every call, which takes 35 us.
@@ -546,15 +546,15 @@ def _check(command: Command) -> None:
                 raise MalformedCommandError(f"range {first}-{last} after {before}")
             before = last
     elif isinstance(command, Conclude | Replay | Purge | Erase | Reject):
-        _check_rising(
+        _check_ascending(
             command.positions if isinstance(command, Erase | Reject) else command.letters, "number"
         )
     elif isinstance(command, Bury):
-        _check_rising([letter.position for letter in command.letters], "position")
+        _check_ascending([letter.position for letter in command.letters], "position")
         if command.target == command.consumer:
             raise MalformedCommandError("a consumer is named as its own target; 0 stands for it")
     elif isinstance(command, Remember):
-        _check_rising([(trial.position, trial.letter) for trial in command.trials], "trial")
+        _check_ascending([(trial.position, trial.letter) for trial in command.trials], "trial")
     elif isinstance(command, Relocate):
         _check_relocation(command)
 
@@ -566,17 +566,17 @@ def _check_batch(command: Accept) -> None:
         )
     if not command.low <= command.number < command.low + PROPOSALS_MAX:
         raise MalformedCommandError(f"number {command.number} with low {command.low}")
-    if command.keys and not is_keyed(command.keys, len(command.messages)):
+    if command.keys and not are_valid_key_records(command.keys, len(command.messages)):
         raise MalformedCommandError("keys of a batch that are not those of its messages")
 
 
 def _check_relocation(command: Relocate) -> None:
-    _check_rising([command.after, *command.positions, command.through + 1], "position")
+    _check_ascending([command.after, *command.positions, command.through + 1], "position")
     if not len(command.positions) == len(command.accepted_us) == len(command.messages):
         raise MalformedCommandError("a relocation needs one time and one message per position")
 
 
-def _check_rising(values: Sequence[Any], what: str) -> None:
+def _check_ascending(values: Sequence[Any], what: str) -> None:
     if not all(one < other for one, other in pairwise(values)):
         raise MalformedCommandError(f"{what}s of a command do not rise")
 
@@ -586,7 +586,7 @@ def stamp(log_time_us: int) -> bytes:
     return _STAMP_HEAD + log_time_us.to_bytes(8, "big")
 
 
-def open_entry(entry: bytes, start: int = 0) -> tuple[int, bytes]:
+def split_entry(entry: bytes, start: int = 0) -> tuple[int, bytes]:
     """Split ``entry[start:]`` into its log time (µs since 1970) and its encoded command.
 
     Raises MalformedCommandError if it is not a timestamp followed by a command.

@@ -48,7 +48,7 @@ MISMATCH: Final = 0
 _KEYED: Final = Struct(">HH16s16s")
 KEYED_BYTES: Final = _KEYED.size
 
-_AHEAD: Final = Struct(">HH")
+_SPAN_PREFIX: Final = Struct(">HH")
 _LEFT_OUT: Final = Struct(">HHQ")
 
 
@@ -72,8 +72,8 @@ class Grouped(msgspec.Struct, frozen=True, gc=False):
     def positions(self) -> list[int]:
         """Return each message's position; for a duplicate, that of the original."""
         first, found = int(self.first), list[int]()
-        for place, count, position in self.replayed:
-            stored = place - len(found)
+        for offset, count, position in self.replayed:
+            stored = offset - len(found)
             found.extend(range(first, first + stored))
             first += stored
             found.extend(range(position, position + count))
@@ -81,20 +81,20 @@ class Grouped(msgspec.Struct, frozen=True, gc=False):
         return found
 
 
-def keyed(place: int, digests: bytes, count: int = 1) -> bytes:
-    """Pack a key record: `digests` covers `count` messages from the 0-based offset `place`."""
-    return _AHEAD.pack(place, count) + digests
+def keyed(offset: int, digests: bytes, count: int = 1) -> bytes:
+    """Pack a key record: `digests` covers `count` messages from the 0-based offset `offset`."""
+    return _SPAN_PREFIX.pack(offset, count) + digests
 
 
-def keyed_messages(packed: bytes) -> Iterator[tuple[int, int, bytes, bytes]]:
+def key_records(packed: bytes) -> Iterator[tuple[int, int, bytes, bytes]]:
     """Yield (offset, count, key digest, request digest) for each key record.
 
-    `packed` must satisfy `is_keyed`.
+    `packed` must satisfy `are_valid_key_records`.
     """
     return _KEYED.iter_unpack(packed)
 
 
-def is_keyed(packed: bytes, messages: int) -> bool:
+def are_valid_key_records(packed: bytes, messages: int) -> bool:
     """Return whether `packed` is a valid list of key records for a batch of `messages` messages.
 
     The records must be non-empty, ascending, disjoint and within the batch.
@@ -102,16 +102,16 @@ def is_keyed(packed: bytes, messages: int) -> bool:
     if len(packed) % KEYED_BYTES:
         return False
     spans = [(place, count) for place, count, _, _ in _KEYED.iter_unpack(packed)]
-    return _are_apart(spans, messages)
+    return _are_disjoint(spans, messages)
 
 
-def _are_apart(spans: list[tuple[int, int]], messages: int) -> bool:
+def _are_disjoint(spans: list[tuple[int, int]], messages: int) -> bool:
     """Return whether (offset, count) spans are non-empty, ascending, disjoint and in range."""
     end = 0
-    for place, count in spans:
-        if place < end or not count:
+    for offset, count in spans:
+        if offset < end or not count:
             return False
-        end = place + count
+        end = offset + count
     return end <= messages
 
 
@@ -153,7 +153,7 @@ def left_out_spans(packed: bytes) -> Iterator[tuple[int, int, int]]:
     return _LEFT_OUT.iter_unpack(packed)
 
 
-def left_out_places(packed: bytes) -> list[int]:
+def left_out_offsets(packed: bytes) -> list[int]:
     """Return the batch offset of every omitted message."""
     return [
         each
@@ -162,14 +162,16 @@ def left_out_places(packed: bytes) -> list[int]:
     ]
 
 
-def is_left_out(packed: bytes, messages: int, tip: int) -> bool:
+def is_valid_left_out(packed: bytes, messages: int, last_position: int) -> bool:
     """Return whether `packed` is a valid, non-empty list of omitted spans.
 
-    `messages` is the size of the batch, and `tip` is the ledger's last position.
+    `messages` is the size of the batch, and `last_position` is the ledger's last position.
     """
     if not packed or len(packed) % _LEFT_OUT.size:
         return False
     spans = list(_LEFT_OUT.iter_unpack(packed))
-    return _are_apart([(place, count) for place, count, _ in spans], messages) and all(
-        position + count - 1 <= tip for _, count, position in spans if position != MISMATCH
+    return _are_disjoint([(place, count) for place, count, _ in spans], messages) and all(
+        position + count - 1 <= last_position
+        for _, count, position in spans
+        if position != MISMATCH
     )

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NewType
 
 import msgspec
 
-from crowd.model.codec import head_of_array, head_of_bytes, pack, unpack
+from crowd.model.codec import array_header, bytes_header, pack, unpack
 from crowd.model.errors import MalformedError, MalformedMessageError
 
 if TYPE_CHECKING:
@@ -35,15 +35,15 @@ ConsumerId = NewType("ConsumerId", int)
 FORMAT: Final = 1
 """Version of the stored message encoding."""
 
-WAIT_FIELD: Final = b"Crowd-Wait"
+WAIT_HEADER: Final = b"Crowd-Wait"
 """Name of the header that `wait_mark` returns."""
 
-VERSION_FIELD: Final = b"Crowd-Version"
+VERSION_HEADER: Final = b"Crowd-Version"
 """Internal header that records an HTTP version other than 1.1, for use in Via."""
 
-CAME_BY_1_0: Final = (VERSION_FIELD, b"1.0")
+HTTP_1_0_MARK: Final = (VERSION_HEADER, b"1.0")
 
-ANSWER_MARK: Final = (WAIT_FIELD, b"answer")
+RESPONSE_MARK: Final = (WAIT_HEADER, b"answer")
 """Internal header before `wait_mark`: pass the consumer's response to the producer, whatever its
 status.
 
@@ -58,10 +58,10 @@ Messages stored by 0.1.0 lack it and are wrapped in a new event, as they may hav
 attempts.
 """
 
-MARKS: Final = frozenset({WAIT_FIELD, VERSION_FIELD, EVENT_MARK[0]})
+MARKS: Final = frozenset({WAIT_HEADER, VERSION_HEADER, EVENT_MARK[0]})
 """Names of the internal headers. Producers cannot set them, and consumers never receive them."""
 
-_AHEAD: Final = b"\x88" + pack(FORMAT)  # CBOR: array of eight items, starting with the format
+_PREFIX: Final = b"\x88" + pack(FORMAT)  # CBOR: array of eight items, starting with the format
 _LATE: Final = Struct(">BQ")  # CBOR: 8-byte unsigned integer
 _HEAD_BYTES_MAX: Final = 5
 
@@ -101,7 +101,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
 
 def encode_message(message: Message) -> bytes:
     """Encode a message for storage. Headers are flattened: name, value, name, value."""
-    return stored_form(
+    return encode_message_fields(
         message.method, message.target, pack_headers(message.headers), message.body,
         message.received_us, message.client, message.scheme,
     )  # fmt: skip
@@ -109,30 +109,30 @@ def encode_message(message: Message) -> bytes:
 
 def pack_headers(headers: Sequence[tuple[bytes, bytes]]) -> bytes:
     """Encode fewer than 32,768 headers as they appear in a stored message."""
-    return head_of_array(2 * len(headers)) + _pack_some(headers)
+    return array_header(2 * len(headers)) + _pack_header_items(headers)
 
 
-def pack_around(headers: Sequence[tuple[bytes, bytes]], place: int) -> tuple[bytes, bytes]:
+def pack_around(headers: Sequence[tuple[bytes, bytes]], slot: int) -> tuple[bytes, bytes]:
     """Return the bytes of `pack_headers` before and after the value of ``headers[place]``."""
-    name = headers[place][0]
-    ahead = _pack_some(headers[:place]) + head_of_bytes(len(name)) + name
-    return head_of_array(2 * len(headers)) + ahead, _pack_some(headers[place + 1 :])
+    name = headers[slot][0]
+    prefix = _pack_header_items(headers[:slot]) + bytes_header(len(name)) + name
+    return array_header(2 * len(headers)) + prefix, _pack_header_items(headers[slot + 1 :])
 
 
 def pack_value(value: bytes) -> bytes:
     """Encode a header value as it appears in a stored message."""
-    return head_of_bytes(len(value)) + value
+    return bytes_header(len(value)) + value
 
 
-def _pack_some(headers: Sequence[tuple[bytes, bytes]]) -> bytes:
-    head = head_of_bytes
+def _pack_header_items(headers: Sequence[tuple[bytes, bytes]]) -> bytes:
+    head = bytes_header
     parts: list[bytes] = []
     for name, value in headers:
         parts += (head(len(name)), name, head(len(value)), value)
     return b"".join(parts)
 
 
-def stored_form(
+def encode_message_fields(
     method: bytes, target: bytes, headers: bytes, body: bytes, received_us: int, client: bytes,
     scheme: bytes,
 ) -> bytes:  # fmt: skip
@@ -141,10 +141,10 @@ def stored_form(
     This is on the hot path. Few parts change between messages, so joining them by hand is six times
     as fast as the CBOR encoder.
     """
-    head = head_of_bytes
+    head = bytes_header
     when = _LATE.pack(0x1B, received_us) if received_us >= 2**32 else pack(received_us)
     return b"".join((
-        _AHEAD, head(len(method)), method, head(len(target)), target, headers, head(len(body)),
+        _PREFIX, head(len(method)), method, head(len(target)), target, headers, head(len(body)),
         body, when, head(len(client)), client, head(len(scheme)), scheme,
     ))  # fmt: skip
 
@@ -159,15 +159,15 @@ class MessageStem:
     def __init__(self, message: Message) -> None:
         """Encode every field of `message` except its body."""
         parts = map(pack, (message.method, message.target))
-        self._ahead = b"".join((_AHEAD, *parts, pack_headers(message.headers)))
-        self._behind = b"".join(map(pack, (message.received_us, message.client, message.scheme)))
-        self.bytes_max = len(self._ahead) + len(self._behind) + _HEAD_BYTES_MAX
+        self._prefix = b"".join((_PREFIX, *parts, pack_headers(message.headers)))
+        self._suffix = b"".join(map(pack, (message.received_us, message.client, message.scheme)))
+        self.bytes_max = len(self._prefix) + len(self._suffix) + _HEAD_BYTES_MAX
         """Maximum size of a stored message, excluding its body."""
 
     def encode(self, bodies: Sequence[bytes | msgspec.Raw]) -> list[bytes]:
         """Return one stored message per body. Each body must be smaller than 4 GiB."""
-        ahead, behind, head, join = self._ahead, self._behind, head_of_bytes, b"".join
-        return [join((ahead, head(len(body)), body, behind)) for body in bodies]
+        prefix, suffix, head, join = self._prefix, self._suffix, bytes_header, b"".join
+        return [join((prefix, head(len(body)), body, suffix)) for body in bodies]
 
 
 def decode_message(stored: bytes) -> Message:
@@ -186,7 +186,7 @@ def decode_message(stored: bytes) -> Message:
     return Message(method, target, headers, body, received_us, client, scheme)
 
 
-def glance(stored: bytes) -> tuple[tuple[tuple[bytes, bytes], ...], int]:
+def peek_message(stored: bytes) -> tuple[tuple[tuple[bytes, bytes], ...], int]:
     """Return the last two headers and the ``received_us`` of a stored message.
 
     Costs half as much as `decode_message` because it validates nothing else. Raises
@@ -209,7 +209,7 @@ def wait_mark(consumer: ConsumerId) -> tuple[bytes, bytes]:
     It is stored as the last header. Producers cannot forge it: ``Crowd-*`` request headers are
     never stored.
     """
-    return WAIT_FIELD, b"%d" % consumer
+    return WAIT_HEADER, b"%d" % consumer
 
 
 def message_id(tag: str, position: Position) -> str:

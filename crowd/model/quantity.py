@@ -60,21 +60,21 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 def size_bytes(text: str) -> int:
     """Parse a size into bytes. Raises ValueError if it is invalid."""
-    return _amount(text, SIZE_UNITS, "a size such as")
+    return _parse_amount(text, SIZE_UNITS, "a size such as")
 
 
 def duration_us(text: str) -> int:
     """Parse a duration into microseconds. Raises ValueError if it is invalid."""
-    return _amount(text, DURATION_UNITS, "a duration such as")
+    return _parse_amount(text, DURATION_UNITS, "a duration such as")
 
 
 def rate_per_s(text: str) -> float:
     """Parse a positive rate into events per second. Raises ValueError if it is invalid."""
-    count, _, unit = plain_rate(text).partition("/")
+    count, _, unit = canonical_rate(text).partition("/")
     return float(count) / RATE_UNITS[unit.strip()]
 
 
-def plain_rate(text: str) -> str:
+def canonical_rate(text: str) -> str:
     """Return a rate with its canonical unit, as stored in the log. Raises ValueError if invalid."""
     match = _RATE.match(text)
     unit = match and _unit(match[2])
@@ -101,7 +101,7 @@ def time_us(text: str) -> int:
     return (moment - _EPOCH) // timedelta(microseconds=1)
 
 
-def plain_time(since_us: int) -> str:
+def format_utc_time(since_us: int) -> str:
     """Format microseconds since 1970 as the UTC time stored in the log. Inverse of `time_us`."""
     return (
         f"{_EPOCH + timedelta(microseconds=since_us):%Y-%m-%dT%H:%M:%S.%f}".rstrip("0").rstrip(".")
@@ -114,7 +114,7 @@ def counted(count: int, what: str) -> str:
     return f"{count:,} {what}{'' if count == 1 else 's'}"
 
 
-def _amount(text: str, units: dict[str, int], what: str) -> int:
+def _parse_amount(text: str, units: dict[str, int], what: str) -> int:
     match = _AMOUNT.match(text)
     unit = match and _unit(match[2])
     if match is None or unit not in units:

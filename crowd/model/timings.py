@@ -34,15 +34,15 @@ class Timings:
         self.counts[bisect_left(BOUNDS_S, took_s)] += 1
         self.seconds += took_s
 
-    def note_falling(self, took_s: Sequence[float]) -> None:
+    def record_descending(self, took_s: Sequence[float]) -> None:
         """Record a non-empty sequence of non-negative durations, sorted in descending order.
 
         Durations that end together usually share a bucket, which checking the first and last
         detects.
         """
-        place = bisect_left(BOUNDS_S, took_s[0])
-        if place == bisect_left(BOUNDS_S, took_s[-1]):
-            self.counts[place] += len(took_s)
+        bucket = bisect_left(BOUNDS_S, took_s[0])
+        if bucket == bisect_left(BOUNDS_S, took_s[-1]):
+            self.counts[bucket] += len(took_s)
         else:
             for each_s in took_s:
                 self.counts[bisect_left(BOUNDS_S, each_s)] += 1

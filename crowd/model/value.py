@@ -17,7 +17,7 @@ from crowd.model.errors import MalformedError, MalformedFrameError
 INTEGER_MAX: Final = 2**63 - 1
 """Largest integer in a command. It fits in 64 bits, signed or unsigned."""
 
-COMPLAINT_LENGTH_MAX: Final = 160
+ERROR_LENGTH_MAX: Final = 160
 """Maximum characters logged of a decoding error, which may quote the input."""
 
 PLAIN: Final = (bytes,)
@@ -59,19 +59,19 @@ def decode_value(data: bytes, kinds: dict[Any, Any], what: str) -> Any:
         kind = kinds[value[0]]
         return msgspec.convert(value, kind, builtin_types=PLAIN)
     except MalformedError as error:
-        raise MalformedFrameError(f"not {what}: {complaint(error)}") from error
+        raise MalformedFrameError(f"not {what}: {decode_error_text(error)}") from error
     except msgspec.ValidationError as error:
-        raise MalformedFrameError(f"no {kind.__name__}: {complaint(error)}") from error
+        raise MalformedFrameError(f"no {kind.__name__}: {decode_error_text(error)}") from error
     except (LookupError, TypeError):
-        raise MalformedFrameError(f"not {what}: {_unknown(value)}") from None
+        raise MalformedFrameError(f"not {what}: {_describe_unknown(value)}") from None
 
 
-def complaint(error: Exception) -> str:
+def decode_error_text(error: Exception) -> str:
     """Return the text of a decoding error, truncated for logging."""
-    return str(error)[:COMPLAINT_LENGTH_MAX]
+    return str(error)[:ERROR_LENGTH_MAX]
 
 
-def _unknown(value: Any) -> str:
+def _describe_unknown(value: Any) -> str:
     """Describe a decoded value that has no known tag."""
     if type(value) is not tuple:
         return f"{type(value).__name__} where an array with a kind belongs"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.ledger.unclaimed import LooseEnd, first_of
+from crowd.ledger.unclaimed import LooseEnd, abbreviate_names
 
 if TYPE_CHECKING:
     from crowd.config.file import Configuration
@@ -15,9 +15,9 @@ def agreement(own: Configuration, ledger: Ledger) -> str:
     """Describe whether the other members and the cluster match this node's configuration."""
     for found in difference(own, ledger):
         return f"{found.why}. {found.do}"
-    words = "the nodes' files agree"
-    if told := overruled(own, ledger):
-        words += f", but {told}"
+    detail = "the nodes' files agree"
+    if told := overridden_consumers(own, ledger):
+        detail += f", but {told}"
     named = {each.name for each in own.consumers}
     beside = [
         each.definition.name
@@ -25,10 +25,10 @@ def agreement(own: Configuration, ledger: Ledger) -> str:
         if each.definition.name not in named and each.replay_of is None
     ]
     if beside:
-        words += f"; the cluster also delivers to {first_of(beside)}, until `crowd consumer remove`"
+        detail += f"; the cluster also delivers to {abbreviate_names(beside)}, until `crowd consumer remove`"
     if unknown := ledger.members.keys() - ledger.file_hashes.keys() - {own.node.name}:
-        words += f"; the log does not have that of {first_of(sorted(unknown))} yet"
-    return words
+        detail += f"; the log does not have that of {abbreviate_names(sorted(unknown))} yet"
+    return detail
 
 
 def difference(own: Configuration, ledger: Ledger) -> list[LooseEnd]:
@@ -48,7 +48,7 @@ def difference(own: Configuration, ledger: Ledger) -> list[LooseEnd]:
     ]
 
 
-def overruled(own: Configuration, ledger: Ledger) -> str:
+def overridden_consumers(own: Configuration, ledger: Ledger) -> str:
     """Describe this node's consumers that were changed or removed since its file was applied.
 
     An operator or another node's file made the change. Reloading an unchanged file does not undo
@@ -61,6 +61,6 @@ def overruled(own: Configuration, ledger: Ledger) -> str:
     if not names:
         return ""
     return (
-        f"the cluster does not have {first_of(names)} as this file does: "
+        f"the cluster does not have {abbreviate_names(names)} as this file does: "
         "if that is not meant, `crowd consumer apply` with this file mends it"
     )

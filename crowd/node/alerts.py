@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from crowd.ledger.unclaimed import LooseEnd
     from crowd.raft.engine import Engine
 
-WAITS_LONG_S: Final = 900.0
+OLD_BACKLOG_S: Final = 900.0
 """Backlog age that raises an alert, unless the consumer is paused or its breaker is open."""
 
 LOW: Final = 2
@@ -76,14 +76,14 @@ def worst_first(alerts: Iterable[Alert]) -> list[Alert]:
 # --- Producers ------------------------------------------------------------------------------------
 
 
-def own_refusal(engine: Engine) -> str:
+def local_refusal(engine: Engine) -> str:
     """Return the node-local reason for refusing messages, or "" if there is none."""
     if engine.raft.leader is None:
         return "it finds no leader, so it refuses every message"
     return "its disk is full, so it refuses every message" if engine.room.is_short else ""
 
 
-def common_refusal(engine: Engine) -> str:
+def cluster_refusal(engine: Engine) -> str:
     """Return the cluster-wide reason for refusing messages on any route, or ""."""
     proposer = engine.proposer
     if engine.room.is_short:
@@ -93,7 +93,7 @@ def common_refusal(engine: Engine) -> str:
     return f"messages are refused: {'; '.join(reasons)}" if reasons else ""
 
 
-def without_leader(engine: Engine, why: str, do: str) -> Alert:
+def no_leader_alert(engine: Engine, why: str, do: str) -> Alert:
     """Return the alert for a node that knows of no leader."""
     membership = engine.membership
     away = [name for name in membership.names if not membership.is_present(name)]
@@ -113,14 +113,14 @@ def refused(engine: Engine, held: Mapping[str, str]) -> list[Alert]:
 
     `held` maps each consumer whose circuit breaker is open to the remedy.
     """
-    words = common_refusal(engine)
-    if not words:
+    detail = cluster_refusal(engine)
+    if not detail:
         return []
     names = {name for names in engine.ledger.full_routes().values() for name in names}
     if not names:
         title = "Producers are refused with 503: the cluster's backlog is full"
         do = "Mend the consumer with the longest backlog, or raise `limits.backlog`"
-        return [Alert("CrowdProducersRefused", "", title, words, do, "crowd consumer list")]
+        return [Alert("CrowdProducersRefused", "", title, detail, do, "crowd consumer list")]
     found = []
     for consumer in engine.ledger.consumers.values():
         name = consumer.definition.name
@@ -143,7 +143,7 @@ def refused(engine: Engine, held: Mapping[str, str]) -> list[Alert]:
 def of_node(engine: Engine, parts: Mapping[str, tuple[bool, str]]) -> list[Alert]:
     """Return this node's own alerts. `parts` are the results of its ``/readyz`` checks."""
     name, space, floor = engine.member.node, engine.room.space, engine.room.floor(engine.room.space)
-    room = f"{_size(space.free_bytes)} are free, and {_size(floor)} have to be"
+    room = f"{_format_size(space.free_bytes)} are free, and {_format_size(floor)} have to be"
     make_room = f"Make room on the disk that {name} keeps its directory on"
     found = []
     if engine.room.is_short:
@@ -152,7 +152,7 @@ def of_node(engine: Engine, parts: Mapping[str, tuple[bool, str]]) -> list[Alert
     elif space.free_bytes < LOW * floor:
         title = f"The disk of node {name} is nearly full"
         found.append(Alert("CrowdDiskLow", name, title, room, make_room, "df -h"))
-    elif wrong := [f"{part}: {words}" for part, (well, words) in parts.items() if not well]:
+    elif wrong := [f"{part}: {detail}" for part, (is_ok, detail) in parts.items() if not is_ok]:
         title = f"Node {name} runs and takes no messages"
         do = "Its log says more; if it has just started, wait a moment"
         found.append(Alert("CrowdNodeNotReady", name, title, "; ".join(wrong), do))
@@ -161,32 +161,32 @@ def of_node(engine: Engine, parts: Mapping[str, tuple[bool, str]]) -> list[Alert
         do = "Mend the file, and have the node read it again"
         found.append(Alert(UNCLAIMED, name, title, why, do, "crowd check FILE"))
     if engine.repairs.holes or engine.store.damaged:
-        title, words = f"The disk of node {name} changed what was written", parts["damage"][1]
+        title, detail = f"The disk of node {name} changed what was written", parts["damage"][1]
         do = "It is mended from the other nodes. If it happens again replace the disk"
         if not engine.membership.followers:
             do = "No other node has it. Stop this one and run `crowd repair` on its directory: it says what is lost, and the rest goes on"
-        found.append(Alert("CrowdDiskDamaged", name, title, words, do))
+        found.append(Alert("CrowdDiskDamaged", name, title, detail, do))
     ending = [
-        f"{part}: {words}"
-        for part, (_, words) in parts.items()
-        if part.endswith("certificate") and words.startswith(("WARNING", "ENDED"))
+        f"{part}: {detail}"
+        for part, (_, detail) in parts.items()
+        if part.endswith("certificate") and detail.startswith(("WARNING", "ENDED"))
     ]
     if ending:
-        title, words = f"A certificate of node {name} ends, or has ended", "; ".join(ending)
+        title, detail = f"A certificate of node {name} ends, or has ended", "; ".join(ending)
         do = "Renew it in its file and send the node SIGHUP"
-        found.append(Alert("CrowdCertificateEnds", name, title, words, do))
+        found.append(Alert("CrowdCertificateEnds", name, title, detail, do))
     return found
 
 
-def of_absent(name: str, address: str, since_s: float | None) -> Alert:
+def absent_member_alert(name: str, address: str, since_s: float | None) -> Alert:
     """Return the alert for a disconnected member."""
-    since = "" if since_s is None else f" It has been away for {_time(since_s)}."
+    since = "" if since_s is None else f" It has been away for {_format_duration(since_s)}."
     why = f"The other nodes go on while they are a majority; one more may be one too many.{since}"
     do = f"Start it again at {address}, the way it was started before; it fetches what it missed. If it runs, mend the network: the nodes' logs say why there is no link"
     return Alert("CrowdNodeDown", name, f"Node {name} is away", why, do)
 
 
-def of_outsider(name: str) -> Alert:
+def non_member_alert(name: str) -> Alert:
     """Return the alert for a node that was removed or has not been added yet."""
     title = f"Node {name} does not belong to the cluster"
     why = "It was removed, or not let in yet, and hears nothing of the others"
@@ -196,7 +196,7 @@ def of_outsider(name: str) -> Alert:
 
 # --- Consumers ------------------------------------------------------------------------------------
 
-_HELD: Final = {
+_BREAKER_TITLES: Final = {
     "unreachable": "{} is down: crowd cannot reach it",
     "credentials": "{} refuses crowd's credentials",
     "certificate": "{} has a certificate that crowd does not trust",
@@ -206,38 +206,42 @@ _HELD: Final = {
 }
 
 
-def of_consumer(told: DeliveryProgress, *, dead: int, oldest_s: float) -> list[Alert]:
+def consumer_alerts(report: DeliveryProgress, *, dead: int, oldest_s: float) -> list[Alert]:
     """Return a consumer's alerts, from the leader's report and the count of `dead` letters."""
-    name, found = told.name, []
+    name, found = report.name, []
     show = f"crowd consumer show {name}"
-    if "held" in told.troubles and not told.paused:
-        title = _HELD.get(told.cause, "{} fails: nothing is delivered to it").format(name)
-        if told.last_answer.startswith("answered "):
-            title += f": it {told.last_answer}"
-        elif told.cause == "misplaced":
+    if "held" in report.troubles and not report.paused:
+        title = _BREAKER_TITLES.get(report.cause, "{} fails: nothing is delivered to it").format(
+            name
+        )
+        if report.last_answer.startswith("answered "):
+            title += f": it {report.last_answer}"
+        elif report.cause == "misplaced":
             title = f"{name} is not there, or does not let crowd write"
-        found.append(Alert("CrowdConsumerHeld", name, title, _held(told), told.do, show))
+        found.append(Alert("CrowdConsumerHeld", name, title, _held(report), report.do, show))
     for kind in ("no_room", "stuck"):
-        if kind in told.troubles:
+        if kind in report.troubles:
             title = f"{name} has no room for what it refuses"
             do = "Replay or purge some of its dead letters, or raise its `dead.bytes`"
             dead_list = f"crowd dead list --consumer {name}"
             found.append(
-                Alert("CrowdConsumerFull", name, title, told.troubles[kind], do, dead_list)
+                Alert("CrowdConsumerFull", name, title, report.troubles[kind], do, dead_list)
             )
             break
-    if not (found or told.paused) and oldest_s > WAITS_LONG_S:
-        title = f"Messages wait for {name} for {_time(oldest_s)}"
-        why = f"{told.backlog} wait, and it takes {told.per_s:g} a second"
+    if not (found or report.paused) and oldest_s > OLD_BACKLOG_S:
+        title = f"Messages wait for {name} for {_format_duration(oldest_s)}"
+        why = f"{report.backlog} wait, and it takes {report.per_s:g} a second"
         do = "If it can take more, raise its `concurrency` or `rate`"
-        if told.waiting and told.backlog - told.waiting - told.in_line < 60 * (told.per_s + 1):
-            why = f"It did not take {counted(told.waiting, 'message')}, which crowd tries again"
+        if report.waiting and report.backlog - report.waiting - report.in_line < 60 * (
+            report.per_s + 1
+        ):
+            why = f"It did not take {counted(report.waiting, 'message')}, which crowd tries again"
             do = "See which they are, and then `crowd why ID`"
             show = f"crowd consumer waiting {name}"
         found.append(Alert("CrowdMessagesWait", name, title, why, do, show))
     if dead:
         title = f"{name} refused {counted(dead, 'message')} for good"
-        why = told.troubles.get("refuses") or "They are kept as dead letters"
+        why = report.troubles.get("refuses") or "They are kept as dead letters"
         do = "See what it answered and mend that; then replay them, or purge what nobody needs"
         found.append(
             Alert("CrowdDeadLetters", name, title, why, do, f"crowd dead list --consumer {name}")
@@ -245,33 +249,35 @@ def of_consumer(told: DeliveryProgress, *, dead: int, oldest_s: float) -> list[A
     return found
 
 
-def _held(told: DeliveryProgress) -> str:
-    since = "" if told.since_s is None else f" for {_time(told.since_s)}"
-    last = f" The last answer: {told.last_answer}." if told.last_answer else ""
-    next_s = told.held_for_s or 0.0
-    again = f"in {_time(next_s)}" if next_s >= 1 else "now"
-    waits = counted(told.backlog, "message")
+def _held(report: DeliveryProgress) -> str:
+    since = "" if report.since_s is None else f" for {_format_duration(report.since_s)}"
+    last = f" The last answer: {report.last_answer}." if report.last_answer else ""
+    next_s = report.held_for_s or 0.0
+    again = f"in {_format_duration(next_s)}" if next_s >= 1 else "now"
+    waits = counted(report.backlog, "message")
     return f"It is held{since}.{last} It has yet to take {waits}; none is lost, and crowd tries again {again}"
 
 
-def of_loose_ends(loose_ends: Iterable[LooseEnd]) -> list[Alert]:
+def config_alerts(config_warnings: Iterable[LooseEnd]) -> list[Alert]:
     """Convert route and consumer warnings to alerts."""
     return [
         Alert(
             CONSUMER_WARNINGS.get(each.kind, UNCLAIMED), each.consumer, each.title, each.why, each.do,
             "crowd consumer list",
         )
-        for each in loose_ends
+        for each in config_warnings
     ]  # fmt: skip
 
 
-def forgotten_keys(ledger: Any) -> list[Alert]:
+def evicted_keys_alerts(ledger: Any) -> list[Alert]:
     """Return an alert if idempotency keys were evicted early within the last window."""
-    bounds, tally = ledger.key_bounds, ledger.key_tally
-    if not tally.evicted or tally.evicted_us + bounds.window_us <= ledger.log_time_us:
+    bounds, counters = ledger.key_limits, ledger.key_counters
+    if not counters.evicted or counters.evicted_us + bounds.window_us <= ledger.log_time_us:
         return []
     title = "Idempotency keys are forgotten before their time"
-    why = f"{tally.evicted} went early, so a producer that tries again late may be accepted twice"
+    why = (
+        f"{counters.evicted} went early, so a producer that tries again late may be accepted twice"
+    )
     do = "Raise `limits.idempotency_keys`, or shorten the window"
     return [Alert("CrowdKeysForgotten", "", title, why, do)]
 
@@ -279,7 +285,7 @@ def forgotten_keys(ledger: Any) -> list[Alert]:
 # --- Formatting -------------------------------------------------------------------------------
 
 
-def _time(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     """Format a duration, rounded to a single unit."""
     for unit, size in (("day", 86_400), ("hour", 3_600), ("minute", 60)):
         if seconds >= 2 * size:
@@ -287,5 +293,5 @@ def _time(seconds: float) -> str:
     return f"{seconds:.0f} s"
 
 
-def _size(size_bytes: int) -> str:
+def _format_size(size_bytes: int) -> str:
     return f"{size_bytes / 2**30:.1f} GiB" if size_bytes >= 2**30 else f"{size_bytes >> 20} MiB"

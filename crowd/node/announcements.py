@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock, Timer
     from crowd.node.systemd import Systemd
 
-GREET_EVERY_S: Final = 0.25
+STARTUP_POLL_S: Final = 0.25
 """Polling interval until the node is ready for the first time."""
 
 Part = tuple[str, bool, str]
@@ -31,15 +31,15 @@ Part = tuple[str, bool, str]
 def status_of(parts: Iterable[Part]) -> str:
     """Summarize ``/readyz`` in one line: the failed checks, or else any warnings."""
     parts = list(parts)
-    if lacking := [f"{part}: {words}" for part, well, words in parts if not well]:
-        return f"not ready: {'; '.join(lacking)}"
-    return "; ".join(["ready", *(words for _, _, words in parts if words.startswith("WARNING"))])
+    if failed := [f"{part}: {detail}" for part, is_ok, detail in parts if not is_ok]:
+        return f"not ready: {'; '.join(failed)}"
+    return "; ".join(["ready", *(detail for _, _, detail in parts if detail.startswith("WARNING"))])
 
 
 class Announcements:
     """Polls readiness and pings the watchdog. Runs in the reactor, so a hang stops the pings.
 
-    `readiness` returns the check results, `loose_ends` returns the route and consumer warnings, and
+    `readiness` returns the check results, `config_warnings` returns the route and consumer warnings, and
     `greet` is called once when the node first becomes ready.
     """
 
@@ -50,15 +50,15 @@ class Announcements:
         clock: Clock,
         systemd: Systemd,
         readiness: Callable[[], Iterable[Part]],
-        loose_ends: Callable[[], Iterable[LooseEnd]],
+        config_warnings: Callable[[], Iterable[LooseEnd]],
         greet: Callable[[], None],
     ) -> None:
         self._clock = clock
         self._systemd = systemd
         self._readiness = readiness
-        self._loose_ends = loose_ends
-        self._greet = greet
-        self._greeted = False
+        self._config_warnings = config_warnings
+        self._log_ready = greet
+        self._ready_logged = False
         self._warned: set[str] = set()
         self._status = ""
         self._refusing: set[str] = set()
@@ -66,7 +66,7 @@ class Announcements:
 
     def start(self) -> None:
         """Start polling."""
-        self._look()
+        self._poll()
 
     def listening(self, result: object) -> object:
         """Notify systemd that the ports are open, and pass `result` through."""
@@ -80,10 +80,10 @@ class Announcements:
             self._next = None
         self._systemd.tell(STOPPING="1", STATUS="stops: answers the requests that it has")
 
-    def _look(self) -> None:
-        every_s = self._systemd.alive_every_s
+    def _poll(self) -> None:
+        every_s = self._systemd.watchdog_every_s
         self._next = self._clock.callLater(
-            every_s if self._greeted else min(GREET_EVERY_S, every_s), self._look
+            every_s if self._ready_logged else min(STARTUP_POLL_S, every_s), self._poll
         )
         # Ping before anything that can fail: the watchdog should only detect a hung reactor.
         self._systemd.tell(WATCHDOG="1")
@@ -92,28 +92,28 @@ class Announcements:
         if status != self._status:
             self._status = status
             self._systemd.tell(STATUS=status)
-        if not self._greeted and not status.startswith("not ready"):
-            self._greeted = True
-            self._greet()
-        if self._greeted:
-            self._mind_refusals(parts)
-            warnings = {each.sentence for each in self._loose_ends()}
+        if not self._ready_logged and not status.startswith("not ready"):
+            self._ready_logged = True
+            self._log_ready()
+        if self._ready_logged:
+            self._log_refusal_changes(parts)
+            warnings = {each.sentence for each in self._config_warnings()}
             for warning in sorted(warnings - self._warned):
                 self._log.warn("{warning}", warning=warning)
             self._warned = warnings
 
-    def _mind_refusals(self, parts: Iterable[Part]) -> None:
+    def _log_refusal_changes(self, parts: Iterable[Part]) -> None:
         """Log changes in the set of refusal reasons, ignoring their constantly changing text."""
         reasons = {
-            part: words
-            for part, well, words in parts
-            if not well or (part == "accepting" and words != "yes")
+            part: detail
+            for part, is_ok, detail in parts
+            if not is_ok or (part == "accepting" and detail != "yes")
         }
         if reasons.keys() == self._refusing:
             return
         self._refusing = set(reasons)
         if reasons:
-            why = "; ".join(f"{part}: {words}" for part, words in reasons.items())
+            why = "; ".join(f"{part}: {detail}" for part, detail in reasons.items())
             self._log.warn("refuses messages: {why}", why=why)
         else:
             self._log.info("takes messages again")

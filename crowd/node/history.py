@@ -3,7 +3,7 @@
 The counters are replicated, so any node can show the whole cluster's history since it started.
 
 Sampling starts at one per second. Whenever `SAMPLES_MAX` is exceeded, every second sample is
-dropped and the interval doubles. Once the interval is `EVERY_MOST_S`, the oldest sample is dropped
+dropped and the interval doubles. Once the interval is `INTERVAL_MAX_S`, the oldest sample is dropped
 instead. A new node thus has data to show at once, and a long-running one shows the last six hours.
 """
 
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId
 
 SAMPLES_MAX: Final = 720
-"""Maximum samples: over six hours at `EVERY_MOST_S`. They take 12 KB, plus 12 KB per consumer."""
+"""Maximum samples: over six hours at `INTERVAL_MAX_S`. They take 12 KB, plus 12 KB per consumer."""
 
-EVERY_MOST_S: Final = 32
+INTERVAL_MAX_S: Final = 32
 
 POINTS_MAX: Final = 120
 """Maximum points per plot. More would not be visible at the dashboard's size."""
@@ -57,17 +57,17 @@ class History:
         self._at_us = array("q")
         self._accepted = array("q")
         self._consumers: dict[ConsumerId, _Counts] = {}
-        self._looking = LoopingCall(self.look)
-        self._looking.clock = clock
+        self._sample_loop = LoopingCall(self.look)
+        self._sample_loop.clock = clock
 
     def start(self) -> None:
         """Start sampling."""
-        self._looking.start(1.0)
+        self._sample_loop.start(1.0)
 
     def stop(self) -> None:
         """Stop sampling."""
-        if self._looking.running:
-            self._looking.stop()
+        if self._sample_loop.running:
+            self._sample_loop.stop()
 
     def look(self) -> None:
         """Take a sample if one is due. Must be called once a second."""
@@ -90,12 +90,12 @@ class History:
         self._at_us.append(self._wall_us())
         self._accepted.append(self._ledger.tip)
         if len(self._at_us) > SAMPLES_MAX:
-            self._thin()
+            self._downsample()
 
-    def _thin(self) -> None:
+    def _downsample(self) -> None:
         """Halve the resolution or, at the longest interval, drop the oldest sample."""
-        gone = slice(0, 1) if self._every_s >= EVERY_MOST_S else slice(1, None, 2)
-        if self._every_s < EVERY_MOST_S:
+        gone = slice(0, 1) if self._every_s >= INTERVAL_MAX_S else slice(1, None, 2)
+        if self._every_s < INTERVAL_MAX_S:
             self._every_s *= 2
         del self._at_us[gone], self._accepted[gone]
         for counts in self._consumers.values():

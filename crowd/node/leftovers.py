@@ -54,7 +54,7 @@ class PidFile:
                 self._path.unlink()
 
 
-def free_socket(endpoint: str) -> None:
+def remove_stale_socket(endpoint: str) -> None:
     """Remove the UNIX socket and lock file of a Twisted `endpoint` if nothing listens on it."""
     match = _UNIX.match(endpoint)
     if match is None:

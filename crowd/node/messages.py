@@ -51,6 +51,6 @@ class EngineStandings:
         if not 0 < position <= self._ledger.tip:
             return succeed(Absence.UNKNOWN)
         try:
-            return succeed(standings.standing_of(self._ledger, position))
+            return succeed(standings.message_status_of(self._ledger, position))
         except LookupError:
             return succeed(Absence.RELEASED)

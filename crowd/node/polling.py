@@ -16,7 +16,7 @@ from twisted.logger import Logger
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_USED: Final = ("_poller", "_selectables", "_doReadOrWrite")
+_REQUIRED_ATTRIBUTES: Final = ("_poller", "_selectables", "_doReadOrWrite")
 _log = Logger()
 
 SWITCH_INTERVAL_S: Final = 0.0005
@@ -26,14 +26,16 @@ than an acknowledgement should take.
 """
 
 
-def call_directly(reactor: Any) -> bool:
+def patch_reactor_dispatch(reactor: Any) -> bool:
     """Patch `reactor` to dispatch without the logging context; return whether it was patched."""
     try:
         from twisted.internet import epollreactor  # noqa: PLC0415  Linux only
     except ImportError:
         return False
     known: Any = epollreactor.EPollReactor
-    if type(reactor) is not known or not all(hasattr(reactor, name) for name in _USED):
+    if type(reactor) is not known or not all(
+        hasattr(reactor, name) for name in _REQUIRED_ATTRIBUTES
+    ):
         return False
     reactor.doIteration = _iteration(
         reactor._poller.poll,  # noqa: SLF001

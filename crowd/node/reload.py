@@ -34,7 +34,7 @@ class Reload:
       ConfigurationError, and must then have changed nothing.
     - `files` reloads the files that the configuration refers to, whether or not it changed.
     - `away` runs slow work, such as parsing a thousand routes, in another thread.
-    - `overruled` describes how the cluster's definitions differ from the already applied file.
+    - `overridden_consumers` describes how the cluster's definitions differ from the already applied file.
     """
 
     _log = Logger()
@@ -47,15 +47,15 @@ class Reload:
         use: Callable[[Configuration], Awaitable[None]],
         files: Callable[[], None] = lambda: None,
         away: Callable[..., Deferred[Any]] = maybeDeferred,
-        overruled: Callable[[], str] = lambda: "",
+        overridden_consumers: Callable[[], str] = lambda: "",
     ) -> None:
-        self._away = away
-        self._overruled = overruled
-        self._looking = DeferredLock()
+        self._run_in_thread = away
+        self._overridden = overridden_consumers
+        self._reload_lock = DeferredLock()
         self._reactor = reactor
         self._path = path
         self._configuration = configuration
-        self._use = use
+        self._apply = use
         self._files = files
         self._asked = False
         self.problems = 0
@@ -63,13 +63,13 @@ class Reload:
 
     def start(self) -> None:
         """Install the SIGHUP handler. Call from the main thread, even before the reactor runs."""
-        signal.signal(signal.SIGHUP, self._hangup)
+        signal.signal(signal.SIGHUP, self._on_sighup)
 
     def stop(self) -> None:
         """Ignore SIGHUP, whose default action would kill the process while it drains."""
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
-    def _hangup(self, *_: object) -> None:
+    def _on_sighup(self, *_: object) -> None:
         # A signal can interrupt the reactor anywhere, so only schedule a call, as Twisted's own
         # handlers do. Repeated signals are coalesced.
         if not self._asked:
@@ -79,25 +79,25 @@ class Reload:
     def look(self) -> Deferred[None]:
         """Reload the file and apply the changes that need no restart. Reloads are serialized."""
         self._asked = False
-        return self._looking.run(lambda: Deferred.fromCoroutine(self._look()))
+        return self._reload_lock.run(lambda: Deferred.fromCoroutine(self._reload()))
 
-    async def _look(self) -> None:
+    async def _reload(self) -> None:
         self._files()
         old = self._configuration
         try:
-            read = await self._away(load_file, self._path)
+            read = await self._run_in_thread(load_file, self._path)
             used = msgspec.structs.replace(read, **{part: getattr(old, part) for part in PARTS})
             # Secrets are in separate files, which can change while the configuration does not.
             signed = any(policy.signature is not None for policy in read.policies)
             if read.file_hash != old.file_hash or signed:
-                await self._use(used)
+                await self._apply(used)
         except ConfigurationError as error:
             self.problems = len(error.problems)
             for problem in error.problems:
                 self._log.error("configuration not read again: {problem}", problem=problem)
             return
         self._configuration, self.problems = used, 0
-        held_back = list(fixed(old, read))
+        held_back = list(restart_only_changes(old, read))
         for key in held_back:
             self._log.warn(
                 "configuration read again: {key} differs from what the node runs with; "
@@ -108,7 +108,7 @@ class Reload:
             self._log.warn(
                 "configuration read again: route {path} does not ask who posts any more", path=path
             )
-        if read.file_hash == old.file_hash and (words := self._overruled()):
+        if read.file_hash == old.file_hash and (words := self._overridden()):
             self._log.warn("configuration read again: {words}", words=words)
         nothing = "nothing else changed" if held_back else "no change"
         self._log.info(
@@ -116,7 +116,7 @@ class Reload:
         )
 
 
-def fixed(old: Configuration, new: Configuration) -> Iterator[str]:
+def restart_only_changes(old: Configuration, new: Configuration) -> Iterator[str]:
     """Yield each changed key that needs a restart."""
     for part in PARTS:
         before, after = getattr(old, part), getattr(new, part)
@@ -131,8 +131,8 @@ def fixed(old: Configuration, new: Configuration) -> Iterator[str]:
 
 def opened(old: Configuration, new: Configuration) -> Iterator[str]:
     """Yield the paths of routes that no longer require authentication, perhaps by mistake."""
-    asks = {each.path for each in new.policies if each.asks_who}
-    yield from (each.path for each in old.policies if each.asks_who and each.path not in asks)
+    asks = {each.path for each in new.policies if each.requires_auth}
+    yield from (each.path for each in old.policies if each.requires_auth and each.path not in asks)
 
 
 _KEYS: Final = {

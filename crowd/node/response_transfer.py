@@ -76,7 +76,7 @@ class ResponseSender:
 
     def _send_part(self, peer: str, transfer: _Transfer) -> None:
         ending, offset = transfer.ending, transfer.offset
-        self._timeouts[peer] = self._clock.callLater(ACK_WITHIN_S, self._give_up, peer)
+        self._timeouts[peer] = self._clock.callLater(ACK_WITHIN_S, self._drop_queue, peer)
         part = ResponsePart(
             transfer.position, transfer.consumer, ending.state, ending.status,
             ending.headers if offset + PART_BYTES >= len(ending.body) else (),
@@ -84,7 +84,7 @@ class ResponseSender:
         )  # fmt: skip
         self._send(peer, part)
 
-    def _give_up(self, peer: str) -> None:
+    def _drop_queue(self, peer: str) -> None:
         """Drop a peer's queue. Its clients get an error when their waits end."""
         del self._timeouts[peer]
         self.queued_bytes -= sum(len(each.ending.body) for each in self._queues.pop(peer))

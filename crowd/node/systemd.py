@@ -15,7 +15,7 @@ from twisted.logger import Logger
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-ALIVE_EVERY_S: Final = 5.0
+WATCHDOG_EVERY_S: Final = 5.0
 """Maximum interval between watchdog pings. Half the watchdog timeout is used if that is less."""
 
 
@@ -29,11 +29,11 @@ class Systemd:
         self.address = environment.get("NOTIFY_SOCKET", "")
         if self.address.startswith("@"):  # abstract socket: "@" stands for a NUL byte
             self.address = "\0" + self.address[1:]
-        self.alive_every_s = ALIVE_EVERY_S
+        self.watchdog_every_s = WATCHDOG_EVERY_S
         watchdog_us = environment.get("WATCHDOG_USEC", "")
         # Child processes inherit the environment, but only WATCHDOG_PID is watched.
         if watchdog_us.isdecimal() and environment.get("WATCHDOG_PID", str(pid)) == str(pid):
-            self.alive_every_s = min(ALIVE_EVERY_S, int(watchdog_us) / 2e6)
+            self.watchdog_every_s = min(WATCHDOG_EVERY_S, int(watchdog_us) / 2e6)
 
     def tell(self, **values: str) -> None:
         """Send `values` as ``NAME=value`` lines. Never blocks; send errors are only logged."""

@@ -23,8 +23,8 @@ from crowd.delivery.client_response import LOST, NO_MEMORY, gets_original_reques
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import PARTS_SINCE, ResponseReceiver, ResponseSender
 from crowd.raft.wire import (
-    ANSWER_BYTES_BEFORE,
     ANSWER_BYTES_MAX,
+    LEGACY_BODY_BYTES_MAX,
     Await,
     AwaitEnded,
     AwaitPart,
@@ -44,10 +44,10 @@ WAITS_MAX: Final = 1_024
 DRAIN_S: Final = 2.0
 """How long a stopping node still waits for responses: less than it gives its requests in flight."""
 
-_Asked = tuple[Position, ConsumerId]
+_WaitKey = tuple[Position, ConsumerId]
 """Key of a wait. A retry with the same idempotency key may wait for a different consumer."""
 
-_HERE: Final = ""
+_LOCAL_NODE: Final = ""
 """Requester name of the local node. No peer has an empty name."""
 
 
@@ -92,11 +92,11 @@ class EngineWaits:
         self._clock = clock
         self._engine = engine
         self._awaited = awaited
-        self._waiting: dict[_Asked, dict[Deferred[Ending | None], tuple[Timer, float]]] = {}
-        self._asked_again: set[_Asked] = set()  # waits re-sent after a leader change
+        self._waiting: dict[_WaitKey, dict[Deferred[Ending | None], tuple[Timer, float]]] = {}
+        self._resent: set[_WaitKey] = set()  # waits re-sent after a leader change
         self._sender, self._receiver = ResponseSender(clock, engine.send), ResponseReceiver()
         self._count = 0
-        self._turning = False
+        self._resend_scheduled = False
         self._closed = False
         engine.await_hooks.append(self._said)
         engine.leader_hooks.append(self._leader_changed)
@@ -125,46 +125,46 @@ class EngineWaits:
             self.tally.unknown += 1
             return succeed(None)
         ended: Deferred[Ending | None] = Deferred()
-        asked = (position, consumer)
-        timer = self._clock.callLater(within_s, self._late, asked, ended)
-        self._waiting.setdefault(asked, {})[ended] = timer, self._clock.seconds() + within_s
+        key = (position, consumer)
+        timer = self._clock.callLater(within_s, self._on_timeout, key, ended)
+        self._waiting.setdefault(key, {})[ended] = timer, self._clock.seconds() + within_s
         self._count += 1
-        if not self._ask_leader(asked, within_s):
-            self._ended(asked, UNKNOWN)
+        if not self._query_leader(key, within_s):
+            self._ended(key, UNKNOWN)
         return ended
 
-    def _ask_leader(self, asked: _Asked, within_s: float) -> bool:
+    def _query_leader(self, key: _WaitKey, within_s: float) -> bool:
         """Ask the leader for a response; return False if it cannot be reached."""
         raft = self._engine.raft
         if raft.is_leader:
-            self._ask(*asked, within_s, _HERE, partial(self._ended, asked))
+            self._wait_locally(*key, within_s, _LOCAL_NODE, partial(self._ended, key))
             return True
-        question = Await(*asked, max(1, int(within_s * 1000)))
-        return raft.leader is not None and self._engine.send(raft.leader, question)
+        query = Await(*key, max(1, int(within_s * 1000)))
+        return raft.leader is not None and self._engine.send(raft.leader, query)
 
     def leave(
         self, position: Position, consumer: ConsumerId, ended: Deferred[Ending | None]
     ) -> None:
         """Cancel the wait `ended` because its producer disconnected. It will not fire."""
-        asked = (position, consumer)
-        wait = self._waiting.get(asked, {}).pop(ended, None)
+        key = (position, consumer)
+        wait = self._waiting.get(key, {}).pop(ended, None)
         if wait is None:
             return
         wait[0].cancel()
         self._count -= 1
         self.tally.gone += 1
-        self._withdraw(asked)
+        self._withdraw(key)
 
-    def _withdraw(self, asked: _Asked) -> None:
+    def _withdraw(self, key: _WaitKey) -> None:
         """Notify the leader if no client of this node waits for a message any more."""
-        if self._waiting[asked]:
+        if self._waiting[key]:
             return
-        position, consumer = asked
-        del self._waiting[asked]
-        self._asked_again.discard(asked)
+        position, consumer = key
+        del self._waiting[key]
+        self._resent.discard(key)
         leader = self._engine.raft.leader
         if self._engine.raft.is_leader:
-            self._awaited.leave(consumer, position, _HERE)
+            self._awaited.leave(consumer, position, _LOCAL_NODE)
         elif leader is not None:
             self._engine.send(leader, Await(position, consumer, 0))
 
@@ -179,9 +179,9 @@ class EngineWaits:
         self._closed = True
         self._end_all()
 
-    def _ask(
+    def _wait_locally(
         self, position: Position, consumer: ConsumerId, within_s: float, who: str,
-        tell: Callable[[Ending], None],
+        notify: Callable[[Ending], None],
     ) -> None:  # fmt: skip
         """Register a wait on this node, which is the leader.
 
@@ -189,8 +189,8 @@ class EngineWaits:
         """
         ledger, now_s = self._engine.ledger, self._clock.seconds()
         is_there = consumer in ledger.consumers
-        end: State | None = ledger.ended_as(consumer, position) if is_there else "unknown"
-        self._awaited.ask(consumer, position, who, tell, now_s, now_s + within_s, end)
+        end: State | None = ledger.final_outcome(consumer, position) if is_there else "unknown"
+        self._awaited.ask(consumer, position, who, notify, now_s, now_s + within_s, end)
 
     # --- Peer messages ----------------------------------------------------------------------------
 
@@ -202,12 +202,12 @@ class EngineWaits:
         if isinstance(message, AwaitEnded):
             self._receive(name, message)
             return
-        tell = partial(self._respond, name, position, consumer)
+        notify = partial(self._respond, name, position, consumer)
         if not self._engine.raft.is_leader:
-            tell(UNKNOWN)
+            notify(UNKNOWN)
             return
         if message.within_ms:
-            self._ask(position, consumer, message.within_ms / 1000, name, tell)
+            self._wait_locally(position, consumer, message.within_ms / 1000, name, notify)
         else:
             self._awaited.leave(consumer, position, name)
 
@@ -221,8 +221,8 @@ class EngineWaits:
 
     def _respond(self, name: str, position: Position, consumer: ConsumerId, ending: Ending) -> None:
         """Send a response to a peer, or an error if it is too large for the peer's version."""
-        version = self._engine.formats.understood().get(name) or 1
-        if len(ending.body) > (ANSWER_BYTES_MAX if version > 1 else ANSWER_BYTES_BEFORE):
+        version = self._engine.formats.supported_formats().get(name) or 1
+        if len(ending.body) > (ANSWER_BYTES_MAX if version > 1 else LEGACY_BODY_BYTES_MAX):
             if version < PARTS_SINCE:
                 reason = f"its response is too large for the older version that {name} runs"
                 ending = unavailable(ending.state, reason)
@@ -235,53 +235,53 @@ class EngineWaits:
 
     # --- Completion -------------------------------------------------------------------------------
 
-    def _ended(self, asked: _Asked, ending: Ending) -> None:
+    def _ended(self, key: _WaitKey, ending: Ending) -> None:
         """Complete all waits for a message. A late or unsolicited outcome is ignored."""
-        if asked in self._asked_again and ending.state == "delivered" and not ending.status:
-            ending = self._lost_response(asked, ending.state) or ending
-        self._asked_again.discard(asked)
-        waiting = self._waiting.pop(asked, {})
+        if key in self._resent and ending.state == "delivered" and not ending.status:
+            ending = self._lost_response(key, ending.state) or ending
+        self._resent.discard(key)
+        waiting = self._waiting.pop(key, {})
         self._count -= len(waiting)
         for ended, (timer, _) in waiting.items():
             timer.cancel()
             setattr(self.tally, ending.state, getattr(self.tally, ending.state) + 1)
             ended.callback(None if ending == UNKNOWN else ending)
 
-    def _late(self, asked: _Asked, late: Deferred[Ending | None]) -> None:
-        del self._waiting[asked][late]
-        self._withdraw(asked)
+    def _on_timeout(self, key: _WaitKey, late: Deferred[Ending | None]) -> None:
+        del self._waiting[key][late]
+        self._withdraw(key)
         self._count -= 1
         self.tally.late += 1
-        late.callback(self._known_here(asked))
+        late.callback(self._local_outcome(key))
 
-    def _known_here(self, asked: _Asked) -> Ending | None:
+    def _local_outcome(self, key: _WaitKey) -> Ending | None:
         """Return the outcome in this node's ledger, for a wait that ends without the leader's response."""
-        (position, consumer), ledger = asked, self._engine.ledger
-        end = ledger.ended_as(consumer, position) if consumer in ledger.consumers else None
+        (position, consumer), ledger = key, self._engine.ledger
+        end = ledger.final_outcome(consumer, position) if consumer in ledger.consumers else None
         if end == "delivered":
-            return self._lost_response(asked, end)
+            return self._lost_response(key, end)
         return Ending(end) if end in {"rejected", "dead"} else None
 
-    def _lost_response(self, asked: _Asked, state: State) -> Ending | None:
+    def _lost_response(self, key: _WaitKey, state: State) -> Ending | None:
         """Return the error for a lost response; None if the consumer's response is never returned."""
-        known = self._engine.ledger.consumers.get(asked[1])
+        known = self._engine.ledger.consumers.get(key[1])
         is_returned = known is not None and gets_original_request(known.definition)
         return unavailable(state, LOST) if is_returned else None
 
     def _leader_changed(self) -> None:
         """Re-send the waits in a later reactor turn, since completed clients may post again."""
-        if self._waiting and not self._turning:
-            self._turning = True
-            self._clock.callLater(0, self._ask_again)
+        if self._waiting and not self._resend_scheduled:
+            self._resend_scheduled = True
+            self._clock.callLater(0, self._resend_waits)
 
-    def _ask_again(self) -> None:
-        self._turning = False
-        for asked, waits in list(self._waiting.items()):
-            self._asked_again.add(asked)
+    def _resend_waits(self) -> None:
+        self._resend_scheduled = False
+        for key, waits in list(self._waiting.items()):
+            self._resent.add(key)
             until_s = max((until_s for _, until_s in waits.values()), default=0.0)
             if until_s > self._clock.seconds():
-                self._ask_leader(asked, until_s - self._clock.seconds())
+                self._query_leader(key, until_s - self._clock.seconds())
 
     def _end_all(self) -> None:
-        for asked in list(self._waiting):
-            self._ended(asked, self._known_here(asked) or UNKNOWN)
+        for key in list(self._waiting):
+            self._ended(key, self._local_outcome(key) or UNKNOWN)

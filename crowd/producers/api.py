@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from klein import Klein
 from twisted.logger import Logger
 
-from crowd.http.server.fields import accepts_gzip, asked_for
+from crowd.http.server.fields import accepts_gzip, preflight_method
 from crowd.http.server.problems import (
     BAD_TARGET,
     BODY_TOO_LARGE,
@@ -27,16 +27,16 @@ from crowd.http.server.target import UNDELIVERABLE, is_deliverable
 from crowd.model.client_identity import client_identity
 from crowd.model.errors import NoQuorumError
 from crowd.model.idempotency import NO_KEY, Replayed, keyed
-from crowd.model.message import Message, MessageIds, Position, RouteId, stored_form
+from crowd.model.message import Message, MessageIds, Position, RouteId, encode_message_fields
 from crowd.producers.claims import Claims
 from crowd.producers.door.asked import Admitted, Refused
-from crowd.producers.forms import NO_PAGES, FormPages, wants_page
+from crowd.producers.forms import NO_REDIRECTS, FormPages, is_navigation
 from crowd.producers.group import (
     GroupTooLargeError,
+    encode_elements,
     first_id,
     group_reply,
     keys_of_events,
-    stored_forms,
 )
 from crowd.producers.idempotency import digests_of, digests_of_event, owner_of, read_key
 from crowd.producers.rules import READS, route_of, rules_of
@@ -62,28 +62,30 @@ if TYPE_CHECKING:
 METHODS_NEVER_STORED: Final = frozenset(("GET", "HEAD", "OPTIONS", "CONNECT", "TRACE"))
 """Methods that are read-only or that concern the connection itself."""
 
-PASSES_MAX: Final = 4
+LOOP_PASSES_MAX: Final = 4
 """A request that crowd has already delivered this many times is rejected as a loop. Clusters may be
 chained, but a consumer URL that points back to crowd would create new messages forever.
 """
 
-_AROUND: Final = "crowd delivered it several times before: the url of a consumer leads back here"
+_LOOP_DETAIL: Final = (
+    "crowd delivered it several times before: the url of a consumer leads back here"
+)
 
 _ID: Final = b"Crowd-Message-Id"
-_NOTHING: Final[tuple[Field, ...]] = ()
+_NO_HEADERS: Final[tuple[Field, ...]] = ()
 _REPLAYED: Final = (b"Idempotent-Replayed", b"true")
 _BODY: Final = b'{"status": "OK"}'
-_COMMON: Final = (
+_COMMON_HEADERS: Final = (
     (b"Content-Type", b"application/json;charset=UTF-8"),
     (b"Vary", b"Accept-Encoding"),
 )
-ACCEPTED: Final = make_reply(200, _COMMON, _BODY)
+ACCEPTED: Final = make_reply(200, _COMMON_HEADERS, _BODY)
 # The body is constant, so it is compressed once. With mtime 0 it is identical on all nodes.
 ACCEPTED_GZIP: Final = make_reply(
-    200, (*_COMMON, (b"Content-Encoding", b"gzip")), gzip.compress(_BODY, 9, mtime=0)
+    200, (*_COMMON_HEADERS, (b"Content-Encoding", b"gzip")), gzip.compress(_BODY, 9, mtime=0)
 )
 # Response to a conditional write that is stored, but that no consumer is known to have applied.
-_UNDECIDED: Final = make_reply(202, _COMMON, _BODY)
+_UNDECIDED: Final = make_reply(202, _COMMON_HEADERS, _BODY)
 
 
 class MessageLog(Protocol):
@@ -125,7 +127,7 @@ class MessageLog(Protocol):
 class ProducerAPI:
     """Builder of the Klein `app` whose route handlers submit messages to `message_log`.
 
-    Requests first pass their route's admission checks in `route_doors`, if it has any. The client
+    Requests first pass their route's admission checks in `admissions`, if it has any. The client
     addresses reported by `proxies` are trusted.
     """
 
@@ -137,21 +139,21 @@ class ProducerAPI:
         routes: Sequence[RouteDefinition],
         wall_us: Callable[[], int],
         through: Through | None = None,
-        route_doors: RouteDoors | None = None,
+        admissions: RouteDoors | None = None,
         proxies: Proxies | None = None,
         waiting: Waiting | None = None,
-        pages: MessagePages | None = None,
+        redirects: MessagePages | None = None,
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
         Without `through`, reads are rejected. Without `waiting`, producers cannot wait for a
-        consumer's response. `pages` serves the message status API.
+        consumer's response. `redirects` serves the message status API.
         """
         self.app = Klein()
         self._proxies = proxies
-        self._claims = Claims(proxies)
+        self._header_filter = Claims(proxies)
         self._message_log = message_log
-        self._route_doors = route_doors
+        self._admissions = admissions
         self._wall_us = wall_us
         self._waiting = waiting
         self.forms: Mapping[str, FormPages] = {}
@@ -160,27 +162,29 @@ class ProducerAPI:
         self.app.url_map.strict_slashes = False
         self.app.url_map.redirect_defaults = False
         self.app.url_map.merge_slashes = False
-        if route_doors is not None:
-            route_doors.stand_at(self.app.url_map)
-        if pages is not None:
-            pages.stand_in(self.app)
+        if admissions is not None:
+            admissions.set_url_map(self.app.url_map)
+        if redirects is not None:
+            redirects.register(self.app)
         # The OPTIONS handler of each route path: crowd's own preflight handler, or the upstream
         # proxy.
         self._answers: dict[str, Callable[..., Any]] = {}
         for route in routes:
-            door = None if route_doors is None else route_doors.door(route.path)
+            admission = None if admissions is None else admissions.door(route.path)
             stored = [m for m in route.methods if m not in METHODS_NEVER_STORED]
             if stored:
-                self._add(route.path, stored, route.path, self._taker(route.path, door))
-            answers = self._preflight if door is not None and door.answers_browsers else None
+                self._add(route.path, stored, route.path, self._make_handler(route.path, admission))
+            answers = self._preflight if admission is not None and admission.has_cors else None
             if through is not None and route.reads == "proxy":
-                read = through.handler(route, proxies, door)
+                read = through.handler(route, proxies, admission)
                 reads = [m for m in through.methods if m != "OPTIONS"]
                 self._add(route.path, reads, route.path + READS, read)
                 answers = answers or read
             if answers is not None:
                 self._answers[route.path] = answers
-                self._add(route.path, ["OPTIONS"], f"{route.path} asked", self._asked(answers))
+                self._add(
+                    route.path, ["OPTIONS"], f"{route.path} asked", self._options_handler(answers)
+                )
 
     def add_pass_through(
         self, path: str, methods: Sequence[str] | None, handler: Callable[..., Any]
@@ -192,19 +196,19 @@ class ProducerAPI:
         self._add(path, methods, path, handler)
         self._answers[path] = handler
 
-    def _taker(self, path: str, door: Door | None) -> Callable[..., Any]:
+    def _make_handler(self, path: str, admission: Door | None) -> Callable[..., Any]:
         def take(request: Request, **_: object) -> None:
-            self._take(path, door, request)
+            self._handle(path, admission, request)
 
         return take
 
     def _add(
-        self, path: str, methods: Sequence[str] | None, endpoint: str, take: Callable[..., Any]
+        self, path: str, methods: Sequence[str] | None, endpoint: str, handler: Callable[..., Any]
     ) -> None:
         for rule, name in rules_of(path, endpoint):
-            self.app.route(rule, methods=methods, endpoint=name, strict_slashes=False)(take)
+            self.app.route(rule, methods=methods, endpoint=name, strict_slashes=False)(handler)
 
-    def _asked(self, answers: Callable[..., Any]) -> Callable[..., Any]:
+    def _options_handler(self, answers: Callable[..., Any]) -> Callable[..., Any]:
         """Return an OPTIONS handler that calls `answers`, except for another route's preflight.
 
         Several routes can share a path. A CORS preflight goes to the route that would handle the
@@ -212,7 +216,7 @@ class ProducerAPI:
         """
 
         def asked(request: Request, **_: object) -> None:
-            method = asked_for(request.fields.kept)
+            method = preflight_method(request.fields.kept)
             path = "" if method is None else route_of(self.app.url_map, method, request.uri)
             self._answers.get(path, answers)(request)
 
@@ -220,11 +224,11 @@ class ProducerAPI:
 
     def _preflight(self, request: Request, **_: object) -> None:
         """Respond to a CORS preflight, without touching the log."""
-        assert self._route_doors is not None, "a door is one of the routes' doors"
-        request.reply(self._route_doors.preflight(request.uri, request.fields.kept))
+        assert self._admissions is not None, "a door is one of the routes' doors"
+        request.reply(self._admissions.preflight(request.uri, request.fields.kept))
 
-    def _take(
-        self, path: str, door: Door | None, request: Request, known: Verdict | None = None
+    def _handle(
+        self, path: str, admission: Door | None, request: Request, known: Verdict | None = None
     ) -> None:
         """Admit a request and submit its message. `known` is the result of a deferred check."""
         message_log = self._message_log
@@ -233,11 +237,11 @@ class ProducerAPI:
             raise NoQuorumError("this route is not in the ledger yet")
         fields = request.fields
         if not is_deliverable(request.uri):
-            shown = _NOTHING if door is None else door.shown(fields.kept)
-            request.reply(problem_reply(BAD_TARGET, UNDELIVERABLE), shown)
+            cors = _NO_HEADERS if admission is None else admission.shown(fields.kept)
+            request.reply(problem_reply(BAD_TARGET, UNDELIVERABLE), cors)
             return
-        if fields.passes >= PASSES_MAX:
-            request.reply(problem_reply(LOOP, _AROUND))
+        if fields.passes >= LOOP_PASSES_MAX:
+            request.reply(problem_reply(LOOP, _LOOP_DETAIL))
             return
         connection, body = request.connection, request.body
         request.body = b""  # the encoded message has a copy; do not hold the body twice
@@ -246,20 +250,20 @@ class ProducerAPI:
         if self._proxies is not None:
             client = self._proxies.client(client, fields.kept)
             scheme = self._proxies.scheme(peer, fields.kept, scheme)
-        passed = known or self._passed(door, request, body, client, scheme)
-        if not isinstance(passed, Admitted):
-            assert door is not None, "nothing else looks"
-            self._not_admitted(path, door, request, body, passed)
+        verdict = known or self._admit(admission, request, body, client, scheme)
+        if not isinstance(verdict, Admitted):
+            assert admission is not None, "nothing else looks"
+            self._reject_or_defer(path, admission, request, body, verdict)
             return
-        kept, extra = passed.headers, passed.answer
+        kept, extra = verdict.headers, verdict.answer
         if fields.claims or fields.event or request.old_version:
-            kept = self._claims.true_fields(request, kept, peer, event=fields.event)
+            kept = self._header_filter.filter_headers(request, kept, peer, event=fields.event)
         key = read_key(fields.idempotency) if fields.idempotency else b""
-        if passed.elements is not None:
+        if verdict.elements is not None:
             message = Message(
                 request.method, request.uri, tuple(kept), body, self._wall_us(), client, scheme
             )
-            self._take_group(path, route, request, message, passed, key)
+            self._submit_bulk(path, route, request, message, verdict, key)
             return
         wait = None
         if self._waiting is not None and (
@@ -268,83 +272,89 @@ class ProducerAPI:
             wait, kept = self._waiting.begin(path, route, kept, conditional=fields.conditional)
         method, target = request.method, request.uri
         digests = NO_KEY
-        if key or passed.events:
-            owner = self._owner(path, passed, client)
-            scope = _key_scope(passed, gets_response=wait is not None or self._may_wait(path))
-            digests = _digests(passed, path, scope, key, method, target, body, owner)
-        stored = stored_form(
+        if key or verdict.events:
+            owner = self._owner(path, verdict, client)
+            scope = _key_scope(verdict, gets_response=wait is not None or self._may_wait(path))
+            digests = _digests(verdict, path, scope, key, method, target, body, owner)
+        stored = encode_message_fields(
             method, target, fields.packed(kept), body, self._wall_us(), client, scheme
         )
-        pages = self._pages(path, request) if self.forms else NO_PAGES
+        redirects = self._redirects(path, request) if self.forms else NO_REDIRECTS
         accepted = message_log.accept(route, stored, digests)
         if wait is not None:
-            browsers = door is not None and door.answers_browsers
+            browsers = admission is not None and admission.has_cors
             assert self._waiting is not None, "it has begun"
             producer = self._waiting.producer(request)
-            told = (request, extra, pages, wait, browsers, producer)
-            accepted.addCallbacks(self._wait, self._refused, told, {}, (request, extra, pages))
+            wait_args = (request, extra, redirects, wait, browsers, producer)
+            accepted.addCallbacks(
+                self._wait, self._on_refused, wait_args, {}, (request, extra, redirects)
+            )
         else:
-            heard = (request, extra, pages)
-            accepted.addCallbacks(self._accepted, self._refused, heard, {}, heard)
+            context = (request, extra, redirects)
+            accepted.addCallbacks(self._on_accepted, self._on_refused, context, {}, context)
 
     def _may_wait(self, path: str) -> bool:
         return self._waiting is not None and self._waiting.may_wait(path)
 
-    def _pages(self, path: str, request: Request) -> FormPages:
+    def _redirects(self, path: str, request: Request) -> FormPages:
         """Return the route's form redirects if the request is a browser navigation."""
-        pages = self.forms.get(path, NO_PAGES)
-        return pages if pages is NO_PAGES or wants_page(request.fields.kept) else NO_PAGES
+        redirects = self.forms.get(path, NO_REDIRECTS)
+        return (
+            redirects
+            if redirects is NO_REDIRECTS or is_navigation(request.fields.kept)
+            else NO_REDIRECTS
+        )
 
-    def _not_admitted(
-        self, path: str, door: Door, request: Request, body: bytes,
+    def _reject_or_defer(
+        self, path: str, admission: Door, request: Request, body: bytes,
         passed: Refused | Deferred[Verdict],
     ) -> None:  # fmt: skip
         """Send the rejection, or resume the request when its deferred admission check completes."""
-        extra = door.shown(request.fields.kept)
+        extra = admission.shown(request.fields.kept)
         if isinstance(passed, Refused):
-            assert self._route_doors is not None, "a door is one of the routes' doors"
-            refusal = self._route_doors.refusal(passed)
-            request.reply(self._pages(path, request).sorry or refusal, extra)
+            assert self._admissions is not None, "a door is one of the routes' doors"
+            refusal = self._admissions.refusal(passed)
+            request.reply(self._redirects(path, request).sorry or refusal, extra)
             return
 
         def go_on(verdict: Verdict) -> None:
             request.body = body
-            self._take(path, door, request, verdict)
+            self._handle(path, admission, request, verdict)
 
         passed.addCallback(go_on).addErrback(
-            self._refused, request, extra, self._pages(path, request)
+            self._on_refused, request, extra, self._redirects(path, request)
         )
 
-    def _passed(
-        self, door: Door | None, request: Request, body: bytes, client: bytes, scheme: bytes
+    def _admit(
+        self, admission: Door | None, request: Request, body: bytes, client: bytes, scheme: bytes
     ) -> Verdict | Deferred[Verdict]:
         """Return the admission verdict, or a Deferred of it if the body check is expensive."""
         fields = request.fields
-        if door is None:
+        if admission is None:
             return Admitted("", fields.kept)
-        known = door.admit_known(fields.kept, fields.found)
+        known = admission.admit_cached(fields.kept, fields.found)
         if known is not None:
             return known
-        assert self._route_doors is not None, "a door is one of the routes' doors"
+        assert self._admissions is not None, "a door is one of the routes' doors"
         transport = request.connection.transport
-        asked = self._route_doors.asked(request.method, fields, body, client, scheme, transport)
-        return self._route_doors.admit(door, asked)
+        candidate = self._admissions.asked(request.method, fields, body, client, scheme, transport)
+        return self._admissions.admit(admission, candidate)
 
-    def _take_group(
-        self, path: str, route: RouteId, request: Request, message: Message, passed: Admitted,
+    def _submit_bulk(
+        self, path: str, route: RouteId, request: Request, message: Message, verdict: Admitted,
         key: bytes,
     ) -> None:  # fmt: skip
         """Submit the elements of a bulk request; `message` represents the request as a whole."""
-        elements, extra = passed.elements, passed.answer
+        elements, extra = verdict.elements, verdict.answer
         assert elements is not None, "it is many"
         try:
-            stored = stored_forms(message, elements)
+            stored = encode_elements(message, elements)
         except GroupTooLargeError as error:
             request.reply(problem_reply(BODY_TOO_LARGE, str(error)), extra)
             return
-        owner = self._owner(path, passed, message.client)
-        scope = _key_scope(passed, gets_response=False)
-        keys = keys_of_events(path, scope, passed.events, owner)
+        owner = self._owner(path, verdict, message.client)
+        scope = _key_scope(verdict, gets_response=False)
+        keys = keys_of_events(path, scope, verdict.events, owner)
         if key:
             digests = digests_of(
                 path, scope, key, message.method, message.target, message.body,
@@ -352,15 +362,17 @@ class ProducerAPI:
             )  # fmt: skip
             keys = keyed(0, digests, len(stored))
         accepted = self._message_log.accept_group(route, stored, keys)
-        heard = (request, extra)
-        accepted.addCallbacks(self._group_accepted, self._refused, heard, {}, heard)
+        context = (request, extra)
+        accepted.addCallbacks(self._on_bulk_accepted, self._on_refused, context, {}, context)
 
-    def _owner(self, path: str, passed: Admitted, client: bytes) -> bytes:
+    def _owner(self, path: str, verdict: Admitted, client: bytes) -> bytes:
         if not self._message_log.keys_have_owners:
             return b""
-        return owner_of(path, passed.credential, client)
+        return owner_of(path, verdict.credential, client)
 
-    def _group_accepted(self, grouped: Grouped, request: Request, extra: tuple[Field, ...]) -> None:
+    def _on_bulk_accepted(
+        self, grouped: Grouped, request: Request, extra: tuple[Field, ...]
+    ) -> None:
         ids, fields = self._message_log.ids, request.fields
         own: tuple[Field, ...] = ((_ID, first_id(ids, grouped)), *extra)
         if sum(count for _, count, _ in grouped.replayed) == grouped.count:
@@ -368,13 +380,13 @@ class ProducerAPI:
         status = 202 if fields.conditional else 200  # bulk requests never wait for the consumer
         request.reply(group_reply(ids, grouped, fields.encodings, status), own)
 
-    def _accepted(
+    def _on_accepted(
         self, position: Position | Replayed, request: Request, extra: tuple[Field, ...],
-        pages: FormPages,
+        redirects: FormPages,
     ) -> None:  # fmt: skip
         encodings = request.fields.encodings
         usual = ACCEPTED_GZIP if encodings and accepts_gzip(encodings) else ACCEPTED
-        reply = pages.thanks or usual
+        reply = redirects.thanks or usual
         if isinstance(position, Replayed):
             position, extra = position.position, (_REPLAYED, *extra)
         name = self._message_log.ids.of(position).encode("ascii")
@@ -382,7 +394,7 @@ class ProducerAPI:
 
     def _wait(
         self, position: Position | Replayed, request: Request, extra: tuple[Field, ...],
-        pages: FormPages, wait: Wait, browsers: bool, producer: Producer,  # noqa: FBT001  passed by position
+        redirects: FormPages, wait: Wait, browsers: bool, producer: Producer,  # noqa: FBT001  passed by position
     ) -> None:  # fmt: skip
         """Delay the response to an accepted message until the consumer responds or time is up."""
         waiting = self._waiting
@@ -394,10 +406,10 @@ class ProducerAPI:
             own: tuple[Field, ...] = ((_ID, name), *extra)
             if isinstance(position, Replayed):
                 own = (_REPLAYED, *own)
-            if ending and waiting.pass_back(request, ending, wait, own, for_browsers=browsers):
+            if ending and waiting.relay_response(request, ending, wait, own, for_browsers=browsers):
                 return
-            if pages.thanks is not None:
-                request.reply(pages.thanks, own)
+            if redirects.thanks is not None:
+                request.reply(redirects.thanks, own)
                 return
             reply = ACCEPTED_GZIP if accepts_gzip(request.fields.encodings) else ACCEPTED
             if not wait.is_done(ending):
@@ -410,34 +422,34 @@ class ProducerAPI:
         else:
             ended.addCallback(tell)
 
-    def _refused(
+    def _on_refused(
         self, failure: Failure, request: Request, extra: tuple[Field, ...],
-        pages: FormPages = NO_PAGES,
+        redirects: FormPages = NO_REDIRECTS,
     ) -> None:  # fmt: skip
         error = failure_value(failure)
         if not is_expected(error):
             self.log.failure("a message was neither accepted nor refused", failure=failure)
-        request.reply(pages.sorry or reply_to_error(error), extra)
+        request.reply(redirects.sorry or reply_to_error(error), extra)
 
 
-def _key_scope(passed: Admitted, *, gets_response: bool) -> str:
+def _key_scope(verdict: Admitted, *, gets_response: bool) -> str:
     """Return the namespace in which the request's idempotency key is looked up.
 
     That is the producer that crowd authenticated, or else the client that the API will
     authenticate. If the API's response is returned, it is both, including cookies, because the
     response may be private.
     """
-    if passed.credential and not gets_response:
-        return passed.credential
-    identity = client_identity(passed.headers, with_cookies=gets_response)
-    return f"{passed.credential}\n{identity.hex()}" if identity else passed.credential
+    if verdict.credential and not gets_response:
+        return verdict.credential
+    identity = client_identity(verdict.headers, with_cookies=gets_response)
+    return f"{verdict.credential}\n{identity.hex()}" if identity else verdict.credential
 
 
 def _digests(
-    passed: Admitted, path: str, scope: str, key: bytes, method: bytes, target: bytes, body: bytes,
+    verdict: Admitted, path: str, scope: str, key: bytes, method: bytes, target: bytes, body: bytes,
     owner: bytes,
 ) -> bytes:  # fmt: skip
     """Return the digests of the request's idempotency key, or else of its CloudEvent identity."""
     if not key:
-        return digests_of_event(path, scope, *passed.events[0], owner)
+        return digests_of_event(path, scope, *verdict.events[0], owner)
     return digests_of(path, scope, key, method, target, body, owner=owner)

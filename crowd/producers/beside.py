@@ -20,25 +20,27 @@ from crowd.raft.frames import FrameDecoder, encode_frame
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_PIECE_BYTES: Final = 256 * 1024
+_CHUNK_BYTES: Final = 256 * 1024
 
 
-def serve(link: socket.socket, kind: type[Any], answer: Callable[[Any], msgspec.Struct]) -> None:
-    """Decode each request on `link` as `kind` and respond with `answer`, until end of file."""
+def serve(
+    connection: socket.socket, kind: type[Any], handle: Callable[[Any], msgspec.Struct]
+) -> None:
+    """Decode each request on `connection` as `kind` and respond with `handle`, until end of file."""
     frames = FrameDecoder()
     decode = msgspec.msgpack.Decoder(kind).decode
-    while piece := link.recv(_PIECE_BYTES):
-        for frame in frames.feed(piece):
-            link.sendall(encode_frame(msgspec.msgpack.encode(answer(decode(frame)))))
+    while chunk := connection.recv(_CHUNK_BYTES):
+        for frame in frames.feed(chunk):
+            connection.sendall(encode_frame(msgspec.msgpack.encode(handle(decode(frame)))))
 
 
-def run(kind: type[Any], answer: Callable[[Any], msgspec.Struct], nice: int) -> int:
+def run(kind: type[Any], handle: Callable[[Any], msgspec.Struct], nice: int) -> int:
     """Serve the parent over standard input, ignoring terminal signals, which the parent handles."""
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     os.nice(nice)
-    with socket.socket(fileno=0) as link, suppress(ConnectionError):  # the parent has exited
-        serve(link, kind, answer)
+    with socket.socket(fileno=0) as connection, suppress(ConnectionError):  # the parent has exited
+        serve(connection, kind, handle)
     return 0
 
 

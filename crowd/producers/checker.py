@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 NICE: Final = 5
 """Lower priority, so that the reactor's process runs first when all cores are busy."""
 
-KEPT: Final = 64
+CACHED_MAX: Final = 64
 """Number of compiled checks that are cached. The parent mirrors the FIFO eviction and resends the
 settings of an evicted check.
 """
@@ -67,16 +67,16 @@ class Checker:
     def __init__(self) -> None:
         self._checks: dict[int, Check] = {}
 
-    def answer(self, ask: BodyToCheck) -> CheckResult:
+    def answer(self, request: BodyToCheck) -> CheckResult:
         """Validate a body. Exceptions are reported in the result, not raised."""
         checks = self._checks
         try:
-            if ask.wanted is not None:
-                if len(checks) == KEPT:
+            if request.wanted is not None:
+                if len(checks) == CACHED_MAX:
                     del checks[next(iter(checks))]
-                checks[ask.check] = Check(ask.wanted)
-            asked = Asked(ask.method, ask.headers, ask.body, b"", 0.0, 0.0)
-            return told(checks[ask.check].look(asked))
+                checks[request.check] = Check(request.wanted)
+            candidate = Asked(request.method, request.headers, request.body, b"", 0.0, 0.0)
+            return told(checks[request.check].look(candidate))
         except (Exception, MemoryError) as error:  # noqa: BLE001 - the parent logs it
             return CheckResult(broken=failure(error))
 

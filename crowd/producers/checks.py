@@ -27,8 +27,8 @@ from twisted.logger import Logger
 
 import crowd
 from crowd.model.errors import MalformedFrameError, RefusedError
-from crowd.producers.checker import KEPT, BodyToCheck, CheckResult
-from crowd.producers.door.check import CheckedBody, about_body
+from crowd.producers.checker import CACHED_MAX, BodyToCheck, CheckResult
+from crowd.producers.door.check import CheckedBody, body_headers
 from crowd.producers.door.elements import Elements
 from crowd.raft.frames import FrameDecoder, encode_frame
 
@@ -72,22 +72,22 @@ class CheckerLink(Protocol):
     ) -> None:
         """Pass each response, decoded as `kind`, to `told`; call `lost` on disconnection."""
         self._frames = FrameDecoder()
-        self._told = told
-        self._lost = lost
+        self._on_result = told
+        self._on_lost = lost
         self._decode = msgspec.msgpack.Decoder(kind).decode
 
     def dataReceived(self, data: bytes) -> None:
         """Decode responses, and abort the connection if one is malformed."""
         try:
             for frame in self._frames.feed(data):
-                self._told(self._decode(frame))
+                self._on_result(self._decode(frame))
         except (MalformedFrameError, msgspec.MsgspecError):
             self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Report that the helper process is gone."""
         del reason
-        self._lost()
+        self._on_lost()
 
 
 class Checks:
@@ -103,25 +103,25 @@ class Checks:
         self._clock = clock
         self._start = start
         self._waiting: dict[str, deque[_Job]] = {}  # by producer, in round-robin order
-        self._under_way: _Job | None = None
-        self._late: Timer | None = None
+        self._in_flight: _Job | None = None
+        self._timeout: Timer | None = None
         self._link: CheckerLink | None = None
         self._end: Callable[[], None] = lambda: None
         # checks cached by the helper, with their numbers
-        self._known: dict[BodyQuestions, int] = {}
-        self._numbered = 0
+        self._check_numbers: dict[BodyQuestions, int] = {}
+        self._last_number = 0
 
-    def look(self, check: Check, asked: Asked, producer: str) -> Deferred[CheckedBody | Refused]:
+    def look(self, check: Check, request: Asked, producer: str) -> Deferred[CheckedBody | Refused]:
         """Queue ``check.look(asked)``; the Deferred fails with RefusedError on timeout or error."""
         done: Deferred[CheckedBody | Refused] = Deferred()
-        job = _Job(check.wanted, asked, self._clock.seconds() + WAIT_S, done)
+        job = _Job(check.wanted, request, self._clock.seconds() + WAIT_S, done)
         self._waiting.setdefault(producer, deque()).append(job)
-        self._next()
+        self._start_next()
         return done
 
-    def _next(self) -> None:
+    def _start_next(self) -> None:
         """Start the next producer's oldest job, unless a job is in flight."""
-        while self._waiting and self._under_way is None:
+        while self._waiting and self._in_flight is None:
             producer, jobs = next(iter(self._waiting.items()))
             del self._waiting[producer]
             job = jobs.popleft()
@@ -134,28 +134,28 @@ class Checks:
 
     def _send(self, job: _Job) -> None:
         if self._link is None:
-            link = CheckerLink(self._told, self._lost)
+            connection = CheckerLink(self._on_result, self._on_lost)
             try:
-                self._end = self._start(link)
+                self._end = self._start(connection)
             except OSError as error:
                 self._log.error("large bodies cannot be checked: {error}", error=str(error))
                 job.done.errback(RefusedError(_BROKEN))
                 return
-            self._link = link
-        number = self._known.get(job.wanted)
-        wanted = None
+            self._link = connection
+        number = self._check_numbers.get(job.wanted)
+        settings = None
         if number is None:
-            wanted = job.wanted
-            if len(self._known) == KEPT:
-                del self._known[next(iter(self._known))]
-            number = self._known[wanted] = self._numbered = self._numbered + 1
-        asked = job.asked
-        ask = BodyToCheck(number, wanted, asked.method, about_body(asked), asked.body)
-        self._under_way = job
-        self._late = self._clock.callLater(CHECK_S, self._end)
-        self._link.transport.write(encode_frame(msgspec.msgpack.encode(ask)))
+            settings = job.wanted
+            if len(self._check_numbers) == CACHED_MAX:
+                del self._check_numbers[next(iter(self._check_numbers))]
+            number = self._check_numbers[settings] = self._last_number = self._last_number + 1
+        request = job.asked
+        message = BodyToCheck(number, settings, request.method, body_headers(request), request.body)
+        self._in_flight = job
+        self._timeout = self._clock.callLater(CHECK_S, self._end)
+        self._link.transport.write(encode_frame(msgspec.msgpack.encode(message)))
 
-    def _told(self, told: CheckResult) -> None:
+    def _on_result(self, told: CheckResult) -> None:
         job = self._finished()
         if job is None:
             return
@@ -163,28 +163,28 @@ class Checks:
             self._log.error("checking a body failed: {why}", why=told.broken)
             job.done.errback(RefusedError(_BROKEN))
         else:
-            job.done.callback(told.refused or _found(told))
-        self._next()
+            job.done.callback(told.refused or _from_result(told))
+        self._start_next()
 
-    def _lost(self) -> None:
+    def _on_lost(self) -> None:
         """Fail the job in flight, which may have killed the helper, and continue with a new one."""
         self._link = None
-        self._known.clear()
+        self._check_numbers.clear()
         job = self._finished()
         self._end()
         if job is not None:
             self._log.error("the process that checks large bodies ended, or took too long")
             job.done.errback(RefusedError(_BROKEN))
-            self._next()
+            self._start_next()
 
     def _finished(self) -> _Job | None:
-        job, self._under_way = self._under_way, None
-        if self._late is not None and self._late.active():
-            self._late.cancel()
+        job, self._in_flight = self._in_flight, None
+        if self._timeout is not None and self._timeout.active():
+            self._timeout.cancel()
         return job
 
 
-def _found(told: CheckResult) -> CheckedBody:
+def _from_result(told: CheckResult) -> CheckedBody:
     elements = None
     if told.bodies is not None:
         elements = Elements([msgspec.Raw(body) for body in told.bodies], told.content_type)
@@ -203,20 +203,20 @@ class _One(Factory):
 
     noisy = False
 
-    def __init__(self, link: CheckerLink) -> None:
-        self._link = link
+    def __init__(self, connection: CheckerLink) -> None:
+        self._link = connection
 
     def buildProtocol(self, addr: object) -> CheckerLink:
         del addr
         return self._link
 
 
-def starter(
+def make_spawner(
     reactor: Any, module: str = "crowd.producers.checker"
 ) -> Callable[[CheckerLink], Callable[[], None]]:
     """Return a function that spawns `module` as a helper process, which exits with this one."""
 
-    def start(link: CheckerLink) -> Callable[[], None]:
+    def start(connection: CheckerLink) -> Callable[[], None]:
         ours, theirs = socket.socketpair()
         with ours, theirs:
             # -P prevents imports from the node's working directory.
@@ -225,7 +225,7 @@ def starter(
                 stdin=theirs.fileno(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment(),
             )  # fmt: skip
             ours.setblocking(False)
-            reactor.adoptStreamConnection(ours.fileno(), socket.AF_UNIX, _One(link))
+            reactor.adoptStreamConnection(ours.fileno(), socket.AF_UNIX, _One(connection))
 
         def end() -> None:
             if process.returncode is None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from twisted.logger import Logger
 
 from crowd.http.server.fields import without_claims
-from crowd.model.message import CAME_BY_1_0, EVENT_MARK
+from crowd.model.message import EVENT_MARK, HTTP_1_0_MARK
 
 if TYPE_CHECKING:
     from crowd.http.server.fields import Field
@@ -22,9 +22,9 @@ class Claims:
 
     def __init__(self, proxies: Proxies | None) -> None:
         self._proxies = proxies
-        self._told = False
+        self._warned = False
 
-    def true_fields(
+    def filter_headers(
         self, request: Request, headers: list[Field], peer: bytes, *, event: bool = False
     ) -> list[Field]:
         """Return the headers to forward, without the proxy-only ones if `peer` is not trusted.
@@ -34,8 +34,8 @@ class Claims:
         """
         if self._proxies is None or not self._proxies.trusts(peer):
             true = without_claims(headers)
-            if len(true) < len(headers) and not self._told:
-                self._told = True  # warn only once, or any client could flood the log
+            if len(true) < len(headers) and not self._warned:
+                self._warned = True  # warn only once, or any client could flood the log
                 self._log.warn(
                     "dropped what {peer} says of where a request was sent (X-Forwarded-Proto and the "
                     "like): name it in node.trusted_proxies if it is your proxy. This is said once",
@@ -43,5 +43,5 @@ class Claims:
                 )
             headers = true
         if request.old_version:
-            headers = [*headers, CAME_BY_1_0]
+            headers = [*headers, HTTP_1_0_MARK]
         return [*headers, EVENT_MARK] if event else headers

@@ -25,22 +25,22 @@ class FormPages(NamedTuple):
     sorry: Reply | None = None
 
 
-NO_PAGES: Final = FormPages()
+NO_REDIRECTS: Final = FormPages()
 
 
-def form_pages(policies: Iterable[Policy]) -> dict[str, FormPages]:
+def form_redirects(policies: Iterable[Policy]) -> dict[str, FormPages]:
     """Return the redirects by route path, for the routes that have any."""
     found = {
         policy.path: FormPages(
-            _leading_to(options.THANKS.of(policy)), _leading_to(options.SORRY.of(policy))
+            _redirect_to(options.THANKS.of(policy)), _redirect_to(options.SORRY.of(policy))
         )
         for policy in policies
         if policy.options
     }
-    return {path: pages for path, pages in found.items() if pages != NO_PAGES}
+    return {path: pages for path, pages in found.items() if pages != NO_REDIRECTS}
 
 
-def wants_page(headers: Sequence[Field]) -> bool:
+def is_navigation(headers: Sequence[Field]) -> bool:
     """Return whether the request is a browser navigation, whose response is shown as a page.
 
     In secure contexts, modern browsers send Sec-Fetch-Mode, which also tells scripts' requests
@@ -54,5 +54,5 @@ def wants_page(headers: Sequence[Field]) -> bool:
     return b"application/xhtml+xml" in fields.get(b"accept", b"")
 
 
-def _leading_to(page: str | None) -> Reply | None:
+def _redirect_to(page: str | None) -> Reply | None:
     return make_reply(303, ((b"Location", page.encode("ascii")),), b"") if page else None

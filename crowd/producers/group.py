@@ -36,7 +36,7 @@ assert ELEMENTS_MAX <= BATCH_MESSAGES_MAX, "what passes the door fits an entry"
 
 # Headers that describe the whole body (encoding, digests, signatures) would be wrong for an
 # element. Request-level ids are dropped too, or a consumer would treat the elements as duplicates.
-_OF_THE_WHOLE: Final = frozenset({
+_WHOLE_BODY_HEADERS: Final = frozenset({
     b"content-length", b"content-encoding", b"content-range",
     b"content-md5", b"content-digest", b"repr-digest", b"digest",
     b"signature", b"signature-input", b"x-hub-signature", b"x-hub-signature-256",
@@ -45,7 +45,7 @@ _OF_THE_WHOLE: Final = frozenset({
     b"webhook-id", b"idempotency-key",
 })  # fmt: skip
 _TYPE: Final = b"content-type"
-_COMMON: Final = (
+_COMMON_HEADERS: Final = (
     (b"Content-Type", b"application/json;charset=UTF-8"),
     (b"Vary", b"Accept-Encoding"),
 )
@@ -60,12 +60,12 @@ class GroupTooLargeError(Exception):
     """A bulk request does not fit in one log entry. The text is sent to the producer."""
 
 
-def stored_forms(message: Message, elements: Elements) -> list[bytes]:
+def encode_elements(message: Message, elements: Elements) -> list[bytes]:
     """Encode one message per element, taking everything but the body from `message`.
 
     Raises GroupTooLargeError, before encoding the elements, if they do not fit in one log entry.
     """
-    fields = tuple(_about_element(message.headers, elements.content_type))
+    fields = tuple(_element_headers(message.headers, elements.content_type))
     stem = MessageStem(msgspec.structs.replace(message, headers=fields))
     bodies = elements.bodies
     own_bytes = (stem.bytes_max + MESSAGE_OVERHEAD_BYTES + len(keyed(0, bytes(32)))) * len(bodies)
@@ -78,14 +78,14 @@ def stored_forms(message: Message, elements: Elements) -> list[bytes]:
     return stem.encode(bodies)
 
 
-def _about_element(headers: Iterable[Field], content_type: bytes) -> Iterable[Field]:
+def _element_headers(headers: Iterable[Field], content_type: bytes) -> Iterable[Field]:
     """Yield the request headers that apply to an element, with the element's Content-Type."""
     is_event = content_type == EVENT  # a structured event carries its attributes in its body
     for name, value in headers:
         lowered = name.lower()
         if lowered == _TYPE:
             yield name, content_type
-        elif lowered not in _OF_THE_WHOLE and not (is_event and lowered.startswith(b"ce-")):
+        elif lowered not in _WHOLE_BODY_HEADERS and not (is_event and lowered.startswith(b"ce-")):
             yield name, value
     if is_event:
         yield EVENT_MARK
@@ -99,8 +99,8 @@ def keys_of_events(
         return NO_KEY
     return b"".join(
         [
-            keyed(place, digests_of_event(path, credential, source, event, owner))
-            for place, (source, event) in enumerate(events)
+            keyed(offset, digests_of_event(path, credential, source, event, owner))
+            for offset, (source, event) in enumerate(events)
         ]
     )
 
@@ -119,12 +119,16 @@ def group_reply(ids: MessageIds, grouped: Grouped, encodings: bytes, status: int
         names = ", ".join(f'"{ids.of(Position(position))}"' for position in positions)
     replayed = ""
     if grouped.replayed:
-        known = [at for place, count, _ in grouped.replayed for at in range(place, place + count)]
+        known = [
+            at for offset, count, _ in grouped.replayed for at in range(offset, offset + count)
+        ]
         replayed = f', "replayed": {known}'
     body = f'{{"status": "OK", "ids": [{names}]{replayed}}}'.encode("ascii")
     if encodings and accepts_gzip(encodings):
-        return make_reply(status, (*_COMMON, _GZIP), gzip.compress(body, _GZIP_LEVEL, mtime=0))
-    return make_reply(status, _COMMON, body)
+        return make_reply(
+            status, (*_COMMON_HEADERS, _GZIP), gzip.compress(body, _GZIP_LEVEL, mtime=0)
+        )
+    return make_reply(status, _COMMON_HEADERS, body)
 
 
 def first_id(ids: MessageIds, grouped: Grouped) -> bytes:

@@ -27,9 +27,9 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
-from crowd.model.codec import head_of_bytes, pack
+from crowd.model.codec import bytes_header, pack
 from crowd.model.idempotency import DIGEST_BYTES, NAME_BYTES
-from crowd.producers.door.rate import neighbourhood
+from crowd.producers.door.rate import client_key
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -66,31 +66,31 @@ def digests_of(
     otherwise 0, so a body that is split differently is a different request. `owner` is the result
     of `owner_of`, if the log format records key owners.
     """
-    request = sha256(_request_stem(method, target, count))
+    request = sha256(_request_prefix(method, target, count))
     request.update(body)
-    of_key = sha256(b"".join((_key_stem(path, credential), head_of_bytes(len(key)), key)))
-    return _owned(of_key.digest(), owner) + request.digest()[:DIGEST_BYTES]
+    of_key = sha256(b"".join((_key_prefix(path, credential), bytes_header(len(key)), key)))
+    return _with_owner(of_key.digest(), owner) + request.digest()[:DIGEST_BYTES]
 
 
 @lru_cache(maxsize=4_096)  # Holds the frequent producers; the set of addresses is unlimited.
 def owner_of(path: str, credential: str, client: bytes) -> bytes:
     """Return a two-byte hash of the key's owner: the credential, or else the client's address."""
-    whose = (path, credential) if credential else (neighbourhood(client),)
+    whose = (path, credential) if credential else (client_key(client),)
     return sha256(pack(whose)).digest()[: DIGEST_BYTES - NAME_BYTES]
 
 
-def _owned(digest: bytes, owner: bytes) -> bytes:
+def _with_owner(digest: bytes, owner: bytes) -> bytes:
     return digest[: DIGEST_BYTES - len(owner)] + owner
 
 
 @lru_cache(maxsize=256)  # Producers post to few targets; the limit covers those that do not.
-def _request_stem(method: bytes, target: bytes, count: int) -> bytes:
+def _request_prefix(method: bytes, target: bytes, count: int) -> bytes:
     """Return the bytes that precede the body in the input of the request digest."""
     return pack((method, target, count) if count else (method, target))
 
 
 @lru_cache(maxsize=256)  # Holds the most active producers.
-def _key_stem(path: str, credential: str) -> bytes:
+def _key_prefix(path: str, credential: str) -> bytes:
     """Return the CBOR array of path, credential and key, up to where the key begins."""
     return b"".join((b"\x83", pack(path), pack(credential)))
 
@@ -100,4 +100,4 @@ def digests_of_event(
 ) -> bytes:
     """Return the digests of a CloudEvent by source and id. Other arguments: see `digests_of`."""
     of_key = sha256(pack((path, credential, source, event))).digest()
-    return _owned(of_key, owner) + bytes(DIGEST_BYTES)
+    return _with_owner(of_key, owner) + bytes(DIGEST_BYTES)

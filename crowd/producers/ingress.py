@@ -25,10 +25,10 @@ from crowd.http.server.listener import ProducerListener, Producers, WrappedEndpo
 from crowd.http.server.proxies import Proxies
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
 from crowd.producers.api import ProducerAPI
-from crowd.producers.checks import Checks, starter
+from crowd.producers.checks import Checks, make_spawner
 from crowd.producers.door.door import Door
 from crowd.producers.door.signatures import parser
-from crowd.producers.forms import form_pages
+from crowd.producers.forms import form_redirects
 from crowd.producers.messages import MessagePages
 from crowd.producers.pass_through import PassThroughRoute, methods_of
 from crowd.producers.pass_through_slots import PassThroughSlots, SlotKind
@@ -116,12 +116,12 @@ def utc_now() -> datetime:
 def keyrings(
     configuration: Configuration,
     seconds: Callable[[], float],
-    tell: Callable[[SecretUnreadableError], None] = lambda _: None,
+    report: Callable[[SecretUnreadableError], None] = lambda _: None,
 ) -> dict[str, Keyring[Verifier]]:
     """Return the keyrings of the routes that verify signatures, by route path."""
     return {
         policy.path: Keyring(
-            policy.signature.secrets, seconds, parse=parser(policy.signature.form), tell=tell
+            policy.signature.secrets, seconds, parse=parser(policy.signature.form), tell=report
         )
         for policy in configuration.policies
         if policy.signature is not None
@@ -134,12 +134,12 @@ def web_limits(configuration: Configuration, share: int = 1) -> WebLimits:
     Each process can always hold one body, so with many processes the total may exceed
     `limits.in_flight`.
     """
-    limits, whole = configuration.limits, WebLimits()
+    limits, defaults = configuration.limits, WebLimits()
     return WebLimits(
         body_bytes_max=limits.body_bytes,
         in_flight_bytes_max=max(limits.body_bytes, limits.in_flight_bytes // share),
-        connections_max=whole.connections_max // share,
-        connections_over=whole.connections_over // share,
+        connections_max=defaults.connections_max // share,
+        connections_over=defaults.connections_over // share,
         idle_s=limits.idle_s,
     )
 
@@ -168,56 +168,56 @@ class Routes:
         self.upstreams = Upstreams(reactor, max(1, reads_max // share))
         self.slots = slots or PassThroughSlots(1, 1)
         self._reactor = reactor
-        self._behind = behind
-        self._through = Through(self.upstreams, name)
-        self._checks = Checks(reactor, starter(reactor))
+        self._backend = behind
+        self._read_proxy = Through(self.upstreams, name)
+        self._checks = Checks(reactor, make_spawner(reactor))
 
     def router(self, configuration: Configuration) -> Router:
         """Build a router for `configuration`. Raises ConfigurationError for an invalid route."""
         routes, _ = definitions(configuration)
         node = configuration.node
-        rings = keyrings(configuration, self._reactor.seconds, self._cannot_check)
+        rings = keyrings(configuration, self._reactor.seconds, self._on_check_error)
         for ring in rings.values():
             # load the secrets in each process now, just after their validation
             with suppress(SecretUnreadableError):
                 ring.current()
         try:
-            doors = {
+            by_route = {
                 policy.path: Door(policy, rings.get(policy.path))
                 for policy in configuration.policies
-                if not policy.asks_nothing
+                if not policy.has_no_checks
             }
             networks = node.trusted_proxies
             proxies = Proxies(networks, node.proxy_field) if networks else None
-            route_doors = RouteDoors(
-                doors, wall_us, self._reactor.seconds, self.tally, proxies, self._checks
+            admissions = RouteDoors(
+                by_route, wall_us, self._reactor.seconds, self.tally, proxies, self._checks
             )
             waits = {each.path: each.wait_s for each in configuration.policies if each.wait_s}
             own = {each.path for each in configuration.policies if each.answer == "upstream"}
             pages = MessagePages(
-                self._behind.standings, {route.path for route in routes}, route_doors,
+                self._backend.standings, {route.path for route in routes}, admissions,
                 waits.keys() - own, proxies,
             )  # fmt: skip
             producer_api = ProducerAPI(
-                self._behind.message_log, routes, wall_us, self._through, route_doors, proxies,
-                Waiting(self._behind.waits, waits, self._reactor, own), pages,
+                self._backend.message_log, routes, wall_us, self._read_proxy, admissions, proxies,
+                Waiting(self._backend.waits, waits, self._reactor, own), pages,
             )  # fmt: skip
-            forms = producer_api.forms = form_pages(configuration.policies)
+            forms = producer_api.forms = form_redirects(configuration.policies)
             hosts = [host.encode("ascii") for host in node.hosts]
             for route, settings in zip(
                 configuration.pass_through, _settings(configuration), strict=True
             ):
                 proxy = PassThroughRoute(
-                    self._reactor, self._through, self.upstreams.of(route), self.slots, settings,
-                    route_doors, route_doors.door(route.path), proxies,
+                    self._reactor, self._read_proxy, self.upstreams.of(route), self.slots, settings,
+                    admissions, admissions.door(route.path), proxies,
                 )  # fmt: skip
                 producer_api.add_pass_through(route.path, methods_of(route), proxy.handler())
             streamed = [route.path for route in configuration.pass_through]
-            return Router(producer_api.app, hosts, route_doors, forms, streamed)
+            return Router(producer_api.app, hosts, admissions, forms, streamed)
         except (LookupError, ValueError) as error:
             raise ConfigurationError((f"route: found {error}; expected Klein's rules",)) from None
 
-    def _cannot_check(self, error: SecretUnreadableError) -> None:
+    def _on_check_error(self, error: SecretUnreadableError) -> None:
         self._log.error("signatures cannot be verified: {error}", error=str(error))
 
 
@@ -284,7 +284,7 @@ class OwnIngress(Service):
             "crowd_http_in_flight_bytes": producers.budget.used,
             'crowd_pass_through_in_flight{kind="request"}': self._slots.in_use(SlotKind.REQUEST),
             'crowd_pass_through_in_flight{kind="stream"}': self._slots.in_use(SlotKind.STREAM),
-            **_reads(self._routes.upstreams.tally),
+            **_read_metrics(self._routes.upstreams.tally),
             **refused,
         }
 
@@ -321,29 +321,29 @@ class OwnIngress(Service):
         """Stop accepting requests, and finish those in flight within `DRAIN_S`."""
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         self._slots.retire_all_except(())
-        return self._listener.stopService().addCallback(self._end_reads)
+        return self._listener.stopService().addCallback(self._abort_reads)
 
     def leave(self, within_s: float) -> Deferred[None]:
         """Close the ports now, send the ready responses, and disconnect within `within_s`."""
         self._slots.retire_all_except(())
-        return self._listener.leave(within_s).addCallback(self._end_reads)
+        return self._listener.leave(within_s).addCallback(self._abort_reads)
 
-    def _end_reads(self, _: None) -> None:
+    def _abort_reads(self, _: None) -> None:
         self._routes.upstreams.abort()
 
     def _port(self, text: str, endpoint: Any) -> Any:
         """Wrap `endpoint` in the PROXY protocol and TLS layers that `text` configures."""
-        door = split_port(text)
+        port = split_port(text)
         # From the network inwards: PROXY protocol header, then TLS, then HTTP.
-        if door.is_proxied:
-            endpoint = WrappedEndpoint(endpoint, self._announced)
-        if door.is_tls:
+        if port.is_proxied:
+            endpoint = WrappedEndpoint(endpoint, self._with_proxy_protocol)
+        if port.is_tls:
             tls, reactor = self._tls, self._reactor
             assert tls is not None, "the configuration has seen to it"
             endpoint = WrappedEndpoint(endpoint, lambda factory: tls.accepting(factory, reactor))
         return endpoint
 
-    def _announced(self, factory: Any) -> Balancers:
+    def _with_proxy_protocol(self, factory: Any) -> Balancers:
         return Balancers(
             factory,
             self._balancers,
@@ -353,7 +353,7 @@ class OwnIngress(Service):
         )
 
 
-def _reads(tally: ReadTally) -> dict[str, float]:
+def _read_metrics(tally: ReadTally) -> dict[str, float]:
     """Return the metrics of proxied reads by sample name."""
     answers = {
         f'crowd_read_answers_total{{status="{status}"}}': count

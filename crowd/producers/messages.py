@@ -110,17 +110,17 @@ class MessagePages:
         self,
         standings: Standings,
         routes: Container[str],
-        route_doors: RouteDoors | None = None,
+        admissions: RouteDoors | None = None,
         waits: Container[str] = (),
         proxies: Proxies | None = None,
     ) -> None:
-        self._standings = standings
+        self._statuses = standings
         self._routes = routes
-        self._route_doors = route_doors
+        self._admissions = admissions
         self._waits = waits
         self._proxies = proxies
 
-    def stand_in(self, app: Klein) -> None:
+    def register(self, app: Klein) -> None:
         """Register rules in `app` for all paths under ``/.crowd`` and all methods."""
         for place, rule in enumerate(("/.crowd", "/.crowd/", "/.crowd/<path:rest>")):
             app.route(rule, endpoint=f".crowd {place}", strict_slashes=False)(self._other)
@@ -140,9 +140,9 @@ class MessagePages:
         if isinstance(position, Reply):
             request.reply(position)
             return None
-        return self._standings.find(position).addCallback(self._found, request, position)
+        return self._statuses.find(position).addCallback(self._on_found, request, position)
 
-    def _found(
+    def _on_found(
         self, found: MessageStanding | Absence, request: Request, position: Position
     ) -> None:
         """Respond to a status query once the lookup has completed."""
@@ -156,30 +156,34 @@ class MessagePages:
         if found.route not in self._routes:
             return problem_reply(UNKNOWN_MESSAGE, "of no route of this node"), ()
         fields = request.fields
-        door = None if self._route_doors is None else self._route_doors.door(found.route)
+        admission = None if self._admissions is None else self._admissions.door(found.route)
         if request.method == b"OPTIONS":
-            return self._preflight(door, fields), ()
+            return self._preflight(admission, fields), ()
         extra: tuple[Field, ...] = ()
-        if door is not None:
-            assert self._route_doors is not None, "a door is one of the routes' doors"
+        if admission is not None:
+            assert self._admissions is not None, "a door is one of the routes' doors"
             connection = request.connection
             client = connection.client
             if self._proxies is not None:
                 client = self._proxies.client(client, fields.kept)
-            asked = self._route_doors.asked(
+            candidate = self._admissions.asked(
                 request.method, fields, b"", client, connection.scheme, connection.transport
             )
-            verdict = door.admit_asker(asked)
+            verdict = admission.admit_status_query(candidate)
             if isinstance(verdict, Refused):
-                return self._route_doors.refusal(verdict), door.shown(fields.kept)
+                return self._admissions.refusal(verdict), admission.shown(fields.kept)
             extra = verdict.answer
-        named = (door is not None and door.asks_who) or found.route in self._waits
-        return _shown(self._standings.ids.of(position), position, found, named), extra
+        with_consumers = (
+            admission is not None and admission.requires_auth
+        ) or found.route in self._waits
+        return _status_reply(
+            self._statuses.ids.of(position), position, found, with_consumers
+        ), extra
 
     def _position(self, name: str) -> Position | Reply:
         """Return a message id's position, or an error response if it is invalid or foreign."""
         try:
-            position = self._standings.ids.position(name)
+            position = self._statuses.ids.position(name)
         except ValueError:
             return problem_reply(
                 UNKNOWN_MESSAGE, "expected the Crowd-Message-Id of an answer, 25 characters"
@@ -188,14 +192,14 @@ class MessagePages:
             return problem_reply(UNKNOWN_MESSAGE, "another cluster's, by its first eight digits")
         return position
 
-    def _preflight(self, door: Door | None, fields: Fields) -> Reply:
+    def _preflight(self, admission: Door | None, fields: Fields) -> Reply:
         """Respond to a CORS preflight with the policy of the message's route."""
-        if door is not None and door.answers_browsers:
-            asked = door.preflight(fields.kept)
-            if not isinstance(asked, Refused):
-                return make_reply(204, asked, b"")
-            assert self._route_doors is not None, "a door is one of the routes' doors"
-            return self._route_doors.refusal(asked)
+        if admission is not None and admission.has_cors:
+            candidate = admission.preflight(fields.kept)
+            if not isinstance(candidate, Refused):
+                return make_reply(204, candidate, b"")
+            assert self._admissions is not None, "a door is one of the routes' doors"
+            return self._admissions.refusal(candidate)
         return make_reply(204, ((b"Allow", ", ".join(_METHODS).encode("ascii")),), b"")
 
 
@@ -205,13 +209,18 @@ _ABSENT: Final = {
 }
 
 
-def _shown(name: str, position: Position, standing: MessageStanding, named: bool) -> Reply:  # noqa: FBT001
-    """Build the status response. It lists the consumers only if `named` is true."""
-    document: dict[str, Any] = {"id": name, "position": position, "state": standing.state}
-    if named:
+def _status_reply(
+    name: str,
+    position: Position,
+    status: MessageStanding,
+    with_consumers: bool,  # noqa: FBT001
+) -> Reply:
+    """Build the status response. It lists the consumers only if `with_consumers` is true."""
+    document: dict[str, Any] = {"id": name, "position": position, "state": status.state}
+    if with_consumers:
         document["consumers"] = [
             {"name": each.name, "state": each.state}
             | ({"attempts": each.attempts} if each.attempts else {})
-            for each in standing.consumers
+            for each in status.consumers
         ]
     return make_reply(200, _HEADERS, json.dumps(document).encode("ascii"))

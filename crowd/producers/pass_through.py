@@ -31,7 +31,7 @@ from crowd.http.long_lived import (
     header_tokens,
 )
 from crowd.http.server import problems
-from crowd.http.server.fields import asked_for
+from crowd.http.server.fields import preflight_method
 from crowd.http.server.problems import problem_reply
 from crowd.http.server.reply import NO_CONTENT, make_reply
 from crowd.http.server.stream import Phase, Stream
@@ -100,17 +100,17 @@ class PassThroughRoute:
 
     def __init__(
         self, clock: Clock, through: Through, upstream: Upstream, slots: PassThroughSlots,
-        settings: Hashable, route_doors: RouteDoors, door: Door | None, proxies: Proxies | None,
+        settings: Hashable, admissions: RouteDoors, admission: Door | None, proxies: Proxies | None,
     ) -> None:  # fmt: skip
         self.clock = clock
         self.upstream = upstream
         self.slots = slots
         self.settings = settings
-        self._through = through
-        self._route_doors = route_doors
-        self._door = door
+        self._proxy = through
+        self._admissions = admissions
+        self._admission = admission
         self._proxies = proxies
-        self._claims = Claims(proxies)
+        self._header_filter = Claims(proxies)
 
     def handler(self) -> Callable[..., None]:
         """Return the route's Klein handler."""
@@ -121,36 +121,38 @@ class PassThroughRoute:
         return handle
 
     def _handle(self, request: Request) -> None:
-        door, kept = self._door, request.fields.kept
+        admission, kept = self._admission, request.fields.kept
         if request.method.upper() in _NEVER_FORWARDED:
             request.reply(_NOT_ALLOWED)
             return
-        is_preflight = request.method == b"OPTIONS" and asked_for(kept) is not None
-        if is_preflight and door is not None and door.answers_browsers:
-            request.reply(self._route_doors.preflight(request.uri, kept))
+        is_preflight = request.method == b"OPTIONS" and preflight_method(kept) is not None
+        if is_preflight and admission is not None and admission.has_cors:
+            request.reply(self._admissions.preflight(request.uri, kept))
             return
         verdict = self._admit(request)
         if isinstance(verdict, Refused):
-            request.reply(self._route_doors.refusal(verdict), door.shown(kept) if door else ())
+            request.reply(
+                self._admissions.refusal(verdict), admission.shown(kept) if admission else ()
+            )
             return
-        headers = self._claims.true_fields(request, verdict.headers, request.connection.client)
+        headers = self._header_filter.filter_headers(
+            request, verdict.headers, request.connection.client
+        )
         passage = PassThroughRequest(self, request, verdict.answer)
         stream = Stream(request, passage)
-        stream.when_first(
-            lambda: self._through.forward(
-                request, headers, self._proxies, _OPTIONS, passage, stream
-            )
+        stream.call_at_front(
+            lambda: self._proxy.forward(request, headers, self._proxies, _OPTIONS, passage, stream)
         )
 
     def _admit(self, request: Request) -> Verdict:
         """Apply the route's rate limit, CORS policy and authentication. None of them needs the body."""
-        if self._door is None:
+        if self._admission is None:
             return Admitted("", request.fields.kept)
         client, scheme = origin_of_request(request, self._proxies)
-        asked = self._route_doors.asked(
+        candidate = self._admissions.asked(
             request.method, request.fields, b"", client, scheme, request.connection.transport
         )
-        return self._door.enter(asked)
+        return self._admission.enter(candidate)
 
 
 class PassThroughRequest(Passage):
@@ -251,7 +253,9 @@ class PassThroughRequest(Passage):
             self._retirement.cancel()
         if self._upload is not None:
             self._upload.detach()
-        self._told |= self._is_long_lived  # streams usually end with a client disconnect
+        self._failure_reported |= (
+            self._is_long_lived
+        )  # streams usually end with a client disconnect
         super().over(whole=whole)
         if whole and self._response is not None:
             self._response.original.stopProducing()

@@ -31,7 +31,7 @@ class BadPathError(ValueError):
     """A consumer might interpret the path as one outside the matched route."""
 
 
-def readings(path: bytes) -> tuple[str, ...]:
+def interpretations(path: bytes) -> tuple[str, ...]:
     """Return the decoded `path`, followed by the other paths that a consumer might read it as.
 
     The alternatives have their dot segments resolved. Invalid UTF-8 becomes U+FFFD, and invalid
@@ -42,18 +42,18 @@ def readings(path: bytes) -> tuple[str, ...]:
     if _PLAIN.match(text):
         return (text,)
     found = dict.fromkeys(
-        _resolved(form, merged=merged)
-        for form in dict.fromkeys(_forms(octets, text))
+        _resolve_dots(form, merged=merged)
+        for form in dict.fromkeys(_variants(octets, text))
         for merged in (False, True)
     )
     return (text, *(reading for reading in found if reading != text))
 
 
-def _forms(octets: bytes, text: str) -> list[str]:
+def _variants(octets: bytes, text: str) -> list[str]:
     """Return the variants of `text` that different decoders and servers would produce."""
-    meant = _OVERLONG.sub(_shortest, octets).decode("utf-8", "replace")
+    meant = _OVERLONG.sub(_decode_overlong, octets).decode("utf-8", "replace")
     forms = [text, meant, unquote(text), unquote(meant)]
-    forms += [_WIDE.sub(_character, form) for form in forms if "%u" in form]
+    forms += [_WIDE.sub(_decode_escape, form) for form in forms if "%u" in form]
     forms += [form.replace("\\", "/") for form in forms]
     # Servlet containers strip segment parameters (RFC 3986 section 3.3) before resolving the path.
     forms += ["/".join(part.partition(";")[0] for part in form.split("/")) for form in forms]
@@ -67,17 +67,17 @@ def _forms(octets: bytes, text: str) -> list[str]:
     ]
 
 
-def _character(escape: re.Match[str]) -> str:
+def _decode_escape(escape: re.Match[str]) -> str:
     return chr(int(escape[1], 16))
 
 
-def _shortest(overlong: re.Match[bytes]) -> bytes:
+def _decode_overlong(overlong: re.Match[bytes]) -> bytes:
     """Decode an overlong sequence: the seven ASCII bits are the low bits of its last two octets."""
     *_, before, last = overlong[0]
     return bytes(((before & 0x01) << 6 | last & 0x3F,))
 
 
-def _resolved(text: str, *, merged: bool) -> str:
+def _resolve_dots(text: str, *, merged: bool) -> str:
     """Resolve the dot segments in `text`, and also merge repeated slashes if `merged`."""
     parts = text.split("/")[1:]
     kept: list[str] = []

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote_to_bytes
 
 from crowd.http.server import problems
-from crowd.http.server.fields import asked_for
+from crowd.http.server.fields import preflight_method
 from crowd.http.server.proof import certificate_names
 from crowd.http.server.reply import NO_CONTENT, make_reply
 from crowd.producers.door.asked import Asked, Reason, Refused
 from crowd.producers.door.door import passed
-from crowd.producers.door.rate import neighbourhood
-from crowd.producers.rules import ITSELF, USUAL_METHODS, route_of
+from crowd.producers.door.rate import client_key
+from crowd.producers.rules import PREFIX_ROOT_SUFFIX, USUAL_METHODS, route_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -47,7 +47,7 @@ _PROBLEMS: Final = {
     Reason.CERTIFICATE: problems.WRONG_CERTIFICATE,
     Reason.UNCHECKED: problems.UNCHECKED,
 }
-_NOTHING: Final[tuple[Field, ...]] = ()
+_NO_HEADERS: Final[tuple[Field, ...]] = ()
 
 
 class RefusalTally:
@@ -73,7 +73,7 @@ class RouteDoors:
 
     def __init__(
         self,
-        doors: Mapping[str, Door],
+        by_route: Mapping[str, Door],
         wall_us: Callable[[], int],
         seconds: Callable[[], float],
         tally: RefusalTally | None = None,
@@ -81,25 +81,27 @@ class RouteDoors:
         checks: BodyChecks | None = None,
     ) -> None:
         self._checks = checks
-        self._doors = dict(doors)
+        self._by_route = dict(by_route)
         self._proxies = proxies
         # Small bodies arrive with their head, so they skip the early check and its route lookup.
-        self.unhurried_bytes = min([each.unhurried_bytes for each in doors.values()], default=0)
+        self.early_check_bytes = min(
+            [each.early_check_bytes for each in by_route.values()], default=0
+        )
         self._wall_us = wall_us
         self._seconds = seconds
-        self._tally = tally or RefusalTally()
+        self._counters = tally or RefusalTally()
         self._url_map: Map | None = None
 
-    def stand_at(self, url_map: Map) -> None:
+    def set_url_map(self, url_map: Map) -> None:
         """Set the URL map that is used to find a request's route."""
         self._url_map = url_map
 
     def __bool__(self) -> bool:
-        return bool(self._doors)
+        return bool(self._by_route)
 
     def door(self, path: str) -> Door | None:
         """Return the admission checks of the route at `path`, or None if it has none."""
-        return self._doors.get(path)
+        return self._by_route.get(path)
 
     def asked(
         self,
@@ -116,30 +118,30 @@ class RouteDoors:
             partial(certificate_names, transport), fields.found, scheme == b"https",
         )  # fmt: skip
 
-    def admit(self, door: Door, asked: Asked) -> Verdict | Deferred[Verdict]:
+    def admit(self, admission: Door, asked: Asked) -> Verdict | Deferred[Verdict]:
         """Check a complete request; return the verdict, or a Deferred if the body is expensive."""
-        known = door.enter(asked)
+        known = admission.enter(asked)
         if isinstance(known, Refused):
             return known
-        if self._checks is None or door.check.is_small(asked):
-            return passed(known, door.check.look(asked))
-        producer = known.credential or str(neighbourhood(asked.client))
-        looked = self._checks.look(door.check, asked, producer)
-        return looked.addCallback(lambda found: passed(known, found))
+        if self._checks is None or admission.check.is_small(asked):
+            return passed(known, admission.check.look(asked))
+        producer = known.credential or str(client_key(asked.client))
+        checked = self._checks.look(admission.check, asked, producer)
+        return checked.addCallback(lambda found: passed(known, found))
 
     def at_head(
         self, endpoint: str, connection: Any, method: bytes, fields: Fields, *, waits: bool
     ) -> Reply | None:  # fmt: skip
         """Return a rejection to send before the body is read, or None."""
-        door = self._doors.get(endpoint.removesuffix(ITSELF))
-        if door is None:
+        admission = self._by_route.get(endpoint.removesuffix(PREFIX_ROOT_SUFFIX))
+        if admission is None:
             return None
         length = fields.length or 0 if fields.transfer is None else None
         client = connection.client
         if self._proxies is not None:
             client = self._proxies.client(client, fields.kept)
         asked = self.asked(method, fields, b"", client, connection.scheme, connection.transport)
-        refused = door.at_head(asked, length, waits=waits)
+        refused = admission.at_head(asked, length, waits=waits)
         return None if refused is None else self.refusal(refused)
 
     def preflight(self, target: bytes, headers: Sequence[Field]) -> Reply:
@@ -147,14 +149,14 @@ class RouteDoors:
 
         A preflight uses the policy of the route that would handle the actual request.
         """
-        method = asked_for(headers)
+        method = preflight_method(headers)
         if method is None:
-            allowed = ", ".join(self._allowed(target)).encode("ascii")
+            allowed = ", ".join(self._allowed_methods(target)).encode("ascii")
             return make_reply(NO_CONTENT, ((b"Allow", allowed),), b"")
-        door = self._find(method, target)
-        if door is None:
-            return problems.problem_reply(problems.NOT_ALLOWED, allow=self._allowed(target))
-        fields = door.preflight(headers)
+        admission = self._find(method, target)
+        if admission is None:
+            return problems.problem_reply(problems.NOT_ALLOWED, allow=self._allowed_methods(target))
+        fields = admission.preflight(headers)
         if isinstance(fields, Refused):
             return self.refusal(fields)
         return make_reply(NO_CONTENT, fields, b"")
@@ -162,18 +164,18 @@ class RouteDoors:
     def shown(self, method: bytes, target: bytes, headers: Sequence[Field]) -> tuple[Field, ...]:
         """Return the CORS headers for an error response to this request."""
         if not any(name.lower() == b"origin" for name, _ in headers):
-            return _NOTHING
-        door = self._find(method, target)
-        for other in self._allowed(target) if door is None else ():
-            door = door or self._find(other.encode("ascii"), target)
-        return _NOTHING if door is None else door.shown(headers)
+            return _NO_HEADERS
+        admission = self._find(method, target)
+        for other in self._allowed_methods(target) if admission is None else ():
+            admission = admission or self._find(other.encode("ascii"), target)
+        return _NO_HEADERS if admission is None else admission.shown(headers)
 
     def _find(self, method: bytes, target: bytes) -> Door | None:
         """Return the admission checks of the route that matches `method` and `target`, if any."""
         assert self._url_map is not None, "the routes are there before their requests"
-        return self._doors.get(route_of(self._url_map, method, target))
+        return self._by_route.get(route_of(self._url_map, method, target))
 
-    def _allowed(self, target: bytes) -> tuple[str, ...]:
+    def _allowed_methods(self, target: bytes) -> tuple[str, ...]:
         """Return the methods that the routes matching `target` accept."""
         assert self._url_map is not None, "the routes are there before their requests"
         text = unquote_to_bytes(target.partition(b"?")[0]).decode("utf-8", "replace")
@@ -184,7 +186,7 @@ class RouteDoors:
 
     def refusal(self, refused: Refused) -> Reply:
         """Count a rejection and return its error response."""
-        self._tally.refused[refused.reason] += 1
+        self._counters.refused[refused.reason] += 1
         return problems.problem_reply(
             _PROBLEMS[refused.reason],
             refused.detail,

@@ -26,9 +26,9 @@ from crowd.http.server.problems import (
     problem_reply,
     reply_to_error,
 )
-from crowd.producers.forms import NO_PAGES, wants_page
+from crowd.producers.forms import NO_REDIRECTS, is_navigation
 from crowd.producers.paths import BadPathError
-from crowd.producers.rules import ITSELF, match, route_of
+from crowd.producers.rules import PREFIX_ROOT_SUFFIX, match, route_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from crowd.producers.forms import FormPages
     from crowd.producers.route_doors import RouteDoors
 
-ROUTES_KEPT: Final = 1024
+MATCHES_CACHED: Final = 1024
 
 
 class Router:
@@ -53,7 +53,7 @@ class Router:
     fails, the router sends the error response.
 
     `hosts` are the accepted host names in lower case; if empty, any host is accepted. `at_head` is
-    None unless some route has admission checks in `route_doors`. `shown` is None unless some route
+    None unless some route has admission checks in `admissions`. `shown` is None unless some route
     has those, or redirects in `forms`. The handlers of the routes whose paths are in `streamed` get
     large bodies as a stream.
     """
@@ -61,7 +61,7 @@ class Router:
     log = Logger()
 
     def __init__(
-        self, app: Klein, hosts: Iterable[bytes] = (), route_doors: RouteDoors | None = None,
+        self, app: Klein, hosts: Iterable[bytes] = (), admissions: RouteDoors | None = None,
         forms: Mapping[str, FormPages] | None = None, streamed: Collection[str] = (),
     ) -> None:  # fmt: skip
         self._streamed = frozenset(streamed)
@@ -69,13 +69,13 @@ class Router:
             self._streams_body if streamed else None
         )
         self._hosts = frozenset(hosts)
-        self.at_head = self._at_head if route_doors else None
-        self.shown: Shown | None = self._shown if route_doors or forms else None
-        self._forms = forms or {}
-        self._route_doors = route_doors
+        self.at_head = self._at_head if admissions else None
+        self.shown: Shown | None = self._error_response if admissions or forms else None
+        self._redirects = forms or {}
+        self._admissions = admissions
         self._execute: Callable[..., Any] = app.execute_endpoint
         self._url_map = app.url_map
-        self._match = lru_cache(maxsize=ROUTES_KEPT)(self._find)
+        self._match = lru_cache(maxsize=MATCHES_CACHED)(self._find)
 
     def handle(self, request: Request) -> None:
         """Dispatch `request` to its handler. Never raises: exceptions become error responses."""
@@ -86,7 +86,7 @@ class Router:
             endpoint, arguments = self._match(request.method, request.path)
             later = self._execute(endpoint, request, **arguments)
             if later is not None:
-                later.addErrback(self._late, request)
+                later.addErrback(self._on_failure, request)
         except Exception as error:  # noqa: BLE001 - every handler error becomes a response
             self._failed(request, error)
 
@@ -107,38 +107,38 @@ class Router:
             endpoint, _ = self._match(method, target.partition(b"?")[0])
         except (BadPathError, HTTPException):
             return False
-        return endpoint.removesuffix(ITSELF) in self._streamed
+        return endpoint.removesuffix(PREFIX_ROOT_SUFFIX) in self._streamed
 
     def _at_head(
         self, connection: Channel, method: bytes, target: bytes, fields: Fields,
         *, waits: bool,
     ) -> Reply | None:  # fmt: skip
         """Run the route's admission checks on a request head; return a rejection or None."""
-        route_doors = self._route_doors
-        assert route_doors is not None, "there is a door"
+        admissions = self._admissions
+        assert admissions is not None, "there is a door"
         hurried = waits or fields.transfer is not None
-        if not hurried and (fields.length or 0) <= route_doors.unhurried_bytes:
+        if not hurried and (fields.length or 0) <= admissions.early_check_bytes:
             return None
         try:
             endpoint, _ = self._match(method, target.partition(b"?")[0])
         except (BadPathError, HTTPException):
             return None  # `handle` reports this once the request is complete
-        return route_doors.at_head(endpoint, connection, method, fields, waits=waits)
+        return admissions.at_head(endpoint, connection, method, fields, waits=waits)
 
-    def _shown(
+    def _error_response(
         self, method: bytes, target: bytes, headers: Sequence[Field], reply: Reply
     ) -> tuple[Reply, tuple[Field, ...]]:
         """Return the error response, or the route's error page redirect, and the CORS headers."""
-        extra = self._route_doors.shown(method, target, headers) if self._route_doors else ()
-        if self._forms and wants_page(headers):
-            pages = self._forms.get(route_of(self._url_map, method, target), NO_PAGES)
+        extra = self._admissions.shown(method, target, headers) if self._admissions else ()
+        if self._redirects and is_navigation(headers):
+            pages = self._redirects.get(route_of(self._url_map, method, target), NO_REDIRECTS)
             reply = pages.sorry or reply
         return reply, extra
 
     def _find(self, method: bytes, path: bytes) -> tuple[str, dict[str, Any]]:
         return match(self._url_map, method, path)
 
-    def _late(self, failure: Failure, request: Request) -> None:
+    def _on_failure(self, failure: Failure, request: Request) -> None:
         self._failed(request, failure_value(failure))
 
     def _failed(self, request: Request, error: BaseException) -> None:
@@ -150,5 +150,5 @@ class Router:
             self.log.failure("a handler failed", failure=Failure(error))  # type: ignore[no-untyped-call]  # Twisted's
         if not request.finished:
             shown = self.shown
-            asked = request.method, request.uri, request.fields.kept
-            request.reply(*((reply, ()) if shown is None else shown(*asked, reply)))
+            head = request.method, request.uri, request.fields.kept
+            request.reply(*((reply, ()) if shown is None else shown(*head, reply)))

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
 
-from crowd.producers.paths import BadPathError, readings
+from crowd.producers.paths import BadPathError, interpretations
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from werkzeug.routing import Map
 
-ITSELF: Final = " itself"
+PREFIX_ROOT_SUFFIX: Final = " itself"
 """Endpoint suffix of a wildcard route's second rule, which matches the bare prefix."""
 
 READS: Final = " reads"
@@ -32,7 +32,7 @@ def rules_of(path: str, endpoint: str) -> Sequence[tuple[str, str]]:
     if converter and front.endswith("/") and path.endswith(">"):
         # A trailing wildcard also matches the bare prefix, which Werkzeug's path converter does
         # not.
-        return ((path, endpoint), (front, endpoint + ITSELF))
+        return ((path, endpoint), (front, endpoint + PREFIX_ROOT_SUFFIX))
     return ((path, endpoint),)
 
 
@@ -43,14 +43,14 @@ def match(url_map: Map, method: bytes, path: bytes) -> tuple[str, dict[str, Any]
     received (I9), although Klein's own resource would reject it. Raises BadPathError if a consumer
     might interpret the path as one outside the matched route.
     """
-    text, *others = readings(path)
+    text, *others = interpretations(path)
     endpoint, arguments = _rule(url_map, method, text)
     for other in others:
         try:
             route = _rule(url_map, method, other)[0]
         except HTTPException:
             route = ""
-        if route.removesuffix(ITSELF) != endpoint.removesuffix(ITSELF):
+        if route.removesuffix(PREFIX_ROOT_SUFFIX) != endpoint.removesuffix(PREFIX_ROOT_SUFFIX):
             raise BadPathError(
                 f"a path that some servers read as {other[:80]!a}, which is another route's, or nobody's"
             )
@@ -63,7 +63,7 @@ def route_of(url_map: Map, method: bytes, target: bytes) -> str:
         endpoint, _ = match(url_map, method, target.partition(b"?")[0])
     except (BadPathError, HTTPException, UnicodeDecodeError):
         return ""
-    return endpoint.removesuffix(ITSELF).removesuffix(READS)
+    return endpoint.removesuffix(PREFIX_ROOT_SUFFIX).removesuffix(READS)
 
 
 def _rule(url_map: Map, method: bytes, path: str) -> tuple[str, dict[str, Any]]:

@@ -16,7 +16,7 @@ from twisted.logger import Logger
 from twisted.web.client import ResponseDone
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.head import came_through, one_hop_less
+from crowd.http.client.head import decrement_max_forwards, traversed_nodes
 from crowd.http.server import problems
 from crowd.http.server.problems import problem_reply
 from crowd.http.server.reply import NO_CONTENT, make_reply
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from crowd.producers.door.door import Door
     from crowd.producers.upstream import Upstream, Upstreams
 
-_ALLOWED: Final = b"access-control-allow-origin"
+_ALLOW_ORIGIN: Final = b"access-control-allow-origin"
 
 HOPS_MAX: Final = 32
 """Maximum number of nodes that a read may pass through. No real chain is this long."""
@@ -82,12 +82,12 @@ class Through:
         self._node = node
 
     def handler(
-        self, route: RouteDefinition, proxies: Proxies | None = None, door: Door | None = None
+        self, route: RouteDefinition, proxies: Proxies | None = None, admission: Door | None = None
     ) -> Callable[..., Any]:
         """Return the Klein handler for a route's reads. Raises ValueError for a bad upstream.
 
         The client addresses reported by `proxies` are trusted, as for writes. The CORS policy of
-        `door` also applies to reads, unless the upstream's response has its own
+        `admission` also applies to reads, unless the upstream's response has its own
         Access-Control-Allow-Origin.
         """
         upstream = self._upstreams.of(route)
@@ -97,15 +97,15 @@ class Through:
 
         def read(request: Request, **_: object) -> None:
             kept = request.fields.kept
-            passage = Passage(upstream, () if door is None else door.shown(kept))
-            headers = claims.true_fields(request, kept, request.connection.client)
-            self.forward(request, headers, proxies, ours, passage, Stream(request, passage))
+            proxied = Passage(upstream, () if admission is None else admission.shown(kept))
+            headers = claims.filter_headers(request, kept, request.connection.client)
+            self.forward(request, headers, proxies, ours, proxied, Stream(request, proxied))
 
         return read
 
     def forward(
         self, request: Request, headers: list[Field], proxies: Proxies | None, ours: Reply,
-        passage: Passage, stream: Stream,
+        proxied: Passage, stream: Stream,
     ) -> None:  # fmt: skip
         """Send a request upstream with `headers`, or respond with an error.
 
@@ -113,17 +113,17 @@ class Through:
         """
         reader = request.connection
         client, scheme = origin_of_request(request, proxies)
-        came = came_through(request.raw_headers)
-        kept = one_hop_less(headers) if request.method == b"OPTIONS" else tuple(headers)
+        hops = traversed_nodes(request.raw_headers)
+        kept = decrement_max_forwards(headers) if request.method == b"OPTIONS" else tuple(headers)
         if not is_deliverable(request.uri):
-            passage.refuse(stream, problem_reply(problems.BAD_TARGET, UNDELIVERABLE))
+            proxied.refuse(stream, problem_reply(problems.BAD_TARGET, UNDELIVERABLE))
         elif kept is None:
-            passage.refuse(stream, ours)
-        elif self._node in came or len(came) >= HOPS_MAX:
-            passage.fail(stream, AttemptFailedError(FailureKind.LOOP, "it was here before"))
-        elif passage.acquire(stream):
+            proxied.refuse(stream, ours)
+        elif self._node in hops or len(hops) >= HOPS_MAX:
+            proxied.fail(stream, AttemptFailedError(FailureKind.LOOP, "it was here before"))
+        elif proxied.acquire(stream):
             read = Message(request.method, request.uri, kept, request.body, 0, client, scheme)
-            passage.begin(stream, read, (*came, self._node), reader)
+            proxied.begin(stream, read, (*hops, self._node), reader)
 
 
 class Passage:
@@ -135,19 +135,19 @@ class Passage:
     def __init__(self, upstream: Upstream, shown: tuple[Field, ...] = ()) -> None:
         """Add the CORS headers `shown` to the response, unless the upstream sends its own."""
         self._upstream = upstream
-        self._shown = shown
-        self._begun_s: float | None = None
+        self._cors = shown
+        self._started_s: float | None = None
         self._stream: Stream | None = None
-        self._asked: Deferred[Any] | None = None
+        self._pending: Deferred[Any] | None = None
         self._response: Any = None
-        self._told = False  # whether a failure has been reported
+        self._failure_reported = False  # whether a failure has been reported
 
     def acquire(self, stream: Stream) -> bool:
         """Take a slot until `over`, or respond 503 and return False."""
         if self._upstream.full:
             self.fail(stream, AttemptFailedError(FailureKind.BUSY, "too many reads are in flight"))
             return False
-        self._begun_s = self._upstream.begin()
+        self._started_s = self._upstream.begin()
         return True
 
     def begin(
@@ -155,9 +155,9 @@ class Passage:
     ) -> None:
         """Send the request, and relay the response to `stream`."""
         self._stream = stream
-        asked = self._asked = self._ask(message, through, reader)
-        asked.addCallback(self._answered)
-        asked.addErrback(self._failed)
+        pending = self._pending = self._ask(message, through, reader)
+        pending.addCallback(self._answered)
+        pending.addErrback(self._failed)
 
     def _ask(self, message: Message, through: Sequence[bytes], reader: object) -> Deferred[Any]:
         return self._upstream.ask(message, through, reader)
@@ -165,11 +165,11 @@ class Passage:
     def refuse(self, stream: Stream, reply: Reply) -> None:
         """Send crowd's own `reply` instead of an upstream response, and count it."""
         self._upstream.tally.answered(reply.status)
-        stream.reply(reply, self._shown)
+        stream.reply(reply, self._cors)
 
     def fail(self, stream: Stream, error: AttemptFailedError) -> None:
         """Report `error` and send the corresponding error response."""
-        self._told = True
+        self._failure_reported = True
         self._upstream.tell(error, self._what)
         kind = _PROBLEMS[error.kind]
         self.refuse(stream, problem_reply(kind, retry_after_s=1 if kind.status == 503 else None))
@@ -177,18 +177,18 @@ class Passage:
     # --- The upstream's response ------------------------------------------------------------------
 
     def _answered(self, response: Any) -> None:
-        self._asked = None
+        self._pending = None
         self._response = response
         self._upstream.tally.answered(response.code)
         stream = self._stream
         assert stream is not None, "an answer comes once"
         head = response.original.head
-        if self._shown and not any(name.lower() == _ALLOWED for name, _ in head.fields):
-            head = msgspec.structs.replace(head, fields=[*head.fields, *self._shown])
+        if self._cors and not any(name.lower() == _ALLOW_ORIGIN for name, _ in head.fields):
+            head = msgspec.structs.replace(head, fields=[*head.fields, *self._cors])
         stream.begin(head)
 
     def _failed(self, failure: Failure) -> None:
-        self._asked = None
+        self._pending = None
         stream, error = self._stream, failure.value
         if stream is None:  # the client is gone, and this failure is the cancellation
             return
@@ -219,7 +219,7 @@ class Passage:
             stream.end()
             return
         if isinstance(reason.value, AttemptFailedError):
-            self._told = True
+            self._failure_reported = True
             self._upstream.tell(reason.value, self._what)
         stream.cut()
 
@@ -239,15 +239,15 @@ class Passage:
 
     def over(self, *, whole: bool) -> None:
         """Release the slot, and cancel the upstream request if the response is incomplete."""
-        asked, self._asked = self._asked, None
+        pending, self._pending = self._pending, None
         self._stream = None
-        if self._begun_s is not None:
-            self._upstream.finish(self._begun_s)
+        if self._started_s is not None:
+            self._upstream.finish(self._started_s)
         if whole:
             return
-        if not self._told:
+        if not self._failure_reported:
             self._upstream.tally.failed(FailureKind.GONE)
-        if asked is not None:
-            asked.cancel()
+        if pending is not None:
+            pending.cancel()
         elif self._response is not None:
             self._response.original.stopProducing()

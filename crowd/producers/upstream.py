@@ -13,7 +13,7 @@ from twisted.logger import Logger
 
 from crowd.config import options
 from crowd.delivery.credentials import Credentials
-from crowd.delivery.forms.form import with_own
+from crowd.delivery.forms.form import replace_headers
 from crowd.http.client.client import Client
 from crowd.http.client.endpoint import ReachingEndpoint, SecureEndpoint
 from crowd.http.client.failure import FailureKind
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from crowd.model.definition import RouteDefinition
     from crowd.model.message import Message
 
-TELL_EVERY_S: Final = 10.0
+LOG_EVERY_S: Final = 10.0
 """Minimum interval between failure log lines, because an upstream that is down fails every read."""
 
-_WHY: Final[dict[str, str]] = {
+_FAILURE_LABELS: Final[dict[str, str]] = {
     FailureKind.CONNECT: "unreachable",
     FailureKind.TLS: "unreachable",
     FailureKind.UNSIGNED: "unreachable",
@@ -60,7 +60,7 @@ class ReadTally:
         self.seconds = 0.0
         self.body_bytes = 0
         self.answers: dict[str, int] = {"2xx": 0, "3xx": 0, "4xx": 0, "5xx": 0}
-        self.failures: dict[str, int] = dict.fromkeys(_WHY.values(), 0)
+        self.failures: dict[str, int] = dict.fromkeys(_FAILURE_LABELS.values(), 0)
 
     def answered(self, status: int) -> None:
         """Count a response by status class, whether it came from the upstream or from crowd."""
@@ -70,7 +70,7 @@ class ReadTally:
 
     def failed(self, kind: str) -> None:
         """Count a read for which the upstream's response was missing or incomplete."""
-        self.failures[_WHY[kind]] += 1
+        self.failures[_FAILURE_LABELS[kind]] += 1
 
 
 class Upstream:
@@ -88,7 +88,7 @@ class Upstream:
         self.tally = tally
         self._clock = clock
         self._reads_max = reads_max
-        self._under_way = 0
+        self._in_flight = 0
         self._destination = parse_destination(
             route.upstream, None, keeps_host=options.UPSTREAM_KEEP_HOST.of(route)
         )
@@ -96,25 +96,25 @@ class Upstream:
         self._pool = Pool(clock, endpoint, route.timeout_us / 1e6, secure=secure)
         self._client = Client(self._pool)
         self._credentials = Credentials(options.UPSTREAM_LOGIN, route, clock.seconds)
-        self._untold = 0
-        self._tell_from_s = 0.0
+        self._unlogged = 0
+        self._next_log_s = 0.0
 
     @property
     def full(self) -> bool:
         """Whether the limit on concurrent reads is reached."""
-        return self._under_way >= self._reads_max
+        return self._in_flight >= self._reads_max
 
     def begin(self) -> float:
         """Take a slot for a read; return the start time to pass to `finish`."""
-        self._under_way += 1
+        self._in_flight += 1
         self.tally.in_flight += 1
         return self._clock.seconds()
 
-    def finish(self, begun_s: float) -> None:
+    def finish(self, started_s: float) -> None:
         """Release the slot, once the read has ended for both the client and the upstream."""
-        self._under_way -= 1
+        self._in_flight -= 1
         self.tally.in_flight -= 1
-        self.tally.seconds += self._clock.seconds() - begun_s
+        self.tally.seconds += self._clock.seconds() - started_s
 
     def ask(
         self, read: Message, through: Iterable[bytes], reader: object = None,
@@ -134,23 +134,23 @@ class Upstream:
         except SecretUnreadableError as error:
             return fail(AttemptFailedError(FailureKind.UNSIGNED, str(error)))
         if own:
-            read = with_own(read, own)
+            read = replace_headers(read, own)
         head = read_head(read, self._destination, through, hop)
         login = reader if logs_in(read) else None
         return self._client.ask(exchange(head, read.body, login))
 
     def tell(self, error: AttemptFailedError, what: str = "a read of") -> None:
-        """Count a failed read, and log it at most once per `TELL_EVERY_S`."""
+        """Count a failed read, and log it at most once per `LOG_EVERY_S`."""
         self.tally.failed(error.kind)
-        self._untold += 1
+        self._unlogged += 1
         now_s = self._clock.seconds()
-        if now_s >= self._tell_from_s:
-            self._tell_from_s = now_s + TELL_EVERY_S
+        if now_s >= self._next_log_s:
+            self._next_log_s = now_s + LOG_EVERY_S
             self._log.warn(
                 "{what} {upstream} failed: {why}: {words} ({count} since the last such line)",
-                what=what, upstream=origin_of(self.url), why=_WHY[error.kind], words=error.words, count=self._untold,
+                what=what, upstream=origin_of(self.url), why=_FAILURE_LABELS[error.kind], words=error.words, count=self._unlogged,
             )  # fmt: skip
-            self._untold = 0
+            self._unlogged = 0
 
     def close(self) -> None:
         """Stop accepting new reads, and let those in flight finish."""
@@ -171,7 +171,7 @@ class Upstreams:
         """Allow `reads_max` reads per upstream. `connecting` builds a route's client endpoint."""
         self.tally = ReadTally()
         self._reactor = reactor
-        self._connecting = connecting or endpoint_to
+        self._connecting = connecting or make_endpoint
         self._reads_max = reads_max
         self._by_key: dict[tuple[Any, ...], Upstream] = {}
 
@@ -201,7 +201,7 @@ def _key(route: RouteDefinition) -> tuple[Any, ...]:
     return (route.upstream, route.timeout_us, route.reach, route.proof, route.options)
 
 
-def endpoint_to(reactor: Any, route: RouteDefinition) -> ClientEndpoint:
+def make_endpoint(reactor: Any, route: RouteDefinition) -> ClientEndpoint:
     """Return the endpoint of a route's upstream. Raises ValueError for a bad host or network."""
     assert route.upstream is not None, "a route whose reads are passed on has an upstream"
     destination = parse_destination(route.upstream, None)

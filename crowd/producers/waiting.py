@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from crowd.delivery.client_response import LOST, NO_MEMORY, unavailable
 from crowd.http.server.problems import DEAD_LETTER, problem_reply
 from crowd.http.server.reply import make_reply
-from crowd.model.message import ANSWER_MARK, ConsumerId, wait_mark
+from crowd.model.message import RESPONSE_MARK, ConsumerId, wait_mark
 from crowd.producers.large_response import CHUNK_BYTES, LargeResponses
 from crowd.producers.messages import MESSAGES
 from crowd.producers.prefer import read_wait
@@ -106,9 +106,9 @@ class Wait(NamedTuple):
         """Return the Preference-Applied header, if the producer requested the wait."""
         return ((b"Preference-Applied", b"wait=%d" % self.within_s),) if self.preferred else ()
 
-    def is_done(self, ending: AwaitedEnding | None) -> bool:
+    def is_done(self, result: AwaitedEnding | None) -> bool:
         """Return whether crowd may respond 200: for a conditional write, only once delivered."""
-        return not self.conditional or (ending is not None and ending.state == "delivered")
+        return not self.conditional or (result is not None and result.state == "delivered")
 
 
 class Producer:
@@ -126,25 +126,25 @@ class Producer:
         self._clock = clock
         self._ended: Deferred[Any] | None = None
         self._leave: Callable[[Deferred[Any]], None] | None = None
-        request.lost = self._lost
-        request.half_closed = self._half_closed
+        request.lost = self._on_lost
+        request.half_closed = self._on_half_close
 
     def begin(self, ended: Deferred[Any], leave: Callable[[Deferred[Any]], None]) -> None:
         """Register the wait's Deferred `ended`, and the function `leave` that cancels it."""
         self._ended, self._leave = ended, leave
 
-    def _lost(self) -> bool:
+    def _on_lost(self) -> bool:
         self.is_gone = True
         if self._ended is None or self._leave is None or self._ended.called:
             return False
         self._leave(self._ended)
         return True
 
-    def _half_closed(self) -> None:
+    def _on_half_close(self) -> None:
         self._clock.callLater(GONE_S, self._give_up)
 
     def _give_up(self) -> None:
-        if self._lost() and self._ended is not None:
+        if self._on_lost() and self._ended is not None:
             self._ended.callback(None)
 
 
@@ -185,16 +185,16 @@ class Waiting:
             within_s = min(asked_s, within_s)
         consumer = self._waits.consumer_of(route) if within_s else None
         if consumer is not None:
-            rest = [*rest, *((ANSWER_MARK,) if is_own else ()), wait_mark(consumer)]
+            rest = [*rest, *((RESPONSE_MARK,) if is_own else ()), wait_mark(consumer)]
         return Wait(consumer, within_s, asked_s is not None, conditional, is_own), rest
 
-    def usual(self, ending: AwaitedEnding | None, wait: Wait, name: bytes) -> tuple[Field, ...]:
+    def usual(self, result: AwaitedEnding | None, wait: Wait, name: bytes) -> tuple[Field, ...]:
         """Return the extra headers for crowd's own response after a wait on message id `name`.
 
         ``Location`` is omitted if only the route required the wait, because such a client might
         mistake it for the API's.
         """
-        state = (_STATE, b"accepted" if ending is None else ending.state.encode("ascii"))
+        state = (_STATE, b"accepted" if result is None else result.state.encode("ascii"))
         if not (wait.preferred or wait.conditional):
             return (state,)
         return (
@@ -203,24 +203,24 @@ class Waiting:
             (b"Location", MESSAGES.encode("ascii") + name),
         )
 
-    def pass_back(
-        self, request: Request, ending: AwaitedEnding, wait: Wait, extra: tuple[Field, ...],
+    def relay_response(
+        self, request: Request, result: AwaitedEnding, wait: Wait, extra: tuple[Field, ...],
         *, for_browsers: bool,
     ) -> bool:  # fmt: skip
         """Send the API's response, or the error that replaces it; return False if crowd's own applies."""
-        if not ending.status and ending.state == "dead" and wait.own:
+        if not result.status and result.state == "dead" and wait.own:
             request.reply(problem_reply(DEAD_LETTER), ((_STATE, b"dead"), *extra))
             return True
-        if not ending.status and ending.state == "rejected":
-            ending = unavailable("rejected", LOST)
-        if not ending.status:
+        if not result.status and result.state == "rejected":
+            result = unavailable("rejected", LOST)
+        if not result.status:
             return False
-        reply = passed_back(ending, wait, for_browsers=for_browsers)
+        reply = relayed_reply(result, wait, for_browsers=for_browsers)
         if len(reply.body) > CHUNK_BYTES:
             if self._large.send(request, reply, extra):
                 return True
-            error = unavailable(ending.state, NO_MEMORY)
-            reply = passed_back(error, wait, for_browsers=for_browsers)
+            error = unavailable(result.state, NO_MEMORY)
+            reply = relayed_reply(error, wait, for_browsers=for_browsers)
         request.reply(reply, extra)
         return True
 
@@ -244,7 +244,7 @@ class Waiting:
         return ended
 
 
-def passed_back(ending: AwaitedEnding, wait: Wait, *, for_browsers: bool) -> Reply:
+def relayed_reply(result: AwaitedEnding, wait: Wait, *, for_browsers: bool) -> Reply:
     """Build the producer's response from the consumer's.
 
     If `for_browsers` is true, the route has its own CORS policy, and the consumer's CORS headers
@@ -252,10 +252,10 @@ def passed_back(ending: AwaitedEnding, wait: Wait, *, for_browsers: bool) -> Rep
     """
     headers = [
         field
-        for field in ending.headers
+        for field in result.headers
         if not (for_browsers and field[0].lower().startswith(_CORS))
     ]
     headers += wait.applied()
-    headers.append((_STATE, b"accepted" if ending.state == "unknown" else ending.state.encode()))
-    body = b"" if ending.status == _RESET else ending.body
-    return make_reply(ending.status, tuple(headers), body)
+    headers.append((_STATE, b"accepted" if result.state == "unknown" else result.state.encode()))
+    body = b"" if result.status == _RESET else result.body
+    return make_reply(result.status, tuple(headers), body)

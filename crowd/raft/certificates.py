@@ -57,7 +57,7 @@ def make_authority(cluster: str, *, now: datetime | None = None) -> tuple[bytes,
     key = ec.generate_private_key(ec.SECP256R1())
     name = _name(f"crowd authority of {cluster}")
     certificate = (
-        _begun(name, name, key.public_key(), now)
+        _certificate_builder(name, name, key.public_key(), now)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(signs_certificates=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
@@ -90,7 +90,7 @@ def make_node(
     key = ec.generate_private_key(ec.SECP256R1())
     identity = x509.DNSName(identity_of(cluster, name))
     certificate = (
-        _begun(_name(f"{name} of {cluster}"), issuer.subject, key.public_key(), now)
+        _certificate_builder(_name(f"{name} of {cluster}"), issuer.subject, key.public_key(), now)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
         .add_extension(
@@ -110,7 +110,7 @@ def make_node(
     return _pem(certificate), _private_pem(key)
 
 
-def _begun(
+def _certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, now: datetime | None
 ) -> x509.CertificateBuilder:
     moment = now or datetime.now(UTC)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.logger import Logger
 
-from crowd.model.command import FORMAT_AT_BIRTH, Birth, Enroll, Expel, Member
+from crowd.model.command import BOOTSTRAP_FORMAT, Birth, Enroll, Expel, Member
 from crowd.raft.membership import Roster, Seat
 
 if TYPE_CHECKING:
@@ -39,46 +39,51 @@ class Changes:
         self._membership = membership
         self._journal = journal
         self._ledger = ledger
-        self._in_force = in_force
-        self._want = want
-        self._remembering = False
+        self._on_durable = in_force
+        self._ensure = want
+        self._persisting = False
         self._after: list[Callable[[], None]] = []
 
     def remember(self, then: Callable[[], None] | None = None) -> None:
         """Persist and activate the newest configuration, then call `then`."""
         if then is not None:
             self._after.append(then)
-        if not self._remembering:
-            self._remembering = True
-            self._journal.remember(self._membership.memory, self._remembered)
+        if not self._persisting:
+            self._persisting = True
+            self._journal.remember(self._membership.memory, self._on_persisted)
 
-    def _remembered(self) -> None:
-        self._remembering = False
+    def _on_persisted(self) -> None:
+        self._persisting = False
         if self._journal.founding != self._membership.memory:
             self.remember()  # it changed again during the write
             return
         self._membership.remembered()
-        self._in_force()
+        self._on_durable()
         after, self._after = self._after, []
         for then in after:
             then()
 
-    def follow_ledger(self) -> None:
+    def sync_from_ledger(self) -> None:
         """Adopt the ledger's configuration if it is newer than the current one."""
         ledger, members = self._ledger, self._ledger.members
         index = ledger.members_index
         # The term is known only if the change is the last applied entry, not after a snapshot.
         term = ledger.applied_term if ledger.applied_index == index else 0
-        seats = (Seat(n, m.address, m.journal_id, m.since) for n, m in sorted(members.items()))
-        if self._membership.follow(Roster(index, term, tuple(seats))):
+        member_entries = (
+            Seat(n, m.address, m.journal_id, m.since) for n, m in sorted(members.items())
+        )
+        if self._membership.follow(Roster(index, term, tuple(member_entries))):
             self._log.info("members are {members}", members=", ".join(sorted(members)))
             self.remember()
 
     def birth(self, cluster: str, tag: str) -> Birth:
         """Return the bootstrap command that starts the cluster's log."""
-        seats = self._membership.roster.seats
-        members = tuple(Member(seat.name, seat.address, seat.journal_id) for seat in seats)
-        return Birth(cluster=cluster, tag=tag, members=members, format=FORMAT_AT_BIRTH)
+        member_entries = self._membership.roster.seats
+        members = tuple(
+            Member(member_entry.name, member_entry.address, member_entry.journal_id)
+            for member_entry in member_entries
+        )
+        return Birth(cluster=cluster, tag=tag, members=members, format=BOOTSTRAP_FORMAT)
 
     def enroll(self, name: str, address: str) -> None:
         """Request that a node be added as a learner, or that a member's address be changed."""
@@ -89,11 +94,11 @@ class Changes:
         def make() -> Enroll:
             return Enroll(name=name, address=address, after=self._ledger.members_index)
 
-        self._want(f"member {name}", done, make)
+        self._ensure(f"member {name}", done, make)
 
     def expel(self, name: str) -> None:
         """Request the permanent removal of a member."""
-        self._want(
+        self._ensure(
             f"member {name}",
             lambda ledger: name not in ledger.members,
             lambda: Expel(name=name, after=self._ledger.members_index),

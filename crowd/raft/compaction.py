@@ -39,15 +39,15 @@ SIZE_FACTOR: Final = 2
 """The log must grow by this multiple of a checkpoint's size before the next one. Checkpoints then
 stay within a third of all writes, however large a long backlog makes the ledger.
 """
-STILL_S: Final = 5.0
+IDLE_S: Final = 5.0
 """After this long without a message on a low disk, log growth is assumed to have stopped."""
 AGAIN_S: Final = 20.0
 ROUNDS_MAX: Final = 3
 """Interval and number of extra release rounds on a low disk, for nodes whose checkpoints are later.
 """
-NUDGE_S: Final = 10.0
+IDLE_RELEASE_S: Final = 10.0
 """Interval between no-op entries that advance the log and its time while retention runs out."""
-SEGMENTS_AT_ONCE: Final = 4
+SEGMENTS_PER_STEP: Final = 4
 """Segments deleted per job of the journal's writer, which delays the next batch by tens of ms."""
 
 
@@ -92,9 +92,9 @@ class Compaction:
         self._grown_entries = 0
         self._grown_bytes = 0
         self._forgotten = 0
-        self._now_s = self._still_since_s = 0.0
-        self._nudged_s = -NUDGE_S
-        self._tip = -1
+        self._now_s = self._idle_since_s = 0.0
+        self._idle_release_s = -IDLE_RELEASE_S
+        self._last_position = -1
         self._owed = False
         self._is_refused = False  # the last checkpoint failed for lack of space
         self._goal: int | None = None  # index that releases must reach on a low disk
@@ -116,7 +116,9 @@ class Compaction:
         store = self._store
         newest = store.newest
         if self._owed and (
-            newest is None or newest.tip < self._ledger.tip or newest.log_time_us <= self._until_us
+            newest is None
+            or newest.tip < self._ledger.tip
+            or newest.log_time_us <= self._retention_cutoff_us
         ):
             return self._grown_entries > 0
         if store.floor is None and len(store.checkpoints) < 2 and self._ledger.released_index:
@@ -133,9 +135,11 @@ class Compaction:
         """Take a checkpoint if one is due, and advance any that are waiting for the journal."""
         self._store.poke()
         if self.is_due and not self._store.busy and self._ledger.is_whole:
-            self._take()
+            self._take_checkpoint()
 
-    def mind(self, now_s: float, *, short: bool, can_relocate: bool = False) -> None:
+    def update_disk_pressure(
+        self, now_s: float, *, short: bool, can_relocate: bool = False
+    ) -> None:
         """Update whether compaction must be forced because the disk is `short` of space.
 
         It is forced while no messages arrive, all messages are settled (or `can_relocate`), and the
@@ -145,8 +149,8 @@ class Compaction:
         """
         ledger = self._ledger
         self._now_s = now_s
-        if ledger.tip != self._tip:
-            self._tip, self._still_since_s, self._rounds = ledger.tip, now_s, 0
+        if ledger.tip != self._last_position:
+            self._last_position, self._idle_since_s, self._rounds = ledger.tip, now_s, 0
         floor = self._store.floor
         if floor is None or floor.tip < ledger.tip:
             self._goal = None
@@ -160,11 +164,11 @@ class Compaction:
             short
             and bool(ledger.consumers)
             and (ledger.lowest_watermark >= ledger.tip or can_relocate)
-            and now_s - self._still_since_s >= STILL_S
+            and now_s - self._idle_since_s >= IDLE_S
             and (goal is None or ledger.released_index < goal)
         )
 
-    def _take(self) -> None:
+    def _take_checkpoint(self) -> None:
         ledger, journal = self._ledger, self._journal
         index = ledger.applied_index
         try:
@@ -178,10 +182,10 @@ class Compaction:
             entry,
             ledger.capture(),
             durable=lambda: journal.durable_index >= index and self._is_settled(index),
-            done=self._taken,
+            done=self._on_checkpoint_done,
         )
 
-    def _taken(self, result: Checkpoint | NoSpaceError) -> None:
+    def _on_checkpoint_done(self, result: Checkpoint | NoSpaceError) -> None:
         self._is_refused = isinstance(result, NoSpaceError)
         if self._is_refused:
             self._log.warn("no checkpoint was taken: {error}", error=result)
@@ -200,7 +204,7 @@ class Compaction:
         ledger = self._ledger
         lowest = ledger.lowest_watermark
         for checkpoint in self._candidates():
-            if checkpoint.tip <= lowest and self._was_retained(checkpoint):
+            if checkpoint.tip <= lowest and self._is_past_retention(checkpoint):
                 return Release(floor=Index(checkpoint.index)) if ledger.consumers else None
         pinned = self.pinned()
         if pinned is not None and self._was_relocated(pinned):
@@ -213,7 +217,7 @@ class Compaction:
         oldest = next(reversed(self._candidates()), None)
         if oldest is None or not ledger.consumers or oldest.tip <= ledger.lowest_watermark:
             return None
-        return oldest if self._was_retained(oldest) else None
+        return oldest if self._is_past_retention(oldest) else None
 
     def _candidates(self) -> list[Checkpoint]:
         """Return the checkpoints that are eligible for a release, newest first."""
@@ -231,27 +235,27 @@ class Compaction:
         is_recorded = self._is_refused or newest.index >= relocations.last_index
         return is_recorded and relocations.covers(Index(checkpoint.index), Position(checkpoint.tip))
 
-    def nudge(self) -> Release | None:
+    def idle_release(self) -> Release | None:
         """Return a no-op `Release` that the leader should propose to advance an idle log, or None.
 
         It releases nothing new, but it triggers a checkpoint, which makes the previous one
         releasable.
         """
-        waits = self._now_s - self._nudged_s < NUDGE_S
+        waits = self._now_s - self._idle_release_s < IDLE_RELEASE_S
         if not self._owed or waits or self._store.busy or self.is_due:
             return None
-        self._nudged_s = self._now_s
+        self._idle_release_s = self._now_s
         return Release(floor=Index(max(1, self._ledger.released_index)))
 
-    def _was_retained(self, checkpoint: Checkpoint) -> bool:
+    def _is_past_retention(self, checkpoint: Checkpoint) -> bool:
         """Return whether the messages before a checkpoint are past the retention time or size."""
-        if checkpoint.log_time_us <= self._until_us:
+        if checkpoint.log_time_us <= self._retention_cutoff_us:
             return True
         bound = self._retention_bytes
-        return 0 < bound <= self._ledger.bytes_behind(checkpoint.tip)
+        return 0 < bound <= self._ledger.bytes_after(checkpoint.tip)
 
     @property
-    def _until_us(self) -> int:
+    def _retention_cutoff_us(self) -> int:
         """The log time up to which the retention period has expired."""
         return self._ledger.log_time_us - self._retention_us
 
@@ -263,7 +267,7 @@ class Compaction:
             return
         if floor.index > self._journal.first_index:
             self._journal.deleteEntriesTo(
-                floor.index - self._journal.first_index, segments_max=SEGMENTS_AT_ONCE
+                floor.index - self._journal.first_index, segments_max=SEGMENTS_PER_STEP
             )
         # A ledger restored from a snapshot may not yet have applied the release that made it the
         # base.

@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint
 
 from crowd.config.kinds import split_address
-from crowd.sockets.words import reason_words
+from crowd.sockets.words import describe_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 DELAY_FIRST_S: Final = 0.05
 """First redial delay. It is short because a restarted peer is back within a second."""
 
-DELAY_MOST_S: Final = 1.0
+DELAY_MAX_S: Final = 1.0
 """Maximum redial delay. A dead peer costs one packet per second; more would delay its rejoining."""
 
-DELAY_IN_RESERVE_S: Final = 5.0
+DELAY_FALLBACK_S: Final = 5.0
 """Delay of a fallback dialer. The primary dialer connects within a second or two of starting, so
 the fallback is normally cancelled before it dials.
 """
@@ -43,7 +43,7 @@ class PeerEndpoint(Protocol):
         """Connect, and return the protocol that the factory built."""
 
 
-def way_to(reactor: Any, address: str) -> PeerEndpoint:
+def client_endpoint(reactor: Any, address: str) -> PeerEndpoint:
     """Return a client endpoint for ``host:port``, with an IPv6 address in brackets.
 
     Raises ValueError if the address is invalid. A host name is resolved for every connection,
@@ -66,17 +66,17 @@ class Nowhere:
         return fail(self._error)
 
 
-def delay_s(failures: int, chance: float, *, in_reserve: bool = False) -> float:
+def delay_s(failures: int, rng: float, *, in_reserve: bool = False) -> float:
     """Return the delay before redialing after `failures` (>= 1) consecutive failures.
 
     The delay doubles from 50 ms to 1 s, or is constant for a fallback dialer (`in_reserve`).
-    `chance`, a random number in [0, 1), shortens it by up to half, so that two nodes do not redial
+    `rng`, a random number in [0, 1), shortens it by up to half, so that two nodes do not redial
     a third in lockstep.
     """
-    longest_s = min(DELAY_MOST_S, DELAY_FIRST_S * 2.0 ** min(failures - 1, 10))
+    longest_s = min(DELAY_MAX_S, DELAY_FIRST_S * 2.0 ** min(failures - 1, 10))
     if in_reserve:
-        longest_s = DELAY_IN_RESERVE_S
-    return longest_s * (1.0 - chance / 2.0)
+        longest_s = DELAY_FALLBACK_S
+    return longest_s * (1.0 - rng / 2.0)
 
 
 class Dialer:
@@ -102,7 +102,7 @@ class Dialer:
         self._endpoint = endpoint
         self._factory = factory
         self._failed = failed
-        self._chance = chance
+        self._rng = chance
         self._failures = 0
         self._running = False
         self._connecting: Deferred[Any] | None = None
@@ -112,7 +112,7 @@ class Dialer:
         """Start dialing, or wait for `ended` if a connection already exists (`linked`)."""
         self._running = True
         if not linked:
-            (self._again if self.in_reserve else self._call)()
+            (self._schedule_redial if self.in_reserve else self._dial)()
 
     def stop(self) -> None:
         """Stop dialing and cancel any attempt. An established connection is left open."""
@@ -132,25 +132,25 @@ class Dialer:
         """Redial after a connection closed. Reset the backoff if it had worked (`served`)."""
         if served:
             self._failures = 0
-        self._again()
+        self._schedule_redial()
 
-    def _call(self) -> None:
+    def _dial(self) -> None:
         self._due = None
         connecting = self._connecting = self._endpoint.connect(self._factory)
         connecting.addTimeout(CONNECT_WITHIN_S, cast("Any", self._clock))
-        connecting.addCallbacks(self._answered, self._unanswered)
+        connecting.addCallbacks(self._answered, self._on_connect_failed)
 
     def _answered(self, _: object) -> None:
         self._connecting = None
 
-    def _unanswered(self, failure: Failure) -> None:
+    def _on_connect_failed(self, failure: Failure) -> None:
         if self._connecting is not None:  # otherwise `rest` cancelled the attempt
             self._connecting = None
-            self._failed(reason_words(failure))
-            self._again()
+            self._failed(describe_failure(failure))
+            self._schedule_redial()
 
-    def _again(self) -> None:
+    def _schedule_redial(self) -> None:
         if self._running and self._due is None and self._connecting is None:
             self._failures += 1
-            wait_s = delay_s(self._failures, self._chance(), in_reserve=self.in_reserve)
-            self._due = self._clock.callLater(wait_s, self._call)
+            wait_s = delay_s(self._failures, self._rng(), in_reserve=self.in_reserve)
+            self._due = self._clock.callLater(wait_s, self._dial)

@@ -130,7 +130,7 @@ def wait_s(levels: Sequence[Level]) -> int:
     return max((level.wait_s for level in levels if level.is_full), default=0)
 
 
-def in_turn(wait: int, turn: int) -> int:
+def with_jitter(wait: int, turn: int) -> int:
     """Return `wait` with deterministic jitter for the `turn`-th rejected producer.
 
     The result ranges from `wait` to 1.5 times `wait`, spanning at least one second, so that

@@ -39,8 +39,8 @@ from crowd.model.command import (
     Term,
     decode_command,
     encode_command,
-    open_entry,
     read_command,
+    split_entry,
     stamp,
 )
 from crowd.model.errors import (
@@ -109,26 +109,26 @@ TICK_S: Final = 0.02
 """
 HOUSEKEEPING_S: Final = LOOK_S
 """Interval of the periodic checks of disk health, free space, limits and outstanding proposals."""
-WAVES_APART_S: Final = 0.02
+WAVE_GAP_S: Final = 0.02
 """Producers under load post again within this time of being acknowledged."""
-FENCE_S: Final = 0.5
+DELIVERY_LEASE_S: Final = 0.5
 """Delivery lease: an attempt may start only if a majority acknowledged a heartbeat sent this
 recently.
 """
 LEASE_S: Final = 0.55
 """Time a newly elected leader waits before delivering. Each of its voters last responded to the
 previous leader before voting, so that leader's lease has expired by then, even if it is
-partitioned. Two leaders therefore never deliver at once. The excess over `FENCE_S` allows for clock
+partitioned. Two leaders therefore never deliver at once. The excess over `DELIVERY_LEASE_S` allows for clock
 drift.
 """
-TOLD_AHEAD_S: Final = 60.0
+CLOCK_AHEAD_WARN_S: Final = 60.0
 """Forward jumps in log time of at least this size are logged."""
-HAND_OVER_S: Final = 2.0
+TRANSFER_TIMEOUT_S: Final = 2.0
 """Maximum time that a stopping leader waits for a follower to take over."""
-OFFERED_BY_PEERS: Final = (Accept, OpenSession, Define, Enroll, Expel, Once, RaiseFormat)
+FORWARDABLE: Final = (Accept, OpenSession, Define, Enroll, Expel, Once, RaiseFormat)
 """Commands that a follower may forward. Only the leader proposes the others."""
 BIRTH: Final = "birth"
-CHANGES: Final = (Enroll, Promote, Demote, Expel)
+MEMBERSHIP_CHANGES: Final = (Enroll, Promote, Demote, Expel)
 """Membership changes, which are made one at a time (D14)."""
 
 
@@ -153,17 +153,17 @@ class Engine(Service):
         """
         self._clock = clock
         self._wall_us = wall_us
-        self._chance = chance
+        self._rng = chance
         self.member = member
-        self._seams = seams
+        self._dependencies = seams
         self._bounds = bounds
         self._links: Links | None = None
         self._waking: Timer | None = None
         self._ticking = _loop(clock, self._tick)
-        self._housekeeping = _loop(clock, lambda: self._or_die(self._look))
-        self._lag = Lag()
+        self._housekeeping = _loop(clock, lambda: self._run_or_die(self._check_health))
+        self._slow_disk = Lag()
         self._log_clock = LogClock()
-        self._stamps_in: int | None = None  # last term in which this node stamped an entry
+        self._stamped_term: int | None = None  # last term in which this node stamped an entry
         self._appended: set[tuple[int, int]] = set()
         # Proposed in this term and not yet applied, with the time of each proposal.
         self._proposed: deque[tuple[bytes, Command, float]] = deque()
@@ -173,11 +173,11 @@ class Engine(Service):
         self._installing: Checkpoint | None = None
         self._wanted: dict[str, tuple[Callable[[Ledger], bool], Callable[[], Command]]] = {}
         self._seen_applied = 0
-        self._standing = MembershipState.UNBORN
-        self._leading = self._handing_over = self._dead = self._urgent = False
+        self._membership_state = MembershipState.UNBORN
+        self._leading = self._transferring = self._dead = self._urgent = False
         self._offered: dict[str, int] = {}  # index of each peer's last forwarded proposal
         self._waited_s = self._quorum_s = float("-inf")
-        self._fence_s = float("-inf")  # cached expiry time of the delivery lease
+        self._lease_until_s = float("-inf")  # cached expiry time of the delivery lease
         self.applied_hooks: list[Callable[[], None]] = []
         """Called after entries are applied; calls are coalesced."""
         self.leading_hooks: list[Callable[[bool], None]] = []
@@ -203,7 +203,7 @@ class Engine(Service):
         self.ledger = Ledger()
         self.formats = Formats(member.node, self.ledger)
         self.proposer = Proposer(
-            member.node, _Timers(clock, self._or_die), self.offer, lambda: chance.randbytes(16),
+            member.node, _Timers(clock, self._run_or_die), self.offer, lambda: chance.randbytes(16),
             acknowledge_within_s=bounds.acknowledge_within_s,
         )  # fmt: skip
 
@@ -215,9 +215,9 @@ class Engine(Service):
         Raises FatalError if the journal is corrupt, belongs to another node, or is in use.
         """
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
-        storage = self._seams.open_storage()
+        storage = self._dependencies.open_storage()
         self.journal, self.store = storage.journal, storage.store
-        self.journal.on_durable = self._durable
+        self.journal.on_durable = self._on_durable
         self.journal.on_fatal = self.store.on_fatal = storage.letters.on_fatal = self._die
         self.membership = Membership(
             self.member.cluster,
@@ -227,7 +227,7 @@ class Engine(Service):
             self.journal.founding,
         )
         self.changes = Changes(
-            self.membership, self.journal, self.ledger, self._members_in_force, self.want
+            self.membership, self.journal, self.ledger, self._on_config_durable, self.want
         )
         self.compaction = Compaction(
             self.ledger, self.journal, self.store,
@@ -237,14 +237,19 @@ class Engine(Service):
         )  # fmt: skip
         self._letter_store = storage.letters
         self.letters = NodeLetters(
-            self._clock, storage.letters, self.ledger, self.send, self._connected,
-            self._letters_changed,
+            self._clock, storage.letters, self.ledger, self.send, self._connected_peers,
+            self._on_letters_changed,
         )  # fmt: skip
         self.repairs = Repairs(
-            self._clock, self.journal, self.send, self._connected, self._mended_entry, self._mended
+            self._clock,
+            self.journal,
+            self.send,
+            self._connected_peers,
+            self._on_entry_repaired,
+            self._on_repaired,
         )
         self.erasing = Erasing(
-            _Timers(self._clock, self._or_die),
+            _Timers(self._clock, self._run_or_die),
             self.journal,
             self.ledger,
             self.damaged,
@@ -255,10 +260,12 @@ class Engine(Service):
             self.store,
             self.send,
             self.writable,
-            self._received,
-            piece_bytes=self._bounds.piece_bytes,
+            self._on_snapshot_received,
+            chunk_bytes=self._bounds.chunk_bytes,
         )
-        self.room = Room(self._clock, self.journal, self.ledger, self._bounds, self._seams.space)
+        self.room = Room(
+            self._clock, self.journal, self.ledger, self._bounds, self._dependencies.space
+        )
         self._relocator = Relocator(
             self.ledger, self, self.room, self.formats.obstacle, self._bounds.upgrade_bytes
         )
@@ -266,18 +273,18 @@ class Engine(Service):
             self.journal, self.store, self.damaged,
             checkpoints_every=self._bounds.checkpoints_every,
         )  # fmt: skip
-        self._begin(storage)
-        if self._seams.make_links is not None:
-            self._links = self._seams.make_links(self, self._hello)
+        self._start_raft(storage)
+        if self._dependencies.make_links is not None:
+            self._links = self._dependencies.make_links(self, self._hello)
             self._links.follow(self.membership.addresses, self.membership.dialled)
             self._links.startService()
         self.proposer.start(self.ledger)
         self._ticking.start(TICK_S, now=False)
         self._housekeeping.start(HOUSEKEEPING_S, now=False)
-        self._found()
+        self._try_bootstrap()
         self.wake()
 
-    def _begin(self, storage: Storage) -> None:
+    def _start_raft(self, storage: Storage) -> None:
         """Restore the ledger from storage and create the Raft state machine."""
         if storage.restored is None:
             self.ledger.skip(Index(1), Term(0))  # every log starts with a no-op
@@ -297,7 +304,7 @@ class Engine(Service):
             applied_index=applied_index,
             window=self._bounds.window,
         )
-        self.changes.follow_ledger()
+        self.changes.sync_from_ledger()
 
     def _restore(self, checkpoint: Checkpoint, loaded: Loaded) -> None:
         """Restore the ledger from a checkpoint. Raises DamagedError if it is invalid."""
@@ -318,9 +325,9 @@ class Engine(Service):
         """Finish the proposals in flight, transfer leadership if possible, and shut down."""
         if not self._dead:
             await self.proposer.drain()
-            await self._hand_over()
-            await self._write_all()
-        self._rest()
+            await self._transfer_leadership()
+            await self._wait_until_applied()
+        self._stop_timers()
         self.proposer.stop()
         if self._links is not None:
             await self._links.stopService()
@@ -335,7 +342,7 @@ class Engine(Service):
         super().stopService()  # type: ignore[no-untyped-call]  # Twisted's
         return Deferred.fromCoroutine(self.stop())
 
-    def _rest(self) -> None:
+    def _stop_timers(self) -> None:
         """Stop all ticks and periodic checks."""
         self._dead = True
         for loop in (self._ticking, self._housekeeping):
@@ -344,41 +351,43 @@ class Engine(Service):
         if self._waking is not None and self._waking.active():
             self._waking.cancel()
 
-    async def _hand_over(self) -> bool:
+    async def _transfer_leadership(self) -> bool:
         """Stop proposing and ask an up-to-date follower to lead. Return whether one was asked."""
         if self.raft.is_leader:
             for hook in self.leaving_hooks:
                 hook()
-        self._handing_over = True
-        until_s = self._clock.seconds() + HAND_OVER_S
+        self._transferring = True
+        until_s = self._clock.seconds() + TRANSFER_TIMEOUT_S
         asked = False
-        while self._may_hand_over(asked=asked) and self._clock.seconds() < until_s:
-            if self._is_whole and not asked:
-                target = self.raft.hand_over()
+        while self._may_transfer(asked=asked) and self._clock.seconds() < until_s:
+            if self._is_fully_applied and not asked:
+                target = self.raft.transfer_leadership()
                 asked = target is not None
                 if asked:
                     self._log.info("hands leadership over to {peer}", peer=target)
-            await self._pass()
+            await self._sleep_one_tick()
         return asked
 
-    async def _write_all(self) -> None:
+    async def _wait_until_applied(self) -> None:
         """Wait until all proposals are applied, or a single node would redeliver on restart."""
-        until_s = self._clock.seconds() + HAND_OVER_S
-        while self.raft.is_leader and not self._is_whole and self._clock.seconds() < until_s:
-            await self._pass()
+        until_s = self._clock.seconds() + TRANSFER_TIMEOUT_S
+        while (
+            self.raft.is_leader and not self._is_fully_applied and self._clock.seconds() < until_s
+        ):
+            await self._sleep_one_tick()
 
-    def _pass(self) -> Deferred[None]:
+    def _sleep_one_tick(self) -> Deferred[None]:
         """Return a Deferred that fires after one tick interval."""
         passed: Deferred[None] = Deferred()
         self._clock.callLater(TICK_S, passed.callback, None)
         return passed
 
     @property
-    def _is_whole(self) -> bool:
+    def _is_fully_applied(self) -> bool:
         """Whether every proposal is appended and applied, so that a successor would miss none."""
         return not self.raft.gathered and self.raft.applied_index == self.journal.last_index
 
-    def _may_hand_over(self, *, asked: bool) -> bool:
+    def _may_transfer(self, *, asked: bool) -> bool:
         """Return whether there is a follower to ask or, once `asked`, an election to wait for.
 
         The successor may need this node's vote, which must be durable before it is sent.
@@ -394,37 +403,39 @@ class Engine(Service):
             if asked and self.raft.is_leader:
                 # The target may still win and deliver immediately, so this node must stop.
                 self.raft.step_down()
-            self._handing_over = False
+            self._transferring = False
 
         def failed(failure: Failure) -> None:
             self._die(FatalError(f"the engine failed: {failure.getErrorMessage()}"))
 
-        if not self._handing_over:
-            Deferred.fromCoroutine(self._hand_over()).addCallback(go_on).addErrback(failed)
+        if not self._transferring:
+            Deferred.fromCoroutine(self._transfer_leadership()).addCallback(go_on).addErrback(
+                failed
+            )
 
     def _die(self, error: FatalError) -> None:
         """Stop the node after a fatal error. Nothing more is acknowledged (I8)."""
         if self._dead:
             return
-        self._rest()
+        self._stop_timers()
         self._log.critical("the node ends: {error}", error=str(error))
-        self._seams.on_fatal(error)
+        self._dependencies.on_fatal(error)
 
     # --- Ticks ---
 
     def wake(self) -> None:
         """Schedule a tick. Multiple calls are coalesced."""
         if self._waking is None and not self._dead:
-            self._waking = self._clock.callLater(0, self._wakened)
+            self._waking = self._clock.callLater(0, self._on_wake)
 
-    def _wakened(self) -> None:
+    def _on_wake(self) -> None:
         self._waking = None
         self._tick()
 
     def _tick(self) -> None:
-        self._or_die(self._do_tick)
+        self._run_or_die(self._do_tick)
 
-    def _or_die(self, call: Callable[[], None]) -> None:
+    def _run_or_die(self, call: Callable[[], None]) -> None:
         """Run `call`, and treat any exception as fatal because the state may be inconsistent."""
         if self._dead:
             return
@@ -441,47 +452,47 @@ class Engine(Service):
         self.journal.flush()  # after sending, so that all disks write in parallel
         if more:
             self.wake()
-        self._spread()
+        self._notify_listeners()
 
-    def _spread(self) -> None:
+    def _notify_listeners(self) -> None:
         """Notify listeners of newly applied entries and of leadership changes."""
         if self.raft.leader is not None:
             self._quorum_s = self._clock.seconds()
-        leading = self.raft.leads_fully and not self._handing_over
+        leading = self.raft.is_ready_leader and not self._transferring
         if leading != self._leading:
             self._leading = leading
             for led in self.leading_hooks:
                 led(leading)
         if self._urgent:
             self._urgent = False
-            self._keep_house()
+            self._run_housekeeping()
         if self.raft.is_leader:  # also before its first commit, which may need who needs a snapshot
             self.snapshots.send_due(self.raft.acked)
         if self.raft.applied_index != self._seen_applied:
             self._seen_applied = self.raft.applied_index
             if self.room.is_full and not self.proposer.retry_after_s:
-                self._mind_door()  # start rejecting at once; housekeeping lifts the rejection
+                self._update_admission()  # start rejecting at once; housekeeping lifts the rejection
             self.proposer.applied()
             for applied in self.applied_hooks:
                 applied()
             if self._installing is None:
                 self.compaction.look()
 
-    def _durable(self) -> None:
+    def _on_durable(self) -> None:
         """Handle the journal's report that more data is durable."""
-        self._or_die(self._use_durable)
+        self._run_or_die(self._handle_durable)
 
-    def _use_durable(self) -> None:
+    def _handle_durable(self) -> None:
         self._finish_install()
         self.store.poke()
         if self.raft.durable():
             self.wake()
 
-    def _letters_changed(self) -> None:
+    def _on_letters_changed(self) -> None:
         """Handle the letter store's report that letters were written or read."""
-        self._or_die(self._use_letters)
+        self._run_or_die(self._resume_after_letters)
 
-    def _use_letters(self) -> None:
+    def _resume_after_letters(self) -> None:
         """Resume the work that was waiting for letters."""
         self.store.poke()
         for changed in self.letter_hooks:
@@ -494,25 +505,25 @@ class Engine(Service):
             installed, self._installing = self._installing, None
             self.store.installed(installed)
 
-    def _look(self) -> None:
+    def _check_health(self) -> None:
         """Check for stalled disks and run housekeeping. Call exactly every `HOUSEKEEPING_S`."""
         for part in (self.journal, self.store.disk, self._letter_store.disk):
             part.look()
-        if self._lag.look(self.journal.durable_index, self.raft.others_index):
+        if self._slow_disk.look(self.journal.durable_index, self.raft.followers_quorum_index):
             self._log.warn("leads no more: its disk holds up what the others have")
             self.raft.step_down()
-        self._keep_house()
+        self._run_housekeeping()
 
-    def _keep_house(self) -> None:
+    def _run_housekeeping(self) -> None:
         """Enforce limits, advance background work, and resend outstanding proposals."""
         self.letters.look()
         if self.room.look() or self.letters.stuck:
             self.raft.step_down()  # this node cannot commit, and others may have disk space
-        self._mind_door()
+        self._update_admission()
         # After a restart that log may already be durable, and no further durability report may
         # come: the next entries may be behind another snapshot, which waits for this one.
         self._finish_install()
-        self._want_birth()
+        self._ensure_bootstrap()
         if self._leading:
             self._propose_changes()
         if not self.journal.disk.hangs:  # otherwise fetched entries would pile up in memory
@@ -522,12 +533,14 @@ class Engine(Service):
             self.raft.step_down()
         short = self.room.is_short
         can_relocate = short and self._relocator.can_free(self.ledger.tip)
-        self.compaction.mind(self._clock.seconds(), short=short, can_relocate=can_relocate)
+        self.compaction.update_disk_pressure(
+            self._clock.seconds(), short=short, can_relocate=can_relocate
+        )
         if self._installing is None:
             self.compaction.follow()
             self.compaction.look()
             self._scrubbing.step(doubtful=self.snapshots.doubtful)
-        self._let_go()
+        self._drop_completed_proposals()
         wanted = []
         for name, (_, make) in list(self._wanted.items()):
             if name == BIRTH:
@@ -537,13 +550,13 @@ class Engine(Service):
         for command in self.formats.fit(wanted):
             self.offer(command, encode_command(command))
 
-    def _mind_door(self) -> None:
+    def _update_admission(self) -> None:
         """Update the proposer's rejections to match the current capacity."""
         if isinstance(self.proposer.refusal, (type(None), BacklogFullError)):
             self.proposer.refusal = self.room.refusal()
         self.proposer.refusals = self.room.refusals()
 
-    def _let_go(self) -> None:
+    def _drop_completed_proposals(self) -> None:
         """Drop the outstanding proposals whose goal has been reached."""
         for name, (done, _) in list(self._wanted.items()):
             if done(self.ledger):
@@ -554,14 +567,14 @@ class Engine(Service):
         change = self.membership.next_change(
             lambda name: self.raft.has_all(name, self.raft.commit_index)
         )
-        release = self.compaction.release() or self.compaction.nudge()
+        release = self.compaction.release() or self.compaction.idle_release()
         if release is not None and not self.raft.majority_has_all(release.floor):
             # A majority must first store everything being released, including letter payloads.
             release = None
         for command in (change, release, *ended_replays(self.ledger, tight=self.room.is_tight)):
             if command is not None:
                 self.propose(command)
-        if self.room.for_offers:
+        if self.room.can_accept_proposals:
             step = self._relocator.next_command(self.compaction.pinned())
             if step is not None:
                 self.propose(step)
@@ -574,10 +587,10 @@ class Engine(Service):
         `encoded` is its encoding. Returns True if it was appended or sent, which does not guarantee
         that it will commit.
         """
-        if self._dead or self._handing_over:
+        if self._dead or self._transferring:
             return False
         if self.raft.is_leader:
-            if not self.room.for_offers:
+            if not self.room.can_accept_proposals:
                 return False
             self._append(command, encoded)
             return True
@@ -594,7 +607,7 @@ class Engine(Service):
         Raises MalformedError if the command is invalid. That is a bug on this node, and appending
         the entry would stop every node (D13).
         """
-        if self._dead or self._handing_over or not self.raft.is_leader:
+        if self._dead or self._transferring or not self.raft.is_leader:
             return False
         encoded = encode_command(command)
         decode_command(encoded)
@@ -618,20 +631,20 @@ class Engine(Service):
             if proposal in self._appended:
                 return
             self._appended.add(proposal)
-        elif isinstance(command, CHANGES) and not self._may_change(command):
+        elif isinstance(command, MEMBERSHIP_CHANGES) and not self._may_change(command):
             return  # its proposer will retry
         elif not self.formats.admits(command):
             return
-        if self._stamps_in != self.raft.term:
-            self._stamps_in = self.raft.term
-            self._begin_to_stamp()
+        if self._stamped_term != self.raft.term:
+            self._stamped_term = self.raft.term
+            self._sync_log_clock()
         now_s = self._clock.seconds()
         log_time_us = self._log_clock.stamp(self._wall_us(), now_s)
         self.raft.propose(stamp(log_time_us), encoded)
         self._proposed.append((encoded, command, now_s))
         self.wake()
 
-    def _begin_to_stamp(self) -> None:
+    def _sync_log_clock(self) -> None:
         """Advance log time to the time that a majority's wall clocks have reached."""
         voters = max(1, len(self.membership.roster.voters))
         ahead_s = self._log_clock.lead(self._wall_us(), self._clock.seconds(), voters) / 1e6
@@ -640,7 +653,7 @@ class Engine(Service):
                 "found clocks {ahead_s:.0f} s ahead of the last entry; expected a week at most, or two that "
                 "say the same: the log's own time goes on from where it was", ahead_s=-ahead_s,
             )  # fmt: skip
-        elif ahead_s >= TOLD_AHEAD_S:
+        elif ahead_s >= CLOCK_AHEAD_WARN_S:
             self._log.info(
                 "by the clocks no entry came for {ahead_s:.0f} s: what was to be kept for less is over",
                 ahead_s=ahead_s,
@@ -651,7 +664,7 @@ class Engine(Service):
         if isinstance(command, Expel | Demote) and command.name == self.member.node:
             self._step_down()
             return False
-        return command.after == self.membership.roster.index and self.raft.roster_is_settled
+        return command.after == self.membership.roster.index and self.raft.config_is_committed
 
     # --- Host interface for the consensus code ---
 
@@ -662,9 +675,9 @@ class Engine(Service):
             self.compaction.applied(len(command))
             return
         try:
-            log_time_us, body = open_entry(command, len(REGULAR))
-            value = self._command_in(body)
-            unborn = self.ledger.tag is None
+            log_time_us, body = split_entry(command, len(REGULAR))
+            value = self._decode_command(body)
+            before_bootstrap = self.ledger.tag is None
             self.ledger.apply(Index(index), Term(term), log_time_us, value)
         except NeedsNewerCrowdError as error:
             raise NeedsNewerCrowdError(f"entry {index} needs a newer crowd: {error}") from error
@@ -682,28 +695,28 @@ class Engine(Service):
             if self._leading:
                 self._newest = index, value.messages  # delivery will read these next
         else:
-            self._follow_rare(value, unborn=unborn)
+            self._on_rare_command(value, unborn=before_bootstrap)
 
-    def _follow_rare(self, value: Command, *, unborn: bool) -> None:
+    def _on_rare_command(self, value: Command, *, unborn: bool) -> None:
         """React to an applied command other than `Accept`. `unborn`: it preceded bootstrap."""
         if isinstance(define := value.command if isinstance(value, Once) else value, Define):
             for hook in self.define_hooks:
                 hook(define)
         elif isinstance(value, Refound):
-            self.changes.follow_ledger()
-            self._founded()  # nodes of the old cluster are rejected when they reconnect
-        elif isinstance(value, CHANGES):
+            self.changes.sync_from_ledger()
+            self._on_bootstrapped()  # nodes of the old cluster are rejected when they reconnect
+        elif isinstance(value, MEMBERSHIP_CHANGES):
             # Drop it now, or a retry could undo a later request that reverses this one.
-            self._let_go()
-            self.changes.follow_ledger()
+            self._drop_completed_proposals()
+            self.changes.sync_from_ledger()
         elif isinstance(value, Birth) and unborn:
-            self.changes.follow_ledger()
+            self.changes.sync_from_ledger()
             self._urgent = True
             self.proposer.leader_changed()  # proposals made before bootstrap are void
         elif isinstance(value, Release | Relocate | RaiseFormat):
             self._urgent = True
 
-    def _command_in(self, body: bytes) -> Command:
+    def _decode_command(self, body: bytes) -> Command:
         """Decode an entry's `body`, reusing the command object if this node proposed it."""
         if self._proposed and self._proposed[0][0] == body:
             _, command, since_s = self._proposed.popleft()
@@ -727,7 +740,7 @@ class Engine(Service):
 
         Raises DamagedEntryError if the entry is corrupt.
         """
-        log_time_us, body = open_entry(self.journal.entry(index)[0], len(REGULAR))
+        log_time_us, body = split_entry(self.journal.entry(index)[0], len(REGULAR))
         value = read_command(body)
         if not isinstance(value, Accept | Relocate):
             raise DamagedError("an entry that should hold messages", place=f"entry {index}")
@@ -736,7 +749,7 @@ class Engine(Service):
     def accepted(self, index: int) -> Accept:
         """Return the `Accept` command at `index`. Raises DamagedEntryError."""
         command, _, _ = self.journal.entry(index)
-        value = read_command(open_entry(command, len(REGULAR))[1])
+        value = read_command(split_entry(command, len(REGULAR))[1])
         if not isinstance(value, Accept):
             raise DamagedError("an entry that should hold messages", place=f"entry {index}")
         return value
@@ -755,7 +768,7 @@ class Engine(Service):
 
     def may_append(self) -> bool:
         """Return whether to accept the leader's entries: False while too many are unwritten."""
-        return self.room.for_entries and not self.membership.is_switching
+        return self.room.can_accept_entries and not self.membership.is_switching
 
     def has_letters(self) -> bool:
         """Return whether this node stores the payload of every letter in its ledger."""
@@ -785,21 +798,21 @@ class Engine(Service):
         """Return the term of the entry at `roster_index`, or 0 if it is unknown."""
         return self.membership.roster.term
 
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         """Return whether this node may campaign: its log is intact and its disk accepts writes.
 
         The letter store must not be stuck, since that would block applying. Missing letters are no
         obstacle, because a leader can fetch them. A node that is transferring leadership does not
         campaign, because it would reject all proposals.
         """
-        if self._handing_over:
+        if self._transferring:
             return False
         disk_is_well = not (self.journal.full or self.journal.disk.hangs or self.letters.stuck)
         return disk_is_well and not self.repairs.holes
 
-    def wants_snapshot(self, name: str) -> None:
+    def on_snapshot_needed(self, name: str) -> None:
         """Send a follower a snapshot, or transfer leadership if this node has none."""
-        if not self.snapshots.wanted_by(name, self.raft.term):
+        if not self.snapshots.start_sending(name, self.raft.term):
             self._step_down()
 
     def forgot(self, name: str, last_index: int, had_index: int) -> None:
@@ -815,12 +828,12 @@ class Engine(Service):
         """Start the repair of a corrupt entry."""
         self.repairs.damaged(error)
 
-    def _mended_entry(self, index: int) -> None:
+    def _on_entry_repaired(self, index: int) -> None:
         """Repeat erasures on a repaired entry, since the peer's copy may still hold erased content."""
         if index <= self.ledger.applied_index:
             self.erasing.have(self.ledger.take_erasures(mended=Index(index)))
 
-    def _mended(self) -> None:
+    def _on_repaired(self) -> None:
         self.raft.mended()
         self.wake()
 
@@ -842,11 +855,11 @@ class Engine(Service):
         now_s, committed = self._clock.seconds(), self.raft.commit_index
         if self.proposer.waiting or any(self.waits(name, committed) for name in self._offered):
             self._waited_s = now_s
-        return now_s - self._waited_s < WAVES_APART_S
+        return now_s - self._waited_s < WAVE_GAP_S
 
     def role_changed(self) -> None:
         """Reset per-term state after a change of term, role or leader; proposals may have been lost."""
-        self._fence_s = float("-inf")
+        self._lease_until_s = float("-inf")
         self._appended.clear()
         self._proposed.clear()
         self._newest = 0, ()
@@ -868,51 +881,55 @@ class Engine(Service):
     def may_attempt(self) -> bool:
         """Return whether a delivery may start now, which requires a valid leader lease (I4)."""
         now_s = self._clock.seconds()
-        if now_s >= self._fence_s:
-            self._fence_s = self.raft.quorum_heard_s() + FENCE_S
-        return self._leading and now_s - self.raft.led_since_s >= LEASE_S and now_s < self._fence_s
+        if now_s >= self._lease_until_s:
+            self._lease_until_s = self.raft.quorum_contact_s() + DELIVERY_LEASE_S
+        return (
+            self._leading
+            and now_s - self.raft.led_since_s >= LEASE_S
+            and now_s < self._lease_until_s
+        )
 
     # --- Membership ---
 
-    def _found(self) -> None:
+    def _try_bootstrap(self) -> None:
         if self.membership.found():
             self._log.info("founds the cluster {cluster}", cluster=self.member.cluster)
-            self.changes.remember(self._founded)
+            self.changes.remember(self._on_bootstrapped)
 
-    def _members_in_force(self) -> None:
+    def _on_config_durable(self) -> None:
         """Switch to the configuration that has just become durable."""
         if self._dead:
             return
-        if self.membership.standing is not self._standing:
-            self._standing = self.membership.standing
-            self._log.info("this node is now {words}", words=self._standing.words)
-        self._fence_s = float("-inf")  # the lease was based on the old quorum
+        if self.membership.standing is not self._membership_state:
+            self._membership_state = self.membership.standing
+            self._log.info("this node is now {words}", words=self._membership_state.words)
+        self._lease_until_s = float("-inf")  # the lease was based on the old quorum
         self.raft.members_changed()
         if self._links is not None:
             self._links.follow(self.membership.addresses, self.membership.dialled)
         self.wake()
 
-    def _founded(self) -> None:
+    def _on_bootstrapped(self) -> None:
         """Reconnect to every member, so that they see the new configuration in this node's hello."""
         for name in sorted(self.membership.followers):
             self._disconnect(name, "the cluster is founded, and says hello again")
 
-    def _want_birth(self) -> None:
+    def _ensure_bootstrap(self) -> None:
         if self.ledger.tag is None and self.raft.is_leader and BIRTH not in self._wanted:
-            self.want(BIRTH, lambda ledger: ledger.tag is not None, self._birth)
+            self.want(BIRTH, lambda ledger: ledger.tag is not None, self._bootstrap_command)
 
-    def _birth(self) -> Birth:
-        return self.changes.birth(self.member.cluster, self._chance.randbytes(4).hex())
+    def _bootstrap_command(self) -> Birth:
+        return self.changes.birth(self.member.cluster, self._rng.randbytes(4).hex())
 
     # --- Peers: outbox for the consensus code, listener for the transport ---
 
     def send(self, name: str, message: PeerMessage) -> bool:
         """Send to a peer, if it is connected."""
         if type(message) is ResponseVote:  # the wall clock may have changed since connecting
-            self._tell_clock(name)
+            self._send_wall_clock(name)
         return self._links is not None and self._links.send(name, message)
 
-    def _tell_clock(self, name: str) -> None:
+    def _send_wall_clock(self, name: str) -> None:
         if self._links is not None and self.formats.knows(name, 2):
             self._links.send(name, WallClock(self._wall_us()))
 
@@ -935,12 +952,12 @@ class Engine(Service):
 
     def peer_connected(self, name: str, hello: Hello) -> None:
         """Register a connected peer. Its journal id determines whether it counts as a voter."""
-        self._or_die(lambda: self._take_up(name, hello))
+        self._run_or_die(lambda: self._register_peer(name, hello))
 
-    def _take_up(self, name: str, hello: Hello) -> None:
+    def _register_peer(self, name: str, hello: Hello) -> None:
         origins = self.ledger.ids.origins
-        anew = origins[-1].index if origins else self.membership.founded_alone
-        if not hello.empty and hello.roster_index < anew:
+        fork_index = origins[-1].index if origins else self.membership.solo_bootstrap_index
+        if not hello.empty and hello.roster_index < fork_index:
             # Its log is from the predecessor cluster and may have diverged.
             why = (
                 "its data is from before this cluster was founded anew; expected an empty directory"
@@ -959,21 +976,21 @@ class Engine(Service):
             self._disconnect(name, str(error))
             return
         self.formats.heard(name, hello.format)
-        self._tell_clock(name)
+        self._send_wall_clock(name)
         self.raft.connected(name)
         if self.membership.is_switching:
             self._disconnect_unverified()
         if taken:
-            self.changes.remember(self._joined)
+            self.changes.remember(self._on_joined)
         else:
-            self._found()
+            self._try_bootstrap()
         self.wake()
 
     def _disconnect_unverified(self) -> None:
         for name in self.membership.unverified:
             self._disconnect(name, "this node joined a cluster, and says hello again")
 
-    def _joined(self) -> None:
+    def _on_joined(self) -> None:
         self._disconnect_unverified()  # the earlier hello lacked the configuration
         self._log.info(
             "joins the cluster {cluster} as {standing}",
@@ -981,7 +998,7 @@ class Engine(Service):
             standing=self.membership.standing.value,
         )
 
-    def _connected(self) -> list[str]:
+    def _connected_peers(self) -> list[str]:
         return [n for n in sorted(self.membership.followers) if self.membership.is_present(n)]
 
     def peer_disconnected(self, name: str, why: str) -> None:
@@ -992,27 +1009,27 @@ class Engine(Service):
         self.formats.left(name)
         self._log_clock.left(name)
         self.snapshots.left(name)
-        self._or_die(lambda: self._do_without(name))
+        self._run_or_die(lambda: self._unregister_peer(name))
 
-    def _do_without(self, name: str) -> None:
+    def _unregister_peer(self, name: str) -> None:
         self.letters.left(name)
         self.raft.disconnected(name)
         self.wake()
 
-    def peer_lives(self, name: str) -> None:
+    def peer_active(self, name: str) -> None:
         """Count progress on a large message to or from a peer as evidence that it is alive."""
-        self._or_die(lambda: self.raft.hears(name))
+        self._run_or_die(lambda: self.raft.hears(name))
 
     def peer_message(self, name: str, message: PeerMessage) -> None:
         """Process a peer's message.
 
         An invalid one closes the connection but does not stop the node.
         """
-        self._or_die(lambda: self._use_message(name, message))
+        self._run_or_die(lambda: self._handle_message(name, message))
 
-    def _use_message(self, name: str, message: PeerMessage) -> None:
+    def _handle_message(self, name: str, message: PeerMessage) -> None:
         try:
-            due = self._take_message(name, message)
+            due = self._dispatch_message(name, message)
         except PeerRejectedError as error:
             self._disconnect(name, str(error))
             return
@@ -1020,15 +1037,15 @@ class Engine(Service):
         if due:
             self.wake()
 
-    def _take_message(self, name: str, message: PeerMessage) -> bool:
+    def _dispatch_message(self, name: str, message: PeerMessage) -> bool:
         """Dispatch a peer's message, and return whether a tick is needed."""
         match message:
             case Offer():
-                self._on_offer(name, message.command)
+                self._on_forwarded(name, message.command)
             case WallClock():
                 self._log_clock.heard(name, message.wall_us, self._clock.seconds())
             case SnapshotPiece():
-                self._take_piece(name, message)
+                self._on_snapshot_chunk(name, message)
             case SnapshotWanted():
                 if message.term == self.raft.term and self.raft.is_leader:
                     self.snapshots.wanted(name, message)
@@ -1041,12 +1058,12 @@ class Engine(Service):
             case LetterFetched():
                 self.letters.fetched(name, message)
             case Await() | AwaitEnded() | Ask() | Told():
-                self._hand_on(name, message)
+                self._dispatch_to_hooks(name, message)
             case _:
                 return self.raft.receive(name, message)
         return False
 
-    def _hand_on(self, name: str, message: Await | AwaitEnded | Ask | Told) -> None:
+    def _dispatch_to_hooks(self, name: str, message: Await | AwaitEnded | Ask | Told) -> None:
         """Pass a message that is unrelated to Raft to its hooks."""
         if isinstance(message, Await | AwaitEnded):
             for await_hook in self.await_hooks:
@@ -1055,14 +1072,14 @@ class Engine(Service):
             for ask_hook in self.ask_hooks:
                 ask_hook(name, message)
 
-    def _take_piece(self, name: str, piece: SnapshotPiece) -> None:
-        wanted = piece.index > self.raft.applied_index and self._installing is None
-        if wanted and name == self.raft.leader and piece.term == self.raft.term:
-            self.snapshots.piece(name, piece)
+    def _on_snapshot_chunk(self, name: str, chunk: SnapshotPiece) -> None:
+        wanted = chunk.index > self.raft.applied_index and self._installing is None
+        if wanted and name == self.raft.leader and chunk.term == self.raft.term:
+            self.snapshots.piece(name, chunk)
 
-    def _received(self, checkpoint: Checkpoint) -> None:
+    def _on_snapshot_received(self, checkpoint: Checkpoint) -> None:
         """Install a received snapshot that is verified and durable."""
-        self._or_die(lambda: self._install(checkpoint))
+        self._run_or_die(lambda: self._install(checkpoint))
 
     def _install(self, checkpoint: Checkpoint) -> None:
         if checkpoint.index <= self.raft.applied_index:
@@ -1070,24 +1087,24 @@ class Engine(Service):
             return
         loaded = self.store.load(checkpoint)
         self._restore(checkpoint, loaded)
-        self.erasing.begin_anew()
+        self.erasing.drop_pending()
         self._log.info("goes on from the leader's ledger at {index}", index=checkpoint.index)
         self._installing = checkpoint
         self.raft.install(loaded.entry)
-        self.changes.follow_ledger()
+        self.changes.sync_from_ledger()
         self.journal.flush()
         self.wake()
 
-    def _on_offer(self, name: str, encoded: bytes) -> None:
+    def _on_forwarded(self, name: str, encoded: bytes) -> None:
         """Validate a follower's proposal and append it (D13)."""
-        if not self.raft.is_leader or self._handing_over or not self.room.for_offers:
+        if not self.raft.is_leader or self._transferring or not self.room.can_accept_proposals:
             return  # the follower will resend it to the leader
         try:
             command = decode_command(encoded)
         except CrowdError as error:
             self._disconnect(name, f"it offered what is no command: {error}")
             return
-        if not isinstance(command, OFFERED_BY_PEERS):
+        if not isinstance(command, FORWARDABLE):
             self._disconnect(name, f"it offered a {type(command).__name__}, a leader's own command")
             return
         self._append(command, encoded)
@@ -1115,11 +1132,11 @@ class _Timers:
     """Clock wrapper that makes an exception in a timer fatal, as it would otherwise go unnoticed."""
 
     def __init__(self, clock: Clock, or_die: Callable[[Callable[[], None]], None]) -> None:
-        self._clock, self._or_die = clock, or_die
+        self._clock, self._run_or_die = clock, or_die
         self.seconds = clock.seconds
 
     def callLater(self, delay: float, callable: Callable[..., Any], *args: Any) -> Timer:  # noqa: A002, N802
-        return self._clock.callLater(delay, self._or_die, partial(callable, *args))
+        return self._clock.callLater(delay, self._run_or_die, partial(callable, *args))
 
 
 def _loop(clock: Any, call: Callable[[], None]) -> LoopingCall:

@@ -23,7 +23,7 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.config.replays import without_text
-from crowd.model.blank import blank_letters, blank_messages
+from crowd.model.blank import erase_letters, erase_messages
 from crowd.model.command import (
     Accept,
     Bury,
@@ -32,8 +32,8 @@ from crowd.model.command import (
     Once,
     Relocate,
     encode_command,
-    open_entry,
     read_command,
+    split_entry,
     stamp,
 )
 from crowd.model.errors import DamagedEntryError
@@ -56,12 +56,12 @@ AGAIN_S: Final = 0.5
 """Delay before retrying an entry that is corrupt, not yet durable, or in the log's last batch."""
 DAMAGED_S: Final = 60.0
 """Time to wait for a corrupt entry to be repaired from a peer before skipping it."""
-_KIND_AT: Final = len(REGULAR) + len(stamp(0)) + 1
+_TAG_OFFSET: Final = len(REGULAR) + len(stamp(0)) + 1
 _WITH_MESSAGES: Final = (3, 13, 24)
 """First tag byte of the commands that contain messages: `Accept`, `Bury` and `Relocate`. CBOR
 starts every tag from 24 on with the same byte.
 """
-_ONCE: Final = 20
+_OPERATOR_REQUEST: Final = 20
 """Tag of an operator's request, which may define a replay."""
 
 
@@ -72,10 +72,12 @@ class _Sweep:
         self._positions = frozenset().union(*(each.positions for each in erasures))
         self._places: dict[int, set[int]] = {}
         for erasure in erasures:
-            for index, places in erasure.places.items():
-                self._places.setdefault(index, set()).update(places)
+            for index, offsets in erasure.places.items():
+                self._places.setdefault(index, set()).update(offsets)
         self.is_of_texts = all(each.is_of_texts for each in erasures)
-        self._kinds = (_ONCE,) if self.is_of_texts else (_ONCE, *_WITH_MESSAGES)
+        self._kinds = (
+            (_OPERATOR_REQUEST,) if self.is_of_texts else (_OPERATOR_REQUEST, *_WITH_MESSAGES)
+        )
         self._released_below = max(each.released_below for each in erasures)
         self.next_index = min(each.first_index for each in erasures)
         if self._released_below:
@@ -85,17 +87,17 @@ class _Sweep:
     def blank(self, entry: Entry, ledger: Ledger) -> Entry | None:
         """Return `entry` with erased content overwritten, or None if it is unchanged."""
         command, index, term = entry
-        if len(command) <= _KIND_AT or command[_KIND_AT] not in self._kinds:
+        if len(command) <= _TAG_OFFSET or command[_TAG_OFFSET] not in self._kinds:
             return None
-        log_time_us, body = open_entry(command, len(REGULAR))
+        log_time_us, body = split_entry(command, len(REGULAR))
         value = read_command(body)
         if isinstance(value, Accept):
-            value = blank_messages(value, self._places_in(value, index, ledger))
+            value = erase_messages(value, self._offsets_in(value, index, ledger))
         elif isinstance(value, Relocate):
             erased = {at for at, each in enumerate(value.positions) if each in self._positions}
-            value = blank_messages(value, erased | self._places.get(index, set()))
+            value = erase_messages(value, erased | self._places.get(index, set()))
         elif isinstance(value, Bury):
-            value = blank_letters(
+            value = erase_letters(
                 value,
                 lambda position: index < self._released_below or position in self._positions,
             )
@@ -109,14 +111,16 @@ class _Sweep:
         assert len(blank) == len(command)
         return None if blank == command else (blank, index, term)
 
-    def _places_in(self, batch: Accept, index: int, ledger: Ledger) -> set[int]:
+    def _offsets_in(self, batch: Accept, index: int, ledger: Ledger) -> set[int]:
         if index < self._released_below:
             return set(range(len(batch.messages)))
         own = self._places.get(index, set())
-        here, places = Index(index), range(len(batch.messages))
-        if ledger.position_from(Index(index + 1), 0) - ledger.position_from(here, 0) == len(places):
+        here, offsets = Index(index), range(len(batch.messages))
+        if ledger.position_from(Index(index + 1), 0) - ledger.position_from(here, 0) == len(
+            offsets
+        ):
             return own
-        return own | {place for place in places if not ledger.is_stored(here, place)}
+        return own | {offset for offset in offsets if not ledger.is_stored(here, offset)}
 
 
 class Erasing:
@@ -167,9 +171,9 @@ class Erasing:
         """Queue more erasures."""
         if erasures:
             self._due += erasures
-            self._soon(0.0)
+            self._schedule(0.0)
 
-    def begin_anew(self) -> None:
+    def drop_pending(self) -> None:
         """Drop all pending erasures because the log was replaced."""
         self._due, self._sweep = [], None
 
@@ -179,12 +183,12 @@ class Erasing:
             self._timer.cancel()
             self._timer = None
 
-    def _soon(self, delay_s: float) -> None:
+    def _schedule(self, delay_s: float) -> None:
         # One rewrite at a time: each completion advances the sweep, so two at once would skip an entry.
         if self._timer is None and not self._is_rewriting:
-            self._timer = self._clock.callLater(delay_s, self._go_on)
+            self._timer = self._clock.callLater(delay_s, self._step)
 
-    def _go_on(self) -> None:
+    def _step(self) -> None:
         self._timer = None
         if self._sweep is None:
             if not self._due:
@@ -195,7 +199,7 @@ class Erasing:
             messages = [each for each in self._due if not each.is_of_texts]
             chosen, self._due = (messages, texts) if messages else (texts[:1], texts[1:])
             self._sweep = _Sweep(chosen, self._journal.first_index)
-        if self._look(self._sweep):
+        if self._process_chunk(self._sweep):
             return
         if not self._sweep.is_of_texts:
             self._log.info(
@@ -203,20 +207,20 @@ class Erasing:
             )
         self._sweep = None
         self._done()
-        self._soon(0.0)
+        self._schedule(0.0)
 
-    def _look(self, sweep: _Sweep) -> bool:
+    def _process_chunk(self, sweep: _Sweep) -> bool:
         """Process the next chunk and schedule the next step. Return False if the sweep is done."""
         sweep.next_index = max(sweep.next_index, self._journal.first_index)
         if sweep.next_index > sweep.last_index:
             return False
         if sweep.next_index > self._journal.durable_index:
-            self._soon(AGAIN_S)
+            self._schedule(AGAIN_S)
             return True
         try:
             entries = self._journal.entries(sweep.next_index, PIECE_BYTES)
         except DamagedEntryError as error:
-            self._wait_for(sweep, error)
+            self._await_repair(sweep, error)
             return True
         self._damaged_since_s = None
         for entry in entries:
@@ -226,18 +230,18 @@ class Erasing:
             blank = sweep.blank(entry, self._ledger)
             if blank is not None:
                 self._is_rewriting = True
-                self._journal.replace(blank, lambda is_whole: self._replaced(sweep, is_whole))
+                self._journal.replace(blank, lambda is_whole: self._on_replaced(sweep, is_whole))
                 return True
             sweep.next_index = entry[1] + 1
-        self._soon(PAUSE_S)
+        self._schedule(PAUSE_S)
         return True
 
-    def _replaced(self, sweep: _Sweep, is_whole: bool) -> None:  # noqa: FBT001  callback
+    def _on_replaced(self, sweep: _Sweep, is_whole: bool) -> None:  # noqa: FBT001  callback
         self._is_rewriting = False
         sweep.next_index += is_whole  # harmless if a snapshot has replaced the sweep
-        self._soon(0.0 if is_whole else AGAIN_S)
+        self._schedule(0.0 if is_whole else AGAIN_S)
 
-    def _wait_for(self, sweep: _Sweep, error: DamagedEntryError) -> None:
+    def _await_repair(self, sweep: _Sweep, error: DamagedEntryError) -> None:
         """Request repair of a corrupt entry, and skip it if it is still corrupt after `DAMAGED_S`."""
         self._damaged(error)
         now_s = self._clock.seconds()
@@ -250,4 +254,4 @@ class Erasing:
             self._damaged_since_s = None
             self._unreadable.add(error.index)
             sweep.next_index += 1
-        self._soon(AGAIN_S)
+        self._schedule(AGAIN_S)

@@ -48,7 +48,7 @@ def check_terms(message: PeerMessage, term: int) -> None:
         raise PeerRejectedError(f"its log has term {earlier}, which is after its own, {claimed}")
 
 
-def where_to_join(log: Log, commit_index: int, prev_index: int, prev_term: int) -> int:
+def check_consistency(log: Log, commit_index: int, prev_index: int, prev_term: int) -> int:
     """Return 0 if the log matches at `prev_index`, else the index the leader should send from (L2).
 
     Raises FatalError if the leader contradicts a locally committed entry.
@@ -62,7 +62,7 @@ def where_to_join(log: Log, commit_index: int, prev_index: int, prev_term: int) 
     if term == prev_term:
         return 0
     if prev_index <= commit_index:
-        raise _contradiction(prev_index, prev_term, term)
+        raise _conflict_error(prev_index, prev_term, term)
     index = prev_index
     while index - 1 > commit_index and log.term_at(index - 1) == term:
         index -= 1
@@ -78,19 +78,19 @@ def take(log: Log, commit_index: int, entries: Sequence[tuple[bytes, int, int]])
         if index <= commit_index and index < log.first_index:
             continue
         if index <= log.last_index:
-            here = log.term_at(index)
-            if here == term:
+            local_term = log.term_at(index)
+            if local_term == term:
                 continue
             if index <= commit_index:
-                raise _contradiction(index, term, here)
+                raise _conflict_error(index, term, local_term)
             log.deleteEntriesFrom(index - log.first_index)
         for entry in entries[place:]:
             log.add(*entry)
         return
 
 
-def _contradiction(index: int, term: int, here: int) -> FatalError:
+def _conflict_error(index: int, term: int, local_term: int) -> FatalError:
     return FatalError(
-        f"the leader's entry {index} has term {term}, the committed one here has {here}: "
+        f"the leader's entry {index} has term {term}, the committed one here has {local_term}: "
         "one of the two logs is wrong"
     )

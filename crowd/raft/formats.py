@@ -92,7 +92,7 @@ class Formats:
         """Return whether a peer is connected and supports format `version`."""
         return self._heard.get(name, 0) >= version
 
-    def understood(self) -> dict[str, int | None]:
+    def supported_formats(self) -> dict[str, int | None]:
         """Return the newest format that each member supports, or None if it is disconnected."""
         names = sorted({*self._ledger.members, *self._heard} - {self._node})
         return {self._node: self.newest, **{name: self._heard.get(name) for name in names}}
@@ -100,7 +100,7 @@ class Formats:
     def obstacle(self, version: int) -> str:
         """Describe the members that prevent raising the format to `version`; empty if none do."""
         found = []
-        for name, newest in self.understood().items():
+        for name, newest in self.supported_formats().items():
             if newest is None:
                 found.append(f"{name} is not connected, and may run an older crowd")
             elif newest < version:
@@ -109,7 +109,7 @@ class Formats:
 
     def objection(self, command: Command) -> str:
         """Return why `command` cannot be appended even by raising the format; empty if it can."""
-        if objection := self._crowd(command):
+        if objection := self._over_limit_error(command):
             return objection
         version, what = self._needs(command)
         if version <= self._ledger.format:
@@ -125,7 +125,7 @@ class Formats:
         """
         offers: list[Command] = []
         later, waiting, tell = 0, "", self._log.info
-        if self._keys_are_many():
+        if self._should_partition_keys():
             obstacle = self.obstacle(OWNERS_SINCE)
             later = 0 if obstacle else OWNERS_SINCE
             asked = obstacle or f"the leader is asked for format {OWNERS_SINCE}"
@@ -144,33 +144,35 @@ class Formats:
         self.waiting = waiting
         return [*offers, RaiseFormat(later)] if later else offers
 
-    def _keys_are_many(self) -> bool:
+    def _should_partition_keys(self) -> bool:
         """Return whether to raise the format so that idempotency keys are partitioned by producer.
 
         This must happen before any key is evicted early, and while the existing keys, which become
         a single partition, are fewer than the other partitions can hold.
         """
         ledger = self._ledger
-        are_many = ledger.keys_held * 3 > ledger.key_bounds.count_max > 0
+        are_many = ledger.key_count * 3 > ledger.key_limits.count_max > 0
         return are_many and ledger.format < OWNERS_SINCE
 
     def admits(self, command: Command) -> bool:
         """Return whether the leader may append `command` now. If not, its proposer retries."""
         if isinstance(command, RaiseFormat):
             return not self.obstacle(command.version)
-        return self._needs(command)[0] <= self._ledger.format and not self._crowd(command)
+        return self._needs(command)[0] <= self._ledger.format and not self._over_limit_error(
+            command
+        )
 
     def _needs(self, command: Command) -> tuple[int, str]:
         """Like `needs`, but also count the routes and consumers that the ledger already has."""
         version, what = needs(command)
-        routes, consumers = self._together(command)
+        routes, consumers = self._merged_counts(command)
         if version < 2 and (routes > FIRST_FORMAT_MAX[0] or consumers > FIRST_FORMAT_MAX[1]):
             return 2, f"{routes} routes and {consumers} consumers in the cluster"
         return version, what
 
-    def _crowd(self, command: Command) -> str:
+    def _over_limit_error(self, command: Command) -> str:
         """Return an error text if a `Define` exceeds the limits of every format; otherwise empty."""
-        routes, consumers = self._together(command)
+        routes, consumers = self._merged_counts(command)
         if routes <= ROUTES_MAX and consumers <= CONSUMERS_MAX:
             return ""
         return (
@@ -178,7 +180,7 @@ class Formats:
             f"expected at most {ROUTES_MAX} and {CONSUMERS_MAX}"
         )
 
-    def _together(self, command: Command) -> tuple[int, int]:
+    def _merged_counts(self, command: Command) -> tuple[int, int]:
         if isinstance(command, Once):
             command = command.command
         return self._ledger.together(command) if isinstance(command, Define) else (0, 0)

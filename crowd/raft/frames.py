@@ -21,7 +21,7 @@ KEEP_ALIVE: Final = bytes(LENGTH_BYTES)
 
 _SMALL_BYTES: Final = 4 << 10
 """Chunks below this size are coalesced, because Python's per-object overhead would matter."""
-_TOGETHER_BYTES: Final = 64 << 10
+_COALESCE_BYTES: Final = 64 << 10
 """Size up to which small chunks are coalesced."""
 
 
@@ -48,16 +48,16 @@ class FrameDecoder:
         # Chunks are joined only when the frame is complete, since a growing buffer would be copied
         # repeatedly. Small chunks are coalesced to limit memory overhead.
         self._held: list[bytes | bytearray] = []
-        self._held_bytes = 0
+        self._buffered_bytes = 0
         # Bytes needed before a frame can be complete. A large frame that arrives in small chunks
         # then costs one comparison per chunk.
-        self._wanted_bytes = LENGTH_BYTES
+        self._needed_bytes = LENGTH_BYTES
         self._broken = False
 
     @property
     def held_bytes(self) -> int:
         """The number of buffered bytes of an incomplete frame."""
-        return self._held_bytes
+        return self._buffered_bytes
 
     def feed(self, data: bytes) -> list[bytes]:
         """Return the frames that `data` completes, in order and without their length prefixes.
@@ -68,33 +68,33 @@ class FrameDecoder:
         if self._broken:
             raise MalformedFrameError("bytes after a frame that was refused")
         if self._held:
-            self._keep(data)
-            if self._held_bytes < self._wanted_bytes:
+            self._buffer(data)
+            if self._buffered_bytes < self._needed_bytes:
                 return []
             data = b"".join(self._held)
             self._held.clear()
-            self._held_bytes = 0
+            self._buffered_bytes = 0
         # Frames usually arrive complete and are sliced from `data` without an extra copy.
-        frames, used = self._cut(data)
+        frames, used = self._split_frames(data)
         if used < len(data):
-            self._keep(data[used:])
+            self._buffer(data[used:])
         return frames
 
-    def _keep(self, data: bytes) -> None:
-        self._held_bytes += len(data)
+    def _buffer(self, data: bytes) -> None:
+        self._buffered_bytes += len(data)
         held = self._held
         if len(data) >= _SMALL_BYTES:
             held.append(data)
-        elif held and type(held[-1]) is bytearray and len(held[-1]) < _TOGETHER_BYTES:
+        elif held and type(held[-1]) is bytearray and len(held[-1]) < _COALESCE_BYTES:
             held[-1] += data
         else:
             held.append(bytearray(data))
 
-    def _cut(self, data: bytes) -> tuple[list[bytes], int]:
+    def _split_frames(self, data: bytes) -> tuple[list[bytes], int]:
         """Return the complete frames at the start of `data`, and the number of bytes consumed."""
         frames: list[bytes] = []
         start, end = 0, len(data)
-        self._wanted_bytes = LENGTH_BYTES
+        self._needed_bytes = LENGTH_BYTES
         while end - start >= LENGTH_BYTES:
             body = start + LENGTH_BYTES
             length = int.from_bytes(data[start:body], "big")
@@ -104,7 +104,7 @@ class FrameDecoder:
                     f"a frame claims {length} bytes; expected at most {self._next_bytes_max}"
                 )
             if end - body < length:
-                self._wanted_bytes = LENGTH_BYTES + length
+                self._needed_bytes = LENGTH_BYTES + length
                 break
             frames.append(data[body : body + length])
             start = body + length

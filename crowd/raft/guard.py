@@ -32,7 +32,7 @@ from pysyncobj.node import Node
 from pysyncobj.version import VERSION
 
 from crowd.model.errors import DamagedEntryError, FatalError, PeerRejectedError
-from crowd.raft.following import check_terms, take, where_to_join
+from crowd.raft.following import check_consistency, check_terms, take
 from crowd.raft.ports import HEARTBEAT_S, REGULAR, Role
 from crowd.raft.read_index import PROBE, PendingPreVotes, ReadRound
 from crowd.raft.replication import BATCH_BYTES_MAX, WINDOW, Replication, Window
@@ -69,8 +69,8 @@ SUPPORTED_VERSION: Final = "0.3.17"
 ELECTION_MIN_S: Final = 0.6
 """Six heartbeat intervals, so that one or two delayed heartbeats do not trigger an election."""
 ELECTION_MAX_S: Final = 1.2
-ORPHAN_MIN_S: Final = 0.05
-ORPHAN_MAX_S: Final = 0.25
+LEADER_LOST_MIN_S: Final = 0.05
+LEADER_LOST_MAX_S: Final = 0.25
 """Election timeout after the connection to the leader breaks. Pre-vote protects a live leader."""
 PRE_VOTE_ROUND_S: Final = 0.15
 """Time to wait for pre-vote responses before starting another round."""
@@ -78,15 +78,15 @@ LEADER_FALLBACK_S: Final = 1.5
 """A leader steps down after this long without a quorum (L5). Votes that arrive this late are
 ignored.
 """
-GATHER_S: Final = 0.005
+BATCH_DELAY_S: Final = 0.005
 """Maximum time a proposal is buffered behind uncommitted entries, in case a disk or the network is
 slow. It is appended on the next tick, which is at most 20 ms later.
 """
-GATHER_BYTES: Final = 1 << 13
+BATCH_FLUSH_BYTES: Final = 1 << 13
 """Buffered proposals of this size are appended immediately: they justify their own message and
 write.
 """
-HELD_MAX: Final = 256
+DEFERRED_MAX: Final = 256
 """Maximum messages held until the term and vote are durable. Normally there are a few, but ten per
 second accumulate while the disk hangs. The oldest are dropped, since the peer will have retried
 them.
@@ -159,7 +159,7 @@ class _NullPoller:
         """Do nothing."""
 
 
-def install(clock: Callable[[], float], chance: random.Random) -> None:
+def install(clock: Callable[[], float], rng: random.Random) -> None:
     """Inject a monotonic clock (in seconds) and a random source into pysyncobj, process-wide.
 
     Raises FatalError if an unsupported version of pysyncobj is installed.
@@ -169,7 +169,7 @@ def install(clock: Callable[[], float], chance: random.Random) -> None:
             f"pysyncobj {VERSION} is installed; crowd's guarantees rest on {SUPPORTED_VERSION}"
         )
     pysyncobj.syncobj.monotonicTime = clock
-    pysyncobj.syncobj.random = chance
+    pysyncobj.syncobj.random = rng
 
 
 class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
@@ -189,22 +189,22 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         *,
         applied_index: int = 1,
         window: Window = WINDOW,
-        gather_s: float = GATHER_S,
+        gather_s: float = BATCH_DELAY_S,
     ) -> None:
         self._log = log
         self._outbox = outbox
         self._host = host
         self._replication = Replication(log, outbox, host, self._now, window)
-        self._held: deque[tuple[str, RaftMessage]] = deque(maxlen=HELD_MAX)
+        self._held: deque[tuple[str, RaftMessage]] = deque(maxlen=DEFERRED_MAX)
         self._votes: set[str] = set()
-        self._stood_s = 0.0
+        self._campaigned_s = 0.0
         self._pre_votes: set[str] = set()
         self._pending_pre_votes = PendingPreVotes()
         self._pre_vote_term = 0
         self._pre_vote_until_s = 0.0
-        self._heard_s = 0.0
-        self._lives_s: dict[str, float] = {}
-        self._handed_term = 0
+        self._leader_contact_s = 0.0
+        self._peer_active_s: dict[str, float] = {}
+        self._transfer_term = 0
         self.led_since_s = float("-inf")
         """Time at which this member won its election, on the installed clock. Minus infinity if the
         previous leader transferred leadership to it, or if it is the only voter.
@@ -214,11 +214,11 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._matched = 0
         self._acked = 0
         self._stuck = False
-        self._gathered: list[bytes] = []
-        self._gathered_bytes = 0
-        self._gathers_s = 0.0
-        self._gather_s = gather_s
-        self._seen: tuple[Any, ...] = ()
+        self._batch: list[bytes] = []
+        self._batch_bytes = 0
+        self._batch_started_s = 0.0
+        self._batch_delay_s = gather_s
+        self._reported_role: tuple[Any, ...] = ()
         conf = SyncObjConf(
             autoTick=False,
             appendEntriesUseBatch=True,
@@ -244,9 +244,9 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._SyncObj__raftLastApplied = applied_index
         # The active configuration's entry is committed. A node that rejects candidates with an
         # older configuration must be able to report that commit, or no leader could be elected.
-        self._believe(host.roster_index(), host.roster_term())
-        self._count_by_roster()
-        if self._alone:
+        self._adopt_commit_index(host.roster_index(), host.roster_term())
+        self._apply_raft_config()
+        if self._is_sole_voter:
             self._SyncObj__raftElectionDeadline = 0.0  # the only voter campaigns immediately
 
     # --- State ---
@@ -263,11 +263,11 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member considers itself leader. It may be stale: see `quorum_heard_s`."""
+        """Whether this member considers itself leader. It may be stale: see `quorum_contact_s`."""
         return bool(self._SyncObj__raftState == _LEADER)
 
     @property
-    def leads_fully(self) -> bool:
+    def is_ready_leader(self) -> bool:
         """Whether this member is leader and has applied all entries of earlier terms."""
         return self.is_leader and self.applied_index >= self._SyncObj__noopIDx
 
@@ -290,7 +290,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     @property
     def gathered(self) -> int:
         """The number of buffered proposals that are not yet in the log."""
-        return len(self._gathered)
+        return len(self._batch)
 
     def acked(self, name: str) -> int:
         """Return the highest index known to be durable on a follower, or 0 if not leader."""
@@ -312,13 +312,11 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._host.is_voter(name) and self.has_all(name, index)
             for name in self._replication.followers
         )
-        mine = (
-            self._votes_itself() and self._host.has_letters() and self._log.durable_index >= index
-        )
-        return self._alone or self._majority(has + mine)
+        mine = self._is_voter() and self._host.has_letters() and self._log.durable_index >= index
+        return self._is_sole_voter or self._is_majority(has + mine)
 
     @property
-    def others_index(self) -> int:
+    def followers_quorum_index(self) -> int:
         """The highest index durable on a majority that excludes this leader, or 0 if there is none."""
         needed = len(self._host.voters()) // 2 + 1
         followers = self._replication.followers
@@ -328,7 +326,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return acked[needed - 1] if len(acked) >= needed else 0
 
     @property
-    def roster_is_settled(self) -> bool:
+    def config_is_committed(self) -> bool:
         """Whether the last configuration change is durable on a majority (leader only; D14).
 
         The next change may be proposed only then. A candidate that still uses the previous
@@ -340,19 +338,19 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             for name, progress in self._replication.followers.items()
             if self._host.is_voter(name)
         )
-        return self.leads_fully and self._majority(known)
+        return self.is_ready_leader and self._is_majority(known)
 
-    def quorum_heard_s(self) -> float:
+    def quorum_contact_s(self) -> float:
         """Return the latest time at which a majority, including this node, confirmed its leadership.
 
         This is when the acknowledged heartbeats were *sent*, on the installed clock, so it stays
         valid if the process is suspended and resumed. Returns minus infinity if this node is not
         the leader.
         """
-        return self._majority_s({})
+        return self._quorum_time_s({})
 
-    def _majority_s(self, lives_s: dict[str, float]) -> float:
-        """Like `quorum_heard_s`, but also count the per-peer liveness times in `lives_s`."""
+    def _quorum_time_s(self, active_s: dict[str, float]) -> float:
+        """Like `quorum_contact_s`, but also count the per-peer liveness times in `active_s`."""
         if not self.is_leader:
             return float("-inf")
         needed = len(self._host.voters()) // 2
@@ -360,7 +358,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             return self._now()
         heard_s = sorted(
             (
-                max(progress.stamp / 1e6 or float("-inf"), lives_s.get(name, float("-inf")))
+                max(progress.stamp / 1e6 or float("-inf"), active_s.get(name, float("-inf")))
                 for name, progress in self._replication.followers.items()
                 if self._host.is_voter(name)
             ),
@@ -376,11 +374,11 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         Returns True if committed entries remain to be applied, so the caller should tick again
         soon. Exceptions propagate, and the caller must stop the node.
         """
-        if self._alone and self._writes_pending():
+        if self._is_sole_voter and self._writes_pending():
             return False  # a sole voter commits on the tick, so wait until its writes are durable
         self.doTick(0)
         self._replicate()
-        self._notice()
+        self._report_role_change()
         left = self.commit_index > self.applied_index
         return left and not self._stuck and self._host.may_apply()
 
@@ -389,11 +387,11 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
         Leader only. The caller must schedule a tick.
         """
-        if not self._gathered:
-            self._gathers_s, self._gathered_bytes = self._now(), 0
+        if not self._batch:
+            self._batch_started_s, self._batch_bytes = self._now(), 0
         entry = b"".join((REGULAR, *parts))
-        self._gathered.append(entry)
-        self._gathered_bytes += len(entry)
+        self._batch.append(entry)
+        self._batch_bytes += len(entry)
 
     def durable(self) -> bool:
         """Handle newly durable entries or hard state. Return whether a tick is needed."""
@@ -403,13 +401,13 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             for name, message in held:
                 if message.term == self.term:
                     self._outbox.send(name, message)
-            if self._elected():
+            if self._on_elected():
                 self._SyncObj__onBecomeLeader()
         if not self.is_leader:
             self._acknowledge()
-            return self._alone
-        self._count_all()
-        return self._alone or self._may_commit()
+            return self._is_sole_voter
+        self._update_match_indexes()
+        return self._is_sole_voter or self._may_commit()
 
     def connected(self, name: str) -> None:
         """Record a new connection to a peer. Messages sent on the previous one may have been lost."""
@@ -417,7 +415,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._SyncObj__connectedNodes.add(_member(name))
         self._replication.connected(name)
         if self.is_leader:
-            self._count_all()
+            self._update_match_indexes()
 
     def disconnected(self, name: str) -> None:
         """Record a disconnect. A follower that lost its leader starts a pre-vote soon."""
@@ -425,13 +423,13 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._SyncObj__connectedNodes.discard(_member(name))
         self._replication.disconnected(name)
         kept = [(peer, message) for peer, message in self._held if peer != name]
-        self._held = deque(kept, HELD_MAX)
+        self._held = deque(kept, DEFERRED_MAX)
         if self.leader == name:
             self._SyncObj__raftLeader = None
-            self._heard_s = float("-inf")
-            wait_s = ORPHAN_MIN_S + (ORPHAN_MAX_S - ORPHAN_MIN_S) * self._chance()
+            self._leader_contact_s = float("-inf")
+            wait_s = LEADER_LOST_MIN_S + (LEADER_LOST_MAX_S - LEADER_LOST_MIN_S) * self._rng()
             self._SyncObj__raftElectionDeadline = self._now() + wait_s
-            self._notice()
+            self._report_role_change()
 
     def members_changed(self) -> None:
         """Switch to the configuration that has just become durable.
@@ -441,15 +439,15 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         it was one of the two. So a candidate reverts to follower, ignores the votes in flight, and
         campaigns again immediately.
         """
-        self._count_by_roster()
-        if not self._votes_itself():
+        self._apply_raft_config()
+        if not self._is_voter():
             self.step_down()  # this node was demoted or removed
         self._pre_votes.clear()
         self._pre_vote_until_s = 0.0
-        stood = self.role is Role.CANDIDATE
-        if stood:
+        campaigned = self.role is Role.CANDIDATE
+        if campaigned:
             self._SyncObj__setState(Role.FOLLOWER.value)
-        if stood or (self._alone and not self.is_leader):
+        if campaigned or (self._is_sole_voter and not self.is_leader):
             self._SyncObj__raftElectionDeadline = 0.0
 
     def install(self, entry: tuple[bytes, int, int]) -> None:
@@ -471,18 +469,18 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def step_down(self) -> None:
         """Give up leadership, unless this is the only voter."""
-        if self.is_leader and not self._alone:
-            self._rest_election()
+        if self.is_leader and not self._is_sole_voter:
+            self._reset_election_timer()
             self._SyncObj__setState(Role.FOLLOWER.value)  # keep the term and its own vote
             self._SyncObj__raftLeader = None
             self._matched = self._acked = 0
-            self._notice()
+            self._report_role_change()
 
     def mended(self) -> None:
         """Resume applying after a corrupt entry was repaired."""
         self._stuck = False
 
-    def hand_over(self, to: str | None = None) -> str | None:
+    def transfer_leadership(self, to: str | None = None) -> str | None:
         """Ask an up-to-date voter (`to`, if given) to take over. Return its name, or None.
 
         Call it only while nothing is being proposed, because the target needs the complete log.
@@ -508,7 +506,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         response = PreVoteAnswer(
             term=self.term, granted=False, commit_index=self.commit_index, commit_term=commit_term
         )
-        round_.record(own, response, is_voter=self._votes_itself())
+        round_.record(own, response, is_voter=self._is_voter())
         for name in sorted(voters - {own}):
             if self._outbox.send(name, PROBE):
                 self._pending_pre_votes.sent(name, round_)
@@ -540,13 +538,13 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             case PreVote():
                 self._on_pre_vote(name, message)
             case PreVoteAnswer():
-                self._on_pre_vote_answer(name, message)
+                self._on_pre_vote_response(name, message)
             case TimeoutNow():
                 if message.term == self.term and self.leader == name:
                     self._SyncObj__raftElectionDeadline = 0.0
                     self._SyncObj__transferInProgress = True
-                    self._handed_term = self.term + 1
-        self._notice()
+                    self._transfer_term = self.term + 1
+        self._report_role_change()
         return due
 
     def hears(self, name: str) -> None:
@@ -558,15 +556,15 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         """
         now_s = self._now()
         if self.is_leader:
-            self._lives_s[name] = now_s
+            self._peer_active_s[name] = now_s
             if self._host.is_voter(name):
                 self._SyncObj__lastResponseTime[_member(name)] = now_s
         elif self.leader == name:
-            if now_s - self._heard_s >= HEARTBEAT_S:
+            if now_s - self._leader_contact_s >= HEARTBEAT_S:
                 self._answer(name, success=True, next_index=self._acked + 1, stamp=0)
-                self._heard_s = now_s
+                self._leader_contact_s = now_s
             if not self._SyncObj__transferInProgress:
-                self._rest_election()
+                self._reset_election_timer()
 
     def _on_append_entries(self, name: str, message: AppendEntries) -> None:
         if message.term < self.term:
@@ -575,19 +573,19 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             return
         if message.term > self.term:
             self._SyncObj__transferInProgress = False
-            self._follow(message.term)
+            self._become_follower(message.term)
         elif self.leader not in {None, name}:
             raise PeerRejectedError(f"it leads in term {message.term}, as {self.leader} does")
         elif self.role is Role.CANDIDATE:
             self._SyncObj__setState(Role.FOLLOWER.value)
-        self._heard_s = self._now()
+        self._leader_contact_s = self._now()
         self.known_commit = max(self.known_commit, message.commit_index)
         if not self._SyncObj__transferInProgress:
-            self._rest_election()
+            self._reset_election_timer()
         if self.leader != name:
-            self._lead_by(name)
+            self._accept_leader(name)
             self._matched = self._acked = 0
-        mismatch = where_to_join(
+        mismatch = check_consistency(
             self._log, self.commit_index, message.prev_index, message.prev_term
         )
         has_room = self._host.may_append()
@@ -609,7 +607,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _on_next_index(self, name: str, message: NextIndex) -> None:
         if message.term > self.term:
-            self._follow(message.term)
+            self._become_follower(message.term)
             return
         # D3: an acknowledgement is valid only in its own term.
         if message.term < self.term or not self.is_leader:
@@ -624,33 +622,36 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if not self._host.is_voter(name) and message.roster <= self._host.roster_index():
             return  # Ignore a non-voter, including its term, unless its configuration is newer.
         if message.term > self.term:
-            self._follow(message.term)
+            self._become_follower(message.term)
         if message.term < self.term or not self._may_vote_for(name, message):
             return
         if self._SyncObj__votedForNodeId not in {None, name} or self.role is not Role.FOLLOWER:
             return
         self._SyncObj__setCurrentTerm(message.term, name)
-        self._rest_election()
+        self._reset_election_timer()
         self._dispatch(name, ResponseVote(term=message.term))
 
     def _on_response_vote(self, name: str, message: ResponseVote) -> None:
         if message.term > self.term:
-            self._follow(message.term)
+            self._become_follower(message.term)
         if message.term != self.term or self.role is not Role.CANDIDATE:
             return
-        if self._now() - self._stood_s > LEADER_FALLBACK_S:
+        if self._now() - self._campaigned_s > LEADER_FALLBACK_S:
             # Too late: the wall-clock reading sent with the vote is stale and would skew log time.
             return
         if self._host.is_voter(name):
             self._votes.add(name)  # D15: count distinct voters, not messages
             self._SyncObj__votesCount = 1 + len(self._votes)
-            if self._elected():
+            if self._on_elected():
                 self._SyncObj__onBecomeLeader()
 
     def _on_pre_vote(self, name: str, message: PreVote) -> None:
         """Respond to a pre-vote without changing the term or vote (Ongaro's thesis, 9.6)."""
-        leads = self.is_leader and self._now() - self._majority_s(self._lives_s) < ELECTION_MIN_S
-        led = self.leader is not None and self._now() - self._heard_s < ELECTION_MIN_S
+        leads = (
+            self.is_leader
+            and self._now() - self._quorum_time_s(self._peer_active_s) < ELECTION_MIN_S
+        )
+        led = self.leader is not None and self._now() - self._leader_contact_s < ELECTION_MIN_S
         granted = (
             not leads
             and not (led and self.leader != name)
@@ -661,7 +662,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             # Simultaneous candidates would split the vote, so yield to the one that asked first or
             # whose name sorts first.
             self._pre_vote_term = 0
-            wait_s = ORPHAN_MAX_S * (1 + self._chance())
+            wait_s = LEADER_LOST_MAX_S * (1 + self._rng())
             deadline_s = max(self._SyncObj__raftElectionDeadline, self._now() + wait_s)
             self._SyncObj__raftElectionDeadline = deadline_s
         answer = PreVoteAnswer(
@@ -672,42 +673,42 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         )
         self._outbox.send(name, answer)
 
-    def _on_pre_vote_answer(self, name: str, message: PreVoteAnswer) -> None:
+    def _on_pre_vote_response(self, name: str, message: PreVoteAnswer) -> None:
         if (round_ := self._pending_pre_votes.answered(name)) is not None:
             round_.record(name, message, is_voter=self._host.is_voter(name))
             return
         self.known_commit = max(self.known_commit, message.commit_index)
-        self._believe(message.commit_index, message.commit_term)
+        self._adopt_commit_index(message.commit_index, message.commit_term)
         if message.granted and message.term == self._pre_vote_term == self.term + 1:
             if self._host.is_voter(name):
                 self._pre_votes.add(name)
         elif not message.granted and message.term > self.term:
-            self._follow(message.term)
+            self._become_follower(message.term)
 
     # --- Raft rules ---
 
     def _now(self) -> float:
         return float(pysyncobj.syncobj.monotonicTime())
 
-    def _chance(self) -> float:
+    def _rng(self) -> float:
         return float(pysyncobj.syncobj.random.random())
 
-    def _votes_itself(self) -> bool:
+    def _is_voter(self) -> bool:
         return self._host.is_voter(self.selfNode.id)
 
     @property
-    def _alone(self) -> bool:
+    def _is_sole_voter(self) -> bool:
         """Whether there are no other voters."""
         return not self._SyncObj__otherNodes
 
-    def _majority(self, count: int) -> bool:
+    def _is_majority(self, count: int) -> bool:
         return count > len(self._host.voters()) // 2
 
-    def _lead_by(self, name: str) -> None:
+    def _accept_leader(self, name: str) -> None:
         leader: Any = _member(name)
         self._SyncObj__raftLeader = leader
 
-    def _count_by_roster(self) -> None:
+    def _apply_raft_config(self) -> None:
         """Give pysyncobj the voters of the durable configuration, and replicate to all members."""
         others = sorted(self._host.voters() - {self.selfNode.id})
         self._SyncObj__otherNodes = {_member(name) for name in others}
@@ -717,9 +718,9 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             # or other journals.
             self._SyncObj__lastResponseTime = dict.fromkeys(self._SyncObj__otherNodes, self._now())
             self._SyncObj__raftMatchIndex.clear()
-            self._count_all()
+            self._update_match_indexes()
 
-    def _believe(self, index: int, term: int) -> None:
+    def _adopt_commit_index(self, index: int, term: int) -> None:
         """Advance the commit index to an entry known to be committed, if this log contains it.
 
         This is safe by the Log Matching property: equal entries have equal prefixes.
@@ -736,7 +737,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _writes_pending(self) -> bool:
         return self._log.vote_pending or self._log.durable_index < self._log.last_index
 
-    def _rest_election(self) -> None:
+    def _reset_election_timer(self) -> None:
         self._SyncObj__raftElectionDeadline = self._now() + self._SyncObj__generateRaftTimeout()
 
     def _may_vote_for(self, name: str, message: RequestVote | PreVote) -> bool:
@@ -752,30 +753,30 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if message.last_index < self.known_commit:
             return False
         mine = self._host.roster_index()
-        entitled = self._votes_itself() and self._host.is_voter(name)
+        entitled = self._is_voter() and self._host.is_voter(name)
         asks = (message.last_term, message.last_index)
         return (entitled if message.roster == mine else message.roster > mine) and asks >= (
             self._log.last_term,
             self._log.last_index,
         )
 
-    def _follow(self, term: int) -> None:
+    def _become_follower(self, term: int) -> None:
         """Enter a newer term as a follower with no known leader."""
         if self.is_leader:
-            self._rest_election()  # a leader's election deadline expired long ago
+            self._reset_election_timer()  # a leader's election deadline expired long ago
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(Role.FOLLOWER.value)
         self._SyncObj__raftLeader = None
         self._matched = self._acked = 0
 
-    def _elected(self) -> bool:
+    def _on_elected(self) -> bool:
         return (
             self.role is Role.CANDIDATE
             and not self._log.vote_pending
-            and self._majority(1 + len(self._votes))
+            and self._is_majority(1 + len(self._votes))
         )
 
-    def _count_all(self) -> None:
+    def _update_match_indexes(self) -> None:
         for node in self._SyncObj__otherNodes:
             self._count(node.id)
 
@@ -823,10 +824,10 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._acked = acked
             self._answer(leader, success=True, next_index=acked + 1, stamp=stamp)
 
-    def _notice(self) -> None:
+    def _report_role_change(self) -> None:
         now = (self.term, self._SyncObj__raftState, self._SyncObj__raftLeader)
-        if now != self._seen:
-            self._seen = now
+        if now != self._reported_role:
+            self._reported_role = now
             self._host.role_changed()
 
     def _replicate(self) -> None:
@@ -858,19 +859,19 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _SyncObj__connectedToAnyone(self) -> bool:
         """Return whether to campaign now: only as a voter, after winning a pre-vote (L5, D8)."""
         lacks = self._log.last_index < self.known_commit  # D17
-        if lacks or not self._votes_itself() or not self._host.may_stand():
-            self._rest_election()
+        if lacks or not self._is_voter() or not self._host.may_campaign():
+            self._reset_election_timer()
             self._SyncObj__transferInProgress = False  # or it would later skip the pre-vote
             return False
-        if self._alone or self._SyncObj__transferInProgress:
-            return self._stand()
-        if self._pre_vote_term == self.term + 1 and self._majority(1 + len(self._pre_votes)):
+        if self._is_sole_voter or self._SyncObj__transferInProgress:
+            return self._campaign()
+        if self._pre_vote_term == self.term + 1 and self._is_majority(1 + len(self._pre_votes)):
             self._pre_vote_term = 0
-            return self._stand()
+            return self._campaign()
         if self._now() >= self._pre_vote_until_s:
             self._pre_votes.clear()
             self._pre_vote_term = self.term + 1
-            self._pre_vote_until_s = self._now() + PRE_VOTE_ROUND_S * (1 + self._chance())
+            self._pre_vote_until_s = self._now() + PRE_VOTE_ROUND_S * (1 + self._rng())
             question = PreVote(
                 term=self.term + 1,
                 last_index=self._log.last_index,
@@ -882,19 +883,19 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
                     self._pending_pre_votes.sent(name, None)
         return False
 
-    def _stand(self) -> bool:
+    def _campaign(self) -> bool:
         """Reset the vote count and return True, which makes pysyncobj request votes."""
         self._votes.clear()
-        self._stood_s = self._now()
+        self._campaigned_s = self._now()
         return True
 
     def _SyncObj__onBecomeLeader(self) -> None:
         """Become leader, but only once this member's own vote is durable (D8)."""
-        if not self._elected():
+        if not self._on_elected():
             return
         self._replication.begin(self.term)
-        self._lives_s.clear()
-        is_sole = self._alone or self.term == self._handed_term
+        self._peer_active_s.clear()
+        is_sole = self._is_sole_voter or self.term == self._transfer_term
         self.led_since_s = float("-inf") if is_sole else self._now()
         super()._SyncObj__onBecomeLeader()
 
@@ -905,18 +906,18 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         proposals that arrive while entries are in flight are appended together once those commit.
         With nothing in flight they are appended immediately, and batches grow with commit latency.
         """
-        gathered = self._gathered
-        if gathered and self.is_leader:
-            is_under_way = self._log.last_index > self.commit_index
+        buffered = self._batch
+        if buffered and self.is_leader:
+            is_in_flight = self._log.last_index > self.commit_index
             is_due = (
-                self._gathered_bytes >= GATHER_BYTES
-                or self._now() - self._gathers_s >= self._gather_s
+                self._batch_bytes >= BATCH_FLUSH_BYTES
+                or self._now() - self._batch_started_s >= self._batch_delay_s
             )
-            if is_under_way and not is_due:
+            if is_in_flight and not is_due:
                 return
-            for entry in gathered:
+            for entry in buffered:
                 self._log.add(entry, self._log.last_index + 1, self.term)
-        gathered.clear()  # of one who leads no more nothing is appended: it is offered again
+        buffered.clear()  # of one who leads no more nothing is appended: it is offered again
 
     def _SyncObj__applyLogEntries(self) -> bool:
         """Apply entries for at most `APPLY_SLICE_S`, never twice and never past a failure (D13)."""

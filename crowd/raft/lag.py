@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-LOOKS_MAX: Final = 2
+STALLED_CHECKS_MAX: Final = 2
 """Consecutive checks without disk progress before stepping down. Checks run every half second."""
 
 
@@ -18,14 +18,16 @@ class Lag:
 
     def __init__(self) -> None:
         self._durable_index = 0
-        self._looks = 0
+        self._stalled_checks = 0
 
-    def look(self, durable_index: int, others_index: int) -> bool:
+    def look(self, durable_index: int, followers_quorum_index: int) -> bool:
         """Record a check and return whether the leader should step down.
 
-        `others_index` is the highest index that is durable on a majority excluding the leader.
+        `followers_quorum_index` is the highest index that is durable on a majority excluding the leader.
         """
-        stands = durable_index == self._durable_index
+        is_stalled = durable_index == self._durable_index
         self._durable_index = durable_index
-        self._looks = self._looks + 1 if stands and others_index > durable_index else 0
-        return self._looks >= LOOKS_MAX
+        self._stalled_checks = (
+            self._stalled_checks + 1 if is_stalled and followers_quorum_index > durable_index else 0
+        )
+        return self._stalled_checks >= STALLED_CHECKS_MAX

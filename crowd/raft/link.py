@@ -23,7 +23,7 @@ from zope.interface import implementer
 from crowd.model.errors import MalformedFrameError, PeerRejectedError
 from crowd.raft.frames import FRAME_BYTES_MAX, KEEP_ALIVE, FrameDecoder, encode_frame
 from crowd.raft.wire import Hello, PeerMessage, decode_hello, decode_peer_message, encode_hello
-from crowd.sockets.words import reason_words
+from crowd.sockets.words import describe_failure
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IAddress
@@ -41,7 +41,7 @@ QUIET_TICKS_MAX: Final = 2
 """A keep-alive is sent after 1 s of inactivity, so two can be late before the peer's 3 s timeout.
 """
 
-LIVES_BYTES: Final = 64 * 1024
+ACTIVITY_BYTES: Final = 64 * 1024
 """Receiving this much of an incomplete message counts as a sign of life. At 1 Mbit/s that happens
 within an election timeout; a slower network is unusable anyway.
 """
@@ -79,10 +79,10 @@ class LinkKeeper(Protocol):
     def link_made(self, link: Link) -> None:
         """Handle a new, unauthenticated connection. May call `link.abort()`."""
 
-    def link_greeted(self, link: Link, hello: Hello) -> None:
+    def link_hello_received(self, link: Link, hello: Hello) -> None:
         """Check the peer's hello, and call either `link.open()` or `link.close()` with a reason."""
 
-    def link_lives(self, link: Link) -> None:
+    def link_active(self, link: Link) -> None:
         """Handle progress in sending or receiving a large message, which delays all others."""
 
     def link_message(self, link: Link, message: PeerMessage) -> None:
@@ -99,7 +99,7 @@ class LinkKeeper(Protocol):
 class Link(TwistedProtocol):
     """A connection to a peer: outbound to `called`, or inbound if that is None."""
 
-    def __init__(self, keeper: LinkKeeper, *, called: str | None = None) -> None:
+    def __init__(self, owner: LinkKeeper, *, called: str | None = None) -> None:
         self.called = called
         """The name of the dialed peer, or None for an inbound connection."""
         self.address: IAddress | None = None
@@ -113,18 +113,18 @@ class Link(TwistedProtocol):
         self.state = LinkState.SECURING
         self.queued_bytes = 0
         """Bytes queued here for the transport, which itself buffers at most `PART_BYTES`."""
-        self._keeper = keeper
+        self._owner = owner
         self._decoder = FrameDecoder(FRAME_BYTES_MAX, first_bytes_max=HELLO_BYTES_MAX)
         self._queue: deque[bytes] = deque()
         self._sent_bytes = 0  # of the first queued frame
         self._paused = False
         self._waiting_ticks = 0  # since connecting, or since closing began
         self._silent_ticks = 0  # since data was last received
-        self._lives_bytes = 0  # of an incomplete message, since the last `link_lives`
+        self._activity_bytes = 0  # of an incomplete message, since the last `link_active`
         self._quiet_ticks = 0  # since a frame was sent
 
     @property
-    def _wire(self) -> Any:
+    def _tcp_transport(self) -> Any:
         # Twisted's ITransport lacks methods that its TCP and TLS transports both have.
         return self.transport
 
@@ -132,21 +132,21 @@ class Link(TwistedProtocol):
 
     def connectionMade(self) -> None:  # noqa: D102, N802 - Twisted's
         # Disable Nagle's algorithm: a 30-byte response must not wait for the previous TCP ACK.
-        self._wire.setTcpNoDelay(True)
-        self._keeper.link_made(self)
+        self._tcp_transport.setTcpNoDelay(True)
+        self._owner.link_made(self)
 
     def handshakeCompleted(self) -> None:  # noqa: N802 - Twisted's
         """Authenticate the peer and send the hello. Runs before any of its data is delivered."""
         if self.state is not LinkState.SECURING:
             return
         try:
-            self.name = self._keeper.identify(self)
+            self.name = self._owner.identify(self)
         except PeerRejectedError as error:
             self.abort(str(error))
             return
         self.state = LinkState.GREETING
-        self._wire.registerProducer(self, True)
-        self.write(encode_frame(encode_hello(self._keeper.hello())))
+        self._tcp_transport.registerProducer(self, True)
+        self.write(encode_frame(encode_hello(self._owner.hello())))
 
     def dataReceived(self, data: bytes) -> None:  # noqa: D102, N802 - Twisted's
         self._silent_ticks = 0
@@ -157,24 +157,24 @@ class Link(TwistedProtocol):
                 self._frame_received(frame)
         except (MalformedFrameError, PeerRejectedError) as error:
             self.close(str(error))
-        self._lives_bytes = min(self._lives_bytes + len(data), self._decoder.held_bytes)
-        if self._lives_bytes >= LIVES_BYTES and self.state is LinkState.OPEN:
-            self._lives_bytes = 0
-            self._keeper.link_lives(self)
+        self._activity_bytes = min(self._activity_bytes + len(data), self._decoder.held_bytes)
+        if self._activity_bytes >= ACTIVITY_BYTES and self.state is LinkState.OPEN:
+            self._activity_bytes = 0
+            self._owner.link_active(self)
 
     def _frame_received(self, frame: bytes) -> None:
         # Check the state for each frame, because handling the previous one may have closed the
         # connection.
         if self.state is LinkState.OPEN:
             if frame:  # an empty frame is a keep-alive
-                self._keeper.link_message(self, decode_peer_message(frame))
+                self._owner.link_message(self, decode_peer_message(frame))
         elif self.state is LinkState.GREETING:
             self.greeting = decode_hello(frame)
-            self._keeper.link_greeted(self, self.greeting)
+            self._owner.link_hello_received(self, self.greeting)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:  # noqa: D102, N802 - Twisted's
-        self._end(reason_words(reason))
-        self._keeper.link_lost(self)
+        self._end(describe_failure(reason))
+        self._owner.link_lost(self)
 
     def pauseProducing(self) -> None:  # noqa: N802 - Twisted's
         """Start queueing frames, because the transport's 64 KiB buffer is full."""
@@ -184,10 +184,10 @@ class Link(TwistedProtocol):
         """Write queued frames until the transport is full again."""
         self._paused = False
         if self._sent_bytes and self.state is LinkState.OPEN:
-            self._keeper.link_lives(self)
-        self._hand_on()
+            self._owner.link_active(self)
+        self._flush_queue()
 
-    def _hand_on(self) -> None:
+    def _flush_queue(self) -> None:
         while self._queue and not self._paused:
             frame, start = self._queue[0], self._sent_bytes
             part = frame if len(frame) <= PART_BYTES else frame[start : start + PART_BYTES]
@@ -196,7 +196,7 @@ class Link(TwistedProtocol):
             if self._sent_bytes == len(frame):
                 self._queue.popleft()
                 self._sent_bytes = 0
-            self._wire.write(part)
+            self._tcp_transport.write(part)
 
     def stopProducing(self) -> None:  # noqa: N802 - Twisted's
         """Do nothing: the connection is closing, and `connectionLost` follows."""
@@ -218,20 +218,20 @@ class Link(TwistedProtocol):
         if self._queue or self._paused or len(frame) > PART_BYTES:
             self._queue.append(frame)
             self.queued_bytes += len(frame)
-            self._hand_on()
+            self._flush_queue()
         else:
-            self._wire.write(frame)
+            self._tcp_transport.write(frame)
 
     def close(self, why: str) -> None:
         """Close after flushing the transport, so that the peer gets the hello and can see why."""
         if self._end(why):
-            self._wire.unregisterProducer()  # TLS would wait for the producer to finish
-            self._wire.loseConnection()
+            self._tcp_transport.unregisterProducer()  # TLS would wait for the producer to finish
+            self._tcp_transport.loseConnection()
 
     def abort(self, why: str) -> None:
         """Close the connection immediately."""
         self._end(why)
-        self._wire.abortConnection()
+        self._tcp_transport.abortConnection()
 
     def tick(self) -> None:
         """Advance the timeouts by half a second. May send a keep-alive or abort the connection."""
@@ -245,7 +245,7 @@ class Link(TwistedProtocol):
                 self.write(KEEP_ALIVE)
         elif self.state is LinkState.CLOSED:
             if self._waiting_ticks > CLOSING_TICKS_MAX:
-                self._wire.abortConnection()
+                self._tcp_transport.abortConnection()
         elif self._waiting_ticks > HELLO_TICKS_MAX:
             waited_for = "handshake" if self.state is LinkState.SECURING else "hello"
             self.abort(f"no {waited_for} within {HELLO_TICKS_MAX * TICK_S:g} s")
@@ -259,5 +259,5 @@ class Link(TwistedProtocol):
         self._waiting_ticks = 0
         self._queue.clear()
         self.queued_bytes = 0
-        self._keeper.link_closed(self)
+        self._owner.link_closed(self)
         return True

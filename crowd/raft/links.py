@@ -47,7 +47,7 @@ from crowd.raft.wire import (
     encode_peer_message,
     objection,
 )
-from crowd.sockets.words import reason_words
+from crowd.sockets.words import describe_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
@@ -82,7 +82,7 @@ REPEAT_S: Final = 60.0
 """A repeated problem with a peer is logged as a warning at this interval, otherwise at debug level.
 """
 
-COMPLAINTS_MAX: Final = 64
+LOGGED_ERRORS_MAX: Final = 64
 """Maximum recent warnings remembered for deduplication: enough for all peers and as many strangers.
 """
 
@@ -96,7 +96,7 @@ class LinkListener(Protocol):
     def peer_disconnected(self, name: str, why: str) -> None:
         """Handle a disconnect. The most recently sent messages may or may not have arrived."""
 
-    def peer_lives(self, name: str) -> None:
+    def peer_active(self, name: str) -> None:
         """Handle progress on a large message to or from `name`, which delays other messages."""
 
     def peer_message(self, name: str, message: PeerMessage) -> None:
@@ -159,7 +159,7 @@ class PeerLinks(Service):
         self._clock = clock
         self._name = name
         self._dial = dial
-        self._chance = chance
+        self._rng = chance
         self._security = security
         self._listener = listener
         self._accept = accept
@@ -187,14 +187,14 @@ class PeerLinks(Service):
             words = f"cannot connect to {address}: {why}"
             if in_reserve:
                 words = f"it does not call this node, which {words}. If it runs, let calls through, one way at least"
-            self._complain(peer, words)
+            self._log_link_error(peer, words)
 
         return Dialer(
             self._clock,
             self._security.dialling(endpoint),
             Peers(lambda: Link(self, called=peer)),
             failed=failed,
-            chance=self._chance,
+            chance=self._rng,
             in_reserve=in_reserve,
         )
 
@@ -210,8 +210,8 @@ class PeerLinks(Service):
         # Twisted's endpoints listen synchronously, so any failure is known by now.
         port = results[0] if results else "it answers later"
         if not hasattr(port, "stopListening"):
-            words = reason_words(port) if isinstance(port, Failure) else port
-            raise FatalError(f"cannot listen for peers: {words}")
+            detail = describe_failure(port) if isinstance(port, Failure) else port
+            raise FatalError(f"cannot listen for peers: {detail}")
         self._port = port
         self._ticker.start(TICK_S, now=False)
         for dialer in self._dialers.values():
@@ -284,7 +284,7 @@ class PeerLinks(Service):
             if is_dialled and not dialer.in_reserve and address is not None:
                 ends[name] = f"its address is {address} now"
         for name in ends:
-            self._forgive(name)
+            self._clear_link_errors(name)
         for link in list(self._links):
             name = link.name or link.called or ""
             if name in ends:
@@ -294,9 +294,9 @@ class PeerLinks(Service):
                 dialer = self._dialer(name, address, in_reserve=name not in dialled)
                 self._dialers[name] = dialer
                 if self.running:
-                    dialer.start(linked=self._linked(name))
+                    dialer.start(linked=self._has_link(name))
 
-    def _linked(self, peer: str) -> bool:
+    def _has_link(self, peer: str) -> bool:
         """Return whether a connection to `peer` is open or an outbound one is being set up."""
         return any(
             link.called == peer or self._open.get(peer) is link
@@ -372,7 +372,7 @@ class PeerLinks(Service):
             if unopened > UNOPENED_MAX:
                 link.abort(f"{unopened} connections without a good hello yet")
 
-    def link_greeted(self, link: Link, hello: Hello) -> None:
+    def link_hello_received(self, link: Link, hello: Hello) -> None:
         """Check the peer's hello, and open or close the connection. It replaces an older one."""
         name = link.name
         assert name is not None, "greeted before it was proved"
@@ -381,7 +381,7 @@ class PeerLinks(Service):
             link.close(refusal)
             return
         older = self._open.get(name)
-        if older is not None and self._crossed(older, link):
+        if older is not None and self._is_simultaneous_dial(older, link):
             # Counts as opened, so no warning is logged.
             self._opened_at_s[link] = self._opened_at_s[older]
             link.close("both sides called, and the other connection stays")
@@ -393,7 +393,7 @@ class PeerLinks(Service):
                 return  # closed by the listener while it handled the older one's disconnect
         self._open[name] = link
         self._opened_at_s[link] = self._clock.seconds()
-        self._forgive(name)
+        self._clear_link_errors(name)
         link.open()
         dialer = self._dialers.get(name)
         if dialer is not None:
@@ -401,17 +401,17 @@ class PeerLinks(Service):
         self.log.info("connected to peer {peer}", peer=name, dialled=link.called is not None)
         self._listener.peer_connected(name, hello)
 
-    def _crossed(self, older: Link, link: Link) -> bool:
+    def _is_simultaneous_dial(self, older: Link, link: Link) -> bool:
         """Return whether both sides dialed simultaneously and the older connection wins."""
         is_own, was_own = link.called is not None, older.called is not None
         is_lower = self._name < (link.name or "")
         age_s = self._clock.seconds() - self._opened_at_s[older]
         return age_s < SERVED_S and is_own is not was_own and was_own is is_lower
 
-    def link_lives(self, link: Link) -> None:
+    def link_active(self, link: Link) -> None:
         """Report progress on a large message to the listener."""
         assert link.name is not None, "a message before a name"
-        self._listener.peer_lives(link.name)
+        self._listener.peer_active(link.name)
 
     def link_message(self, link: Link, message: PeerMessage) -> None:
         """Pass a message to the listener by a direct call: there are thousands per second."""
@@ -429,12 +429,12 @@ class PeerLinks(Service):
         served = opened_at_s is not None and self._clock.seconds() - opened_at_s >= SERVED_S
         del self._links[link]
         if opened_at_s is None:
-            who = link.name or link.called or "a stranger"
-            self._complain(who, link.why, _at(link.address))
+            peer_label = link.name or link.called or "a stranger"
+            self._log_link_error(peer_label, link.why, _format_address(link.address))
         # Use the current dialer: the original may have been stopped, or the connection was inbound.
         peer = link.called or link.name or ""
         dialer = self._dialers.get(peer)
-        if dialer is not None and not self._linked(peer):
+        if dialer is not None and not self._has_link(peer):
             dialer.ended(served=served)
         self._stop_if_empty()
 
@@ -446,19 +446,19 @@ class PeerLinks(Service):
             self.log.info("lost peer {peer}: {why}", peer=name, why=link.why)
             self._listener.peer_disconnected(name, link.why)
 
-    def _complain(self, who: str, words: str, at: str = "") -> None:
-        """Log why there is no connection to `who`, demoting recent repeats to debug level."""
+    def _log_link_error(self, peer_label: str, detail: str, at: str = "") -> None:
+        """Log why there is no connection to `peer_label`, demoting recent repeats to debug level."""
         now_s = self._clock.seconds()
-        news = now_s - self._said.get((who, words), float("-inf")) >= REPEAT_S
-        if news:
-            self._said.pop((who, words), None)
-            self._said[who, words] = now_s
-            if len(self._said) > COMPLAINTS_MAX:
+        is_new = now_s - self._said.get((peer_label, detail), float("-inf")) >= REPEAT_S
+        if is_new:
+            self._said.pop((peer_label, detail), None)
+            self._said[peer_label, detail] = now_s
+            if len(self._said) > LOGGED_ERRORS_MAX:
                 del self._said[next(iter(self._said))]
-        log = self.log.warn if news else self.log.debug
-        log("no link with {peer}{at}: {why}", peer=who, at=at, why=words)
+        log = self.log.warn if is_new else self.log.debug
+        log("no link with {peer}{at}: {why}", peer=peer_label, at=at, why=detail)
 
-    def _forgive(self, peer: str) -> None:
+    def _clear_link_errors(self, peer: str) -> None:
         """Forget the warnings about a peer, so that the next one is logged as a warning again."""
         self._said = {said: at_s for said, at_s in self._said.items() if said[0] != peer}
 
@@ -482,7 +482,7 @@ class Peers(Factory):
         return link
 
 
-def _at(address: Any) -> str:
+def _format_address(address: Any) -> str:
     """Format a connection's remote address for logging."""
     host, port = getattr(address, "host", None), getattr(address, "port", None)
     return "" if host is None else f" at {host}:{port}"

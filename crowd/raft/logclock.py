@@ -26,12 +26,12 @@ SLEW: Final = 1_000
 NTP. A one-day retention may end 90 s early, but a wrong clock does no further harm.
 """
 
-BELIEVED_US: Final = 7 * 86_400 * 1_000_000
+TRUSTED_JUMP_US: Final = 7 * 86_400 * 1_000_000
 """Maximum forward jump unless a majority of clocks agree. A single node has only one clock, which
 may be wrong. Dead letters are retained for longer than this.
 """
 
-SAME_US: Final = 60_000_000
+AGREEMENT_US: Final = 60_000_000
 """Clocks within this distance agree. Wrong clocks are unlikely to be wrong by the same amount."""
 
 
@@ -44,7 +44,7 @@ class LogClock:
     def __init__(self) -> None:
         self._last_us = 0
         self._at_s = 0.0
-        self._others: dict[str, int] = {}
+        self._peer_clocks: dict[str, int] = {}
         """Offset of each peer's wall clock from this node's monotonic clock, in microseconds."""
 
     def follow(self, log_time_us: int, now_s: float) -> None:
@@ -54,20 +54,20 @@ class LogClock:
 
     def heard(self, name: str, wall_us: int, now_s: float) -> None:
         """Record a peer's wall-clock time."""
-        self._others[name] = wall_us - round(now_s * 1e6)
+        self._peer_clocks[name] = wall_us - round(now_s * 1e6)
 
     def left(self, name: str) -> None:
         """Forget a peer's clock."""
-        self._others.pop(name, None)
+        self._peer_clocks.pop(name, None)
 
     def lead(self, wall_us: int, now_s: float, voters: int) -> int:
         """Synchronize log time on becoming leader, and return the forward jump in microseconds.
 
-        A negative result is the size of a jump that was rejected for exceeding `BELIEVED_US`. The
+        A negative result is the size of a jump that was rejected for exceeding `TRUSTED_JUMP_US`. The
         result is 0 if fewer than a majority of clocks are known; older nodes do not send theirs.
         """
         now_us = round(now_s * 1e6)
-        clocks = sorted((wall_us, *(now_us + ahead for ahead in self._others.values())))
+        clocks = sorted((wall_us, *(now_us + ahead for ahead in self._peer_clocks.values())))
         majority = max(voters, len(clocks)) // 2 + 1
         if len(clocks) < majority:
             return 0
@@ -76,8 +76,8 @@ class LogClock:
             self._last_us, self._at_s = reached_us, now_s
             return 0
         ahead_us = max(0, reached_us - self.read(wall_us, now_s))
-        same = sum(abs(clock_us - reached_us) <= SAME_US for clock_us in clocks)
-        if ahead_us > BELIEVED_US and not 1 < majority <= same:
+        same = sum(abs(clock_us - reached_us) <= AGREEMENT_US for clock_us in clocks)
+        if ahead_us > TRUSTED_JUMP_US and not 1 < majority <= same:
             return -ahead_us
         if ahead_us:
             self._last_us, self._at_s = reached_us, now_s

@@ -26,10 +26,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.ledger import Ledger
-from crowd.model.blank import NO_MESSAGE, is_blank
+from crowd.model.blank import TOMBSTONE_UPPER_BOUND, is_blank
 from crowd.model.command import (
+    ERASE_BATCH_MAX,
     ERASE_SINCE,
-    ERASED_AT_ONCE,
     RANGES_MAX,
     Accept,
     Control,
@@ -48,8 +48,8 @@ from crowd.model.command import (
     Settle,
     Term,
     encode_command,
-    open_entry,
     read_command,
+    split_entry,
     stamp,
 )
 from crowd.model.errors import CrowdError
@@ -111,12 +111,12 @@ class Salvage:
     """Salvage of one corrupt log. Call `examine`, then `give_up`."""
 
     def __init__(
-        self, filesystem: FileSystem, directory: str, memory: Memory,
+        self, filesystem: FileSystem, directory: str, metadata: Memory,
         checkpoints: Sequence[Snapshot], tell: Callable[[str], None] = lambda _: None,
     ) -> None:  # fmt: skip
         """`checkpoints` are the intact ones in index order. `tell` receives progress messages."""
-        self._filesystem, self._directory, self._memory = filesystem, directory, memory
-        self._checkpoints, self._tell = checkpoints, tell
+        self._filesystem, self._directory, self._metadata = filesystem, directory, metadata
+        self._checkpoints, self._report = checkpoints, tell
         self._changed: dict[int, Salvaged] = {}
 
     def examine(self) -> Losses:
@@ -129,15 +129,15 @@ class Salvage:
             first_index = first_index or segment.header.next_index
             values = (_read(command)[1] for command, _, _ in segment.entries)
             sessions |= {value.session for value in values if isinstance(value, Accept)}
-        story = _Story(self._memory, self._checkpoints, first_index, sessions)
+        planner = _Story(self._metadata, self._checkpoints, first_index, sessions)
         self._changed.clear()
         for segment in self._segments("applying"):
-            changed = story.take(segment)
+            changed = planner.take(segment)
             if segment.is_damaged or changed != segment:
                 self._changed[segment.header.number] = changed
-        if story.end():
+        if planner.end():
             self._changed[segment.header.number] = changed
-        return story.losses
+        return planner.losses
 
     def give_up(self, keep: Callable[[str, bytes], None]) -> None:
         """Rewrite the log without the lost data. `keep` first receives each file's name and bytes.
@@ -151,8 +151,8 @@ class Salvage:
 
     def _segments(self, doing: str) -> Iterator[Salvaged]:
         last_index = max((each.index for each in self._checkpoints), default=0)
-        for segment in read_log(self._filesystem, self._directory, self._memory, last_index):
-            self._tell(f"{doing} segment {segment.header.number}")
+        for segment in read_log(self._filesystem, self._directory, self._metadata, last_index):
+            self._report(f"{doing} segment {segment.header.number}")
             yield segment
 
 
@@ -160,19 +160,19 @@ class _Story:
     """Applies the log entry by entry, and builds the replacements for lost entries."""
 
     def __init__(
-        self, memory: Memory, checkpoints: Sequence[Snapshot], first_index: int,
+        self, metadata: Memory, checkpoints: Sequence[Snapshot], first_index: int,
         sessions: set[SessionId],
     ) -> None:  # fmt: skip
         """`first_index` is the log's first index. `sessions` are those used by its batches."""
         self.losses = Losses([])
-        self._memory, self._first_index, self._sessions = memory, first_index, sessions
+        self._metadata, self._first_index, self._sessions = metadata, first_index, sessions
         self._terms = {each.index: each.term for each in checkpoints}
         self._ledger, self._newest = Ledger(), Ledger()
         if checkpoints:
             self._newest.restore(checkpoints[-1].sections)
         if first_index > 1:
             if not checkpoints or checkpoints[0].index < first_index:
-                raise _beyond(first_index, "no whole checkpoint before it")
+                raise _unsalvageable_error(first_index, "no whole checkpoint before it")
             self._ledger.restore(checkpoints[0].sections)
         self._base_index = self._ledger.applied_index
         self._newest_index = self._newest.applied_index
@@ -181,7 +181,7 @@ class _Story:
         self._blank: set[int] = set()  # positions of tombstones
         self._lost: set[int] = set()  # indexes of lost entries
         self._session = SessionId(0)  # session for re-accepted messages
-        self._number = self._kept_tip = 0
+        self._number = self._kept_position = 0
 
     def take(self, segment: Salvaged) -> Salvaged:
         """Apply a segment and return it with lost entries replaced. Raises CrowdError."""
@@ -193,7 +193,7 @@ class _Story:
             if command == LOST:
                 self._lost.add(index)
             if self._session:
-                self._accept_again(command)
+                self._reappend(command)
             elif index <= self._base_index:  # covered by the base checkpoint, so never applied
                 self._entries.append((command or NOTHING, index, self._term))
                 if command == LOST:
@@ -203,7 +203,7 @@ class _Story:
             elif index <= self._newest_index:
                 self._replace(index)
             else:
-                self._found_anew(index)
+                self._fork_cluster(index)
         return msgspec.structs.replace(segment, header=header, entries=self._entries)
 
     def end(self) -> bool:
@@ -217,7 +217,7 @@ class _Story:
             if self.losses.others and each.watermark:
                 # Record it so that a joining node reaches the same state from the log.
                 had = (Position(1), each.watermark), *each.settled
-                self._say(Settle(each.id, had[:RANGES_MAX]))
+                self._append_command(Settle(each.id, had[:RANGES_MAX]))
         lost_copies = self._repair_relocations(before_log)
         blank = (
             position
@@ -233,9 +233,9 @@ class _Story:
             )
             self.losses.messages.append(LostMessage(position, ledger.ids.of(position), waits))
         if gone:
-            self._say(RaiseFormat(ERASE_SINCE))
-        for start in range(0, len(gone), ERASED_AT_ONCE):
-            self._say(Erase(tuple(gone[start : start + ERASED_AT_ONCE])))
+            self._append_command(RaiseFormat(ERASE_SINCE))
+        for start in range(0, len(gone), ERASE_BATCH_MAX):
+            self._append_command(Erase(tuple(gone[start : start + ERASE_BATCH_MAX])))
         return len(self._entries) > count
 
     def _settle_released(self, consumer: ConsumerId, last: Position) -> None:
@@ -247,20 +247,22 @@ class _Story:
             if pending and pending[0] < after:
                 ranges.append((Position(before + 1), Position(after - 1)))
         for start in range(0, len(ranges), RANGES_MAX):
-            self._say(Settle(consumer, tuple(ranges[start : start + RANGES_MAX])))
+            self._append_command(Settle(consumer, tuple(ranges[start : start + RANGES_MAX])))
 
     def _repair_relocations(self, before_log: Position) -> list[Position]:
         """Make relocated messages readable again, and return the pending ones whose only copy is lost."""
         ledger = self._ledger
         if ledger.beginning < before_log and ledger.lowest_watermark < before_log:
-            self._say(Release(Index(self._first_index - 1)))  # the original `Release` was lost
+            self._append_command(
+                Release(Index(self._first_index - 1))
+            )  # the original `Release` was lost
         lost = [
             position
             for position in ledger.relocations.positions(1, ledger.tip)
             if (copy := ledger.relocations.get(position)) is not None and copy.entry in self._lost
         ]
         if lost and lost[-1] > ledger.beginning:  # the originals remain: copy them again
-            self._say(Relocate(Position(0), Position(0), (), (), ()))
+            self._append_command(Relocate(Position(0), Position(0), (), (), ()))
         return [
             position
             for position in lost
@@ -279,7 +281,7 @@ class _Story:
             ledger.apply(Index(index), Term(self._term), log_time_us, value)
             ledger.take_letter_changes()
             ledger.take_erasures()
-        if isinstance(value, Accept) and min(value.messages) < NO_MESSAGE:
+        if isinstance(value, Accept) and min(value.messages) < TOMBSTONE_UPPER_BOUND:
             self._blank.update(
                 position
                 for position in map(Position, range(first, ledger.tip + 1))
@@ -288,10 +290,10 @@ class _Story:
         if index == self._newest_index:
             if ledger.tip != self._newest.tip:
                 why = f"{ledger.tip} messages before it, and {self._newest.tip} by a checkpoint"
-                raise _beyond(index, why)
+                raise _unsalvageable_error(index, why)
             self._ledger = self._newest  # as at startup; it includes the lost entries' effects
 
-    def _say(self, command: Command) -> None:
+    def _append_command(self, command: Command) -> None:
         self._put(REGULAR + stamp(self._ledger.log_time_us) + encode_command(command))
 
     def _positions(self, index: int) -> range:
@@ -301,39 +303,39 @@ class _Story:
 
     def _replace(self, index: int) -> None:
         """Replace a lost entry with one that has a tombstone for each of its messages."""
-        positions, free = self._positions(index), self._ledger.next_proposal(self._memory.node)
+        positions, free = self._positions(index), self._ledger.next_proposal(self._metadata.node)
         if index in self._sessions:
             self._open_session()
         elif positions and free is not None:
             routes = tuple(self._newest.place(Position(each)).route for each in positions)
-            behind = self._newest.bytes_behind
+            behind = self._newest.bytes_after
             blanks = tuple(bytes(behind(each - 1) - behind(each)) for each in positions)
-            self._say(Accept(*free, free[1], routes, blanks))
+            self._append_command(Accept(*free, free[1], routes, blanks))
         else:
             self._put(NOTHING)
             self.losses.others += 1
 
     def _open_session(self) -> None:
-        self._say(OpenSession(self._memory.node, secrets.token_bytes(16)))
+        self._append_command(OpenSession(self._metadata.node, secrets.token_bytes(16)))
 
-    def _found_anew(self, index: int) -> None:
+    def _fork_cluster(self, index: int) -> None:
         """Start a new cluster identity, so that all later messages get unused ids."""
-        ledger, node = self._ledger, self._memory.node
+        ledger, node = self._ledger, self._metadata.node
         if ledger.cluster is None or node not in ledger.members:
-            raise _beyond(index, "been damaged, and with it who the cluster is")
-        founder = Member(node, ledger.members[node].address, self._memory.journal_id)
+            raise _unsalvageable_error(index, "been damaged, and with it who the cluster is")
+        founder = Member(node, ledger.members[node].address, self._metadata.journal_id)
         self.losses.uncounted, self.losses.after = 1, ledger.ids.of(ledger.tip)
-        self._kept_tip = ledger.tip
-        self._say(RaiseFormat(ERASE_SINCE))
-        self._say(Refound(ledger.cluster, secrets.token_hex(4), founder))
+        self._kept_position = ledger.tip
+        self._append_command(RaiseFormat(ERASE_SINCE))
+        self._append_command(Refound(ledger.cluster, secrets.token_hex(4), founder))
         self._open_session()
         self._session = SessionId(ledger.applied_index)
 
-    def _accept_again(self, command: bytes) -> None:
+    def _reappend(self, command: bytes) -> None:
         """Re-append an entry's command, dropping the parts that refer to reassigned positions."""
         log_time_us, value = _read(command)
         ledger, replace = self._ledger, msgspec.structs.replace
-        tip, refused, kept = ledger.tip, ledger.refused, self._kept_tip
+        last_position, refused, kept = ledger.tip, ledger.refused, self._kept_position
         self.losses.uncounted += command == LOST
         if isinstance(value, Accept):
             self._number = number = self._number + 1
@@ -346,21 +348,21 @@ class _Story:
         if value is not None:
             self._put(REGULAR + stamp(log_time_us) + encode_command(value))
         if ledger.refused > refused:
-            raise _beyond(
+            raise _unsalvageable_error(
                 ledger.applied_index, "messages of a route that only a damaged entry defined"
             )
-        self.losses.again += ledger.tip - tip
+        self.losses.again += ledger.tip - last_position
 
 
 def _read(entry: bytes) -> tuple[int, Command | None]:
     """Return an entry's log time and command. The command is None for a no-op."""
     if entry[:1] != REGULAR:
         return 0, None
-    log_time_us, body = open_entry(entry, len(REGULAR))
+    log_time_us, body = split_entry(entry, len(REGULAR))
     return log_time_us, read_command(body)
 
 
-def _beyond(index: int, why: str) -> CrowdError:
+def _unsalvageable_error(index: int, why: str) -> CrowdError:
     return CrowdError(
         f"what is intact cannot go on by itself: entry {index} has {why}. Keep the directory elsewhere, and begin with "
         "`crowd restore`, or with an empty one"

@@ -58,10 +58,10 @@ class MembershipState(enum.Enum):
     @property
     def words(self) -> str:
         """The state's name with an explanation for operators."""
-        return f"{self.value}{_MEANS[self]}"
+        return f"{self.value}{_EXPLANATIONS[self]}"
 
 
-_MEANS: Final = {
+_EXPLANATIONS: Final = {
     MembershipState.UNBORN: ": it knows no cluster yet, and waits for the members of its file",
     MembershipState.VOTER: "",
     MembershipState.LEARNER: ": it gets everything from the others, and votes then",
@@ -96,21 +96,23 @@ class Roster(msgspec.Struct, frozen=True):
     @property
     def names(self) -> frozenset[str]:
         """The names of all members."""
-        return frozenset(seat.name for seat in self.seats)
+        return frozenset(member_entry.name for member_entry in self.seats)
 
     @property
     def voters(self) -> frozenset[str]:
         """The names of the voters."""
-        return frozenset(seat.name for seat in self.seats if seat.journal_id)
+        return frozenset(
+            member_entry.name for member_entry in self.seats if member_entry.journal_id
+        )
 
 
-def encode_roster(cluster: str, roster: Roster) -> bytes:
+def encode_raft_config(cluster: str, raft_config: Roster) -> bytes:
     """Encode a configuration as it is stored on disk and sent in the hello."""
-    seats = map(msgspec.structs.astuple, roster.seats)
-    return pack([_FORMAT, cluster, roster.index, roster.term, *seats])
+    member_entries = map(msgspec.structs.astuple, raft_config.seats)
+    return pack([_FORMAT, cluster, raft_config.index, raft_config.term, *member_entries])
 
 
-def decode_roster(cluster: str, memory: bytes) -> Roster:
+def decode_raft_config(cluster: str, memory: bytes) -> Roster:
     """Decode a configuration. Raises MalformedError if it is invalid or not that of `cluster`."""
     value: Any = unpack(memory)
     match value:
@@ -122,31 +124,37 @@ def decode_roster(cluster: str, memory: bytes) -> Roster:
         case _:
             raise MalformedError("a roster is [format, cluster, index, term, member, …]")
     taken = []
-    for seat in seats:
-        match seat:
+    for member_entry in seats:
+        match member_entry:
             case (str(name), str(address), bytes(journal_id), int(since)):
                 taken.append(Seat(name, address, journal_id, since))
             case _:
                 raise MalformedError("a roster's member is [name, address, journal id, since]")
-    return Roster(index, term, tuple(sorted(taken, key=lambda seat: seat.name)))
+    return Roster(index, term, tuple(sorted(taken, key=lambda member_entry: member_entry.name)))
 
 
-def _votes(roster: Roster, journal_id: bytes) -> bool:
-    return any(seat.journal_id == journal_id for seat in roster.seats)
+def _votes(raft_config: Roster, journal_id: bytes) -> bool:
+    return any(member_entry.journal_id == journal_id for member_entry in raft_config.seats)
 
 
-def known_seats(roster: Roster, name: str, journal_id: bytes) -> frozenset[tuple[bytes, int]]:
+def member_identities(
+    raft_config: Roster, name: str, journal_id: bytes
+) -> frozenset[tuple[bytes, int]]:
     """Return the (journal id, joining index) pairs that identify a node's cluster.
 
     They are those of the voters and of the node itself, since a learner may have been promoted
     without knowing it yet.
     """
-    voters = {(seat.journal_id, seat.since) for seat in roster.seats if seat.journal_id}
-    return frozenset(voters | {(journal_id, s.since) for s in roster.seats if s.name == name})
+    voters = {
+        (member_entry.journal_id, member_entry.since)
+        for member_entry in raft_config.seats
+        if member_entry.journal_id
+    }
+    return frozenset(voters | {(journal_id, s.since) for s in raft_config.seats if s.name == name})
 
 
 def same_cluster(ours: frozenset[tuple[bytes, int]], theirs: frozenset[tuple[bytes, int]]) -> bool:
-    """Return whether two nodes' `known_seats` have a member in common.
+    """Return whether two nodes' `member_identities` have a member in common.
 
     The initial members' joining index is 0 until the first entry is applied, so 0 matches any
     index.
@@ -179,27 +187,29 @@ class Membership:
         self._configured = dict(configured)
         self._present: dict[str, bytes] = {}
         self._empty: set[str] = set()
-        self._peer_seats: dict[str, frozenset[tuple[bytes, int]]] = {}
+        self._peer_identities: dict[str, frozenset[tuple[bytes, int]]] = {}
         self._newest = Roster(0, 0, ())
         if memory:
             try:
-                self._newest = decode_roster(cluster, memory)
+                self._newest = decode_raft_config(cluster, memory)
             except MalformedError as error:
                 raise DamagedError(str(error), place="the journal's record of members") from error
         self.remembered()
 
     def remembered(self) -> None:
         """Activate the newest configuration. Call this once `memory` is durable."""
-        self.roster = roster = self._newest
+        self.roster = raft_config = self._newest
         """The durable, active configuration."""
         self.is_switching = False
         """Whether the durable configuration is still another cluster's. No entry may be stored
         meanwhile.
         """
-        self.voters = roster.voters
-        self.followers = roster.names - {self._name}
-        self._journals = {seat.name: seat.journal_id for seat in roster.seats}
-        if not roster.seats:
+        self.voters = raft_config.voters
+        self.followers = raft_config.names - {self._name}
+        self._journals = {
+            member_entry.name: member_entry.journal_id for member_entry in raft_config.seats
+        }
+        if not raft_config.seats:
             self.standing = MembershipState.UNBORN
         elif self._name not in self._journals:
             self.standing = MembershipState.OUTSIDER
@@ -211,7 +221,7 @@ class Membership:
     @property
     def memory(self) -> bytes:
         """The encoded newest configuration, to be persisted. Empty before bootstrap."""
-        return encode_roster(self._cluster, self._newest) if self._newest.seats else b""
+        return encode_raft_config(self._cluster, self._newest) if self._newest.seats else b""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -239,18 +249,18 @@ class Membership:
         member that was partitioned may not know it and could not otherwise find out. Every member
         also dials learners, since a learner does not know that it was added.
         """
-        seats = {seat.name: seat for seat in self.roster.seats}
-        mine = seats.get(self._name)
+        member_entries = {member_entry.name: member_entry for member_entry in self.roster.seats}
+        mine = member_entries.get(self._name)
         if mine is None:  # empty or not a member: any peer may have a newer configuration
             return frozenset(self.addresses)
         return frozenset(
-            seat.name
-            for seat in seats.values()
-            if seat.name in self.addresses
+            member_entry.name
+            for member_entry in member_entries.values()
+            if member_entry.name in self.addresses
             and (
-                seat.since < mine.since
-                or (seat.since == mine.since and seat.name > mine.name)
-                or not seat.journal_id
+                member_entry.since < mine.since
+                or (member_entry.since == mine.since and member_entry.name > mine.name)
+                or not member_entry.journal_id
             )
         )
 
@@ -265,17 +275,23 @@ class Membership:
         Raises MalformedError if the peer's configuration is invalid, and PeerRejectedError if it is
         another cluster's.
         """
-        theirs = decode_roster(self._cluster, hello.founding) if hello.founding else None
-        seats = frozenset() if theirs is None else known_seats(theirs, name, hello.journal_id)
+        theirs = decode_raft_config(self._cluster, hello.founding) if hello.founding else None
+        member_entries = (
+            frozenset() if theirs is None else member_identities(theirs, name, hello.journal_id)
+        )
         switches = False
-        if theirs is not None and self._newest.seats and not same_cluster(self._seats, seats):
+        if (
+            theirs is not None
+            and self._newest.seats
+            and not same_cluster(self._identities, member_entries)
+        ):
             is_provisional = is_blank and not _votes(self._newest, self._journal_id)
             is_peer_provisional = hello.empty and not _votes(theirs, hello.journal_id)
             if is_provisional == is_peer_provisional:
                 raise PeerRejectedError(FOREIGN_CLUSTER)
             switches = is_provisional  # otherwise the peer switches or disconnects
         self._present[name] = hello.journal_id
-        self._peer_seats[name] = seats
+        self._peer_identities[name] = member_entries
         if hello.empty and theirs is None:
             self._empty.add(name)
         else:
@@ -287,8 +303,8 @@ class Membership:
         return True
 
     @property
-    def _seats(self) -> frozenset[tuple[bytes, int]]:
-        return known_seats(self._newest, self._name, self._journal_id)
+    def _identities(self) -> frozenset[tuple[bytes, int]]:
+        return member_identities(self._newest, self._name, self._journal_id)
 
     @property
     def unverified(self) -> list[str]:
@@ -297,13 +313,15 @@ class Membership:
         They must reconnect after this node adopts a configuration, because they may have joined
         another cluster.
         """
-        ours = self._seats
-        return sorted(n for n, seats in self._peer_seats.items() if not same_cluster(ours, seats))
+        ours = self._identities
+        return sorted(
+            n for n, seats in self._peer_identities.items() if not same_cluster(ours, seats)
+        )
 
     def left(self, name: str) -> None:
         """Record that a peer disconnected."""
         self._present.pop(name, None)
-        self._peer_seats.pop(name, None)
+        self._peer_identities.pop(name, None)
         self._empty.discard(name)
 
     def found(self) -> bool:
@@ -312,15 +330,17 @@ class Membership:
         if self._newest.seats or self._empty != others or self._name > min({*others, self._name}):
             return False
         journals = {**self._present, self._name: self._journal_id}
-        seats = [Seat(n, self._configured.get(n, ""), journals[n], 0) for n in sorted(journals)]
-        self._newest = Roster(0, 0, tuple(seats))
+        member_entries = [
+            Seat(n, self._configured.get(n, ""), journals[n], 0) for n in sorted(journals)
+        ]
+        self._newest = Roster(0, 0, tuple(member_entries))
         return True
 
-    def follow(self, roster: Roster) -> bool:
+    def follow(self, raft_config: Roster) -> bool:
         """Adopt a newer configuration from the log. Return True if adopted; then persist `memory`."""
-        if roster.index <= self._newest.index:
+        if raft_config.index <= self._newest.index:
             return False
-        self._newest = roster
+        self._newest = raft_config
         return True
 
     def is_voter(self, name: str) -> bool:
@@ -335,15 +355,19 @@ class Membership:
         return name == self._name or name in self._present
 
     @property
-    def founded_alone(self) -> int:
+    def solo_bootstrap_index(self) -> int:
         """The index at which this node became the sole voter of a new cluster with learners, or 0.
 
         A cluster restored from a copy of a log starts this way. The persisted configuration shows
         it even before the log has been read.
         """
-        index, seats = self.roster.index, self.roster.seats
-        is_sole = len(seats) > 1 and self.voters == {self._name}
-        return index if is_sole and all(seat.since == index for seat in seats) else 0
+        index, member_entries = self.roster.index, self.roster.seats
+        is_sole = len(member_entries) > 1 and self.voters == {self._name}
+        return (
+            index
+            if is_sole and all(member_entry.since == index for member_entry in member_entries)
+            else 0
+        )
 
     @property
     def emptied(self) -> list[str]:
@@ -362,12 +386,12 @@ class Membership:
         """
         if not self.roster.index:
             return None
-        for seat in self.roster.seats:
-            present = self._present.get(seat.name, seat.journal_id)
-            if present == seat.journal_id or not has_everything(seat.name):
+        for member_entry in self.roster.seats:
+            present = self._present.get(member_entry.name, member_entry.journal_id)
+            if present == member_entry.journal_id or not has_everything(member_entry.name):
                 continue
             after = Index(self.roster.index)
-            if seat.journal_id:
-                return Demote(name=seat.name, after=after)
-            return Promote(name=seat.name, journal_id=present, after=after)
+            if member_entry.journal_id:
+                return Demote(name=member_entry.name, after=after)
+            return Promote(name=member_entry.name, journal_id=present, after=after)
         return None

@@ -25,14 +25,14 @@ from crowd.model.command import (
     RefoundAt,
     Term,
     encode_command,
-    open_entry,
     read_command,
+    split_entry,
     stamp,
 )
 from crowd.model.errors import CrowdError
 from crowd.raft.journal import DiskFileSystem
 from crowd.raft.letters import LetterStore, SqliteShelf
-from crowd.raft.membership import Roster, Seat, decode_roster, encode_roster
+from crowd.raft.membership import Roster, Seat, decode_raft_config, encode_raft_config
 from crowd.raft.ports import REGULAR
 from crowd.raft.storage import open_storage
 
@@ -45,8 +45,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-REFOUND_FORMAT: Final = 2
-REFOUND_AT_FORMAT: Final = 3
+FORK_FORMAT: Final = 2
+FORK_AT_FORMAT: Final = 3
 """The log formats that introduced the two commands. The lower one is used where it suffices, so that
 older nodes can still join."""
 READ_BYTES: Final = 1 << 20
@@ -166,12 +166,14 @@ class OfflineNode:
             ledger.skip(Index(1), Term(0))
         else:
             ledger.restore(self._restored[1].sections)
-        roster = Roster(0, 0, ())
+        raft_config = Roster(0, 0, ())
         if journal.founding:
-            roster = decode_roster(self._cluster, journal.founding)
-        is_voter = any(seat.journal_id == journal.journal_id for seat in roster.seats)
+            raft_config = decode_raft_config(self._cluster, journal.founding)
+        is_voter = any(
+            member_entry.journal_id == journal.journal_id for member_entry in raft_config.seats
+        )
         commit_index = max(journal.getRaftCommitIndex(), ledger.applied_index)
-        if is_voter and len(roster.voters) == 1:
+        if is_voter and len(raft_config.voters) == 1:
             commit_index = journal.last_index  # no other member could have replaced an entry
         confirmed = ledger.tip
         while ledger.applied_index < journal.last_index:
@@ -183,8 +185,10 @@ class OfflineNode:
         if ledger.tag is None:
             raise CrowdError(f"{self._directory}: this node has no data of a cluster")
         members = {name: member.address for name, member in ledger.members.items()}
-        if roster.index > ledger.members_index:  # a learner that had not caught up
-            members = {seat.name: seat.address for seat in roster.seats}
+        if raft_config.index > ledger.members_index:  # a learner that had not caught up
+            members = {
+                member_entry.name: member_entry.address for member_entry in raft_config.seats
+            }
         return LogState(ledger, commit_index, confirmed, members, is_voter)
 
     def refound(self, state: LogState, members: Mapping[str, str], tag: str, now_us: int) -> None:
@@ -197,9 +201,9 @@ class OfflineNode:
         term = max(journal.getCurrentTerm(), journal.last_term) + 1
         founder = Member(self._node, members[self._node], journal.journal_id)
         learners = tuple(sorted(pair for pair in members.items() if pair[0] != self._node))
-        needed, refound = REFOUND_FORMAT, Refound(self._cluster, tag, founder, learners)
+        needed, refound = FORK_FORMAT, Refound(self._cluster, tag, founder, learners)
         if state.unconfirmed:
-            needed = REFOUND_AT_FORMAT
+            needed = FORK_AT_FORMAT
             refound = RefoundAt(self._cluster, tag, founder, learners, state.confirmed)
         head = REGULAR + stamp(max(state.ledger.log_time_us, now_us))
         index = journal.last_index + 2
@@ -207,10 +211,12 @@ class OfflineNode:
         self.add([(raised, index - 1, term), (head + encode_command(refound), index, term)])
         journal.setRaftCommitIndex(index)
         journal.setCurrentTerm(term, None)
-        seats = [Seat(self._node, founder.address, journal.journal_id, index)]
-        seats += [Seat(name, address, b"", index) for name, address in learners]
-        roster = Roster(index, term, tuple(sorted(seats, key=lambda seat: seat.name)))
-        journal.remember(encode_roster(self._cluster, roster), lambda: None)
+        member_entries = [Seat(self._node, founder.address, journal.journal_id, index)]
+        member_entries += [Seat(name, address, b"", index) for name, address in learners]
+        raft_config = Roster(
+            index, term, tuple(sorted(member_entries, key=lambda member_entry: member_entry.name))
+        )
+        journal.remember(encode_raft_config(self._cluster, raft_config), lambda: None)
         self._writer.settle()
 
 
@@ -219,7 +225,7 @@ def _apply(ledger: Ledger, entry: bytes, index: int, term: int) -> Command | Non
     if entry[:1] != REGULAR:
         ledger.skip(Index(index), Term(term))
         return None
-    log_time_us, body = open_entry(entry, len(REGULAR))
+    log_time_us, body = split_entry(entry, len(REGULAR))
     command = read_command(body)
     ledger.apply(Index(index), Term(term), log_time_us, command)
     ledger.take_letter_changes()  # the node carries these out when it starts

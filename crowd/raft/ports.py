@@ -112,7 +112,7 @@ class Host(Protocol):
     def has_letters(self) -> bool:
         """Return whether this node stores the payload of every letter in its ledger."""
 
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         """Return whether this node may campaign: False while its log has a corrupt entry."""
 
     def waits(self, name: str, after: int) -> bool:
@@ -121,7 +121,7 @@ class Host(Protocol):
         If not, the new commit index can wait for the next entries or heartbeat.
         """
 
-    def wants_snapshot(self, name: str) -> None:
+    def on_snapshot_needed(self, name: str) -> None:
         """Report that a follower needs entries that have been compacted. Called repeatedly."""
 
     def forgot(self, name: str, last_index: int, had_index: int) -> None:

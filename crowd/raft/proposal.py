@@ -42,15 +42,15 @@ class Waiter(Protocol):
         """Receive an error: the messages are definitely not stored, or the outcome is unknown."""
 
 
-Due = tuple[Waiter, float, int]
+PendingWaiter = tuple[Waiter, float, int]
 """A pending result: (waiter, deadline in seconds, group size or 0 for a single message)."""
 
-Wanted = tuple["RouteId", "bytes | Sequence[bytes]", bytes, Waiter]
+Submission = tuple["RouteId", "bytes | Sequence[bytes]", bytes, Waiter]
 """A submitted message or group: (route, stored message or messages, digests or key records,
 waiter).
 """
 
-Offered = tuple["RouteId", "bytes | Sequence[bytes]", Waiter, float, bytes, int, int]
+QueuedMessage = tuple["RouteId", "bytes | Sequence[bytes]", Waiter, float, bytes, int, int]
 """A queued message or group that is not yet in a proposal: (route, stored message or messages,
 waiter, deadline in seconds, digests or key records, size in an entry, group size or 0).
 """
@@ -69,7 +69,7 @@ class Proposal:
 
     __slots__ = ("command", "encoded", "heard", "offered", "offered_s", "waiters")
 
-    def __init__(self, command: Accept, waiters: list[Due]) -> None:
+    def __init__(self, command: Accept, waiters: list[PendingWaiter]) -> None:
         self.command = command
         self.encoded = encode_command(command)
         self.waiters = waiters
@@ -77,7 +77,7 @@ class Proposal:
         self.offered = False
         self.offered_s = float("-inf")
 
-    def forget_heard(self) -> None:
+    def drop_notified(self) -> None:
         """Remove the messages whose waiters were told they are not stored. Only valid if unsent."""
         assert not self.offered
         gone = sum([count or 1 for _, _, count in self.waiters[: self.heard]])
@@ -98,7 +98,7 @@ class Proposal:
         `left_out` lists the messages that got no position, packed by `crowd.model.idempotency`.
         """
         if left_out:
-            self._answer_around(first, list(left_out_spans(left_out)))
+            self._notify_with_duplicates(first, list(left_out_spans(left_out)))
             return
         for number, (accepted, _, count) in enumerate(self.waiters):
             if number >= self.heard:
@@ -107,32 +107,32 @@ class Proposal:
                 )  # fmt: skip
             first += count or 1
 
-    def _answer_around(self, first: int, spans: Sequence[tuple[int, int, int]]) -> None:
-        place = at = 0
+    def _notify_with_duplicates(self, first: int, spans: Sequence[tuple[int, int, int]]) -> None:
+        offset = at = 0
         for number, (accepted, _, count) in enumerate(self.waiters):
-            begin, end = at, place + (count or 1)
+            begin, end = at, offset + (count or 1)
             while at < len(spans) and spans[at][0] < end:
                 at += 1
             own = spans[begin:at]
-            outcome = _outcome(first, place, count, own)
-            first += end - place - sum([size for _, size, _ in own])
-            place = end
+            outcome = _outcome(first, offset, count, own)
+            first += end - offset - sum([size for _, size, _ in own])
+            offset = end
             if number < self.heard:
                 continue
-            _tell(accepted, outcome)
+            _notify(accepted, outcome)
 
 
-def answer_known(waiter: Waiter, count: int, left_out: bytes) -> None:
+def notify_duplicate(waiter: Waiter, count: int, left_out: bytes) -> None:
     """Notify the waiter of a message, or group of `count`, whose keys are all already known.
 
     Nothing is stored. `left_out` covers every message, packed by `crowd.model.idempotency`.
     """
     spans = list(left_out_spans(left_out))
     first = spans[0][2]  # arbitrary, because no message is stored
-    _tell(waiter, _outcome(first, 0, count, spans))
+    _notify(waiter, _outcome(first, 0, count, spans))
 
 
-def _tell(waiter: Waiter, outcome: Outcome | None) -> None:
+def _notify(waiter: Waiter, outcome: Outcome | None) -> None:
     if outcome is None:
         waiter.errback(KeyReusedError("this key came with another request before"))
     else:
@@ -140,15 +140,15 @@ def _tell(waiter: Waiter, outcome: Outcome | None) -> None:
 
 
 def _outcome(
-    first: int, place: int, count: int, own: Sequence[tuple[int, int, int]]
+    first: int, offset: int, count: int, own: Sequence[tuple[int, int, int]]
 ) -> Outcome | None:
-    """Return the result for the message or group at offset `place`, or None on a key mismatch.
+    """Return the result for the message or group at offset `offset`, or None on a key mismatch.
 
     `own` holds its spans of omitted messages. Its stored messages start at position `first`.
     """
     if any(position == MISMATCH for _, _, position in own):
         return None
     if count:
-        replayed = tuple((at - place, size, position) for at, size, position in own)
+        replayed = tuple((at - offset, size, position) for at, size, position in own)
         return Grouped(Position(first), count, replayed)
     return Replayed(Position(own[0][2])) if own else Position(first)

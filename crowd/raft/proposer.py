@@ -36,8 +36,8 @@ from crowd.model.errors import (
 )
 from crowd.model.idempotency import NO_KEY, keyed, moved
 from crowd.model.timings import Timings
-from crowd.raft.drain import in_turn
-from crowd.raft.proposal import MESSAGE_OVERHEAD_BYTES, Proposal, answer_known, group_bytes
+from crowd.raft.drain import with_jitter
+from crowd.raft.proposal import MESSAGE_OVERHEAD_BYTES, Proposal, group_bytes, notify_duplicate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from crowd.model.command import Command, SessionId
     from crowd.model.idempotency import Grouped, Replayed
     from crowd.model.message import Position, RouteId
-    from crowd.raft.proposal import Due, Offered, Waiter, Wanted
+    from crowd.raft.proposal import PendingWaiter, QueuedMessage, Submission, Waiter
 
 IN_FLIGHT_MAX: Final = 4
 """Maximum proposals in flight. More than one, so an occasional producer need not wait for others.
@@ -60,15 +60,15 @@ GROUPS_BYTES_MAX: Final = 64 << 20
 than the request body, and the limit on bodies is not sufficient.
 """
 TOO_MANY: Final = "too many messages wait to be proposed"
-GATHER_S: Final = 0.001
-"""Maximum time a message waits for others to share its entry (see `Proposer._gather`)."""
+BATCH_DELAY_S: Final = 0.001
+"""Maximum time a message waits for others to share its entry (see `Proposer._schedule_flush`)."""
 WAVE_MIN: Final = 8
 """Batch size from which producers are assumed to arrive in waves, so that waiting pays off."""
-SECOND_MIN: Final = 128
+PIPELINE_MESSAGES_MIN: Final = 128
 """Batch size that is proposed immediately, even with another in flight: splitting costs little."""
-SECOND_BYTES: Final = 1 << 18
-"""Bytes of queued groups that have the same effect as `SECOND_MIN` messages."""
-OFFER_AGAIN_S: Final = 1.0
+PIPELINE_BYTES_MIN: Final = 1 << 18
+"""Bytes of queued groups that have the same effect as `PIPELINE_MESSAGES_MIN` messages."""
+RESEND_S: Final = 1.0
 """Timeout after which a proposal is resent. A leader change resends it immediately."""
 SENT_BYTES_A_SECOND: Final = 4 << 20
 """Assumed throughput, which extends the timeout so that a large proposal is not resent in transit.
@@ -119,7 +119,7 @@ class Proposer:
         self._node = node
         self._clock = clock
         self._offer = offer
-        self._draw = nonce
+        self._new_nonce = nonce
         self._within_s = acknowledge_within_s
         self._ledger: Acceptances | None = None
         self._nonce = b""
@@ -127,13 +127,13 @@ class Proposer:
         self._number = 0
         self._waiting = 0
         self._expected = 0
-        self._open: deque[Offered] = deque()
+        self._open: deque[QueuedMessage] = deque()
         self._groups_bytes = 0
         self._in_flight: dict[int, Proposal] = {}
         self._flushing: Timer | None = None
         self._flush_s = 0.0
         self._checking: Timer | None = None
-        self._session_offered_s = float("-inf")
+        self._session_sent_s = float("-inf")
         self._drained: Deferred[None] | None = None
         self.refusal: RefusedError | None = None
         """Set by the engine to reject all new messages with this error."""
@@ -172,8 +172,8 @@ class Proposer:
     def start(self, ledger: Acceptances) -> None:
         """Propose a session. The caller must call `applied` and `leader_changed` from now on."""
         self._ledger = ledger
-        self._nonce = self._draw()
-        self._check()
+        self._nonce = self._new_nonce()
+        self._check_timeouts()
 
     def accept(
         self, route: RouteId, stored: bytes, digests: bytes = NO_KEY
@@ -195,7 +195,7 @@ class Proposer:
         deadline_s = self._clock.seconds() + self._within_s
         size = len(stored) + len(digests) + MESSAGE_OVERHEAD_BYTES
         self._open.append((route, stored, accepted, deadline_s, digests, size, 0))
-        self._take()
+        self._enqueue()
         return accepted
 
     def accept_group(
@@ -218,16 +218,16 @@ class Proposer:
         count, size = len(stored), group_bytes(stored, keys)
         assert 0 < count <= BATCH_MESSAGES_MAX, "a group that no entry holds"
         assert size <= BATCH_BYTES_MAX or count == 1, "a group that no entry holds"
-        if self._is_too_much(size):
+        if self._is_queue_full(size):
             return self._refuse(RefusedError(TOO_MANY, retry_after_s=1), keys, count)
         accepted: Deferred[Any] = Deferred()
         deadline_s = self._clock.seconds() + self._within_s
         self._open.append((route, stored, accepted, deadline_s, keys, size, count))
         self._groups_bytes += size
-        self._take()
+        self._enqueue()
         return accepted
 
-    def accept_many(self, wanted: Iterable[Wanted], waited_s: float = 0.0) -> None:
+    def accept_many(self, submissions: Iterable[Submission], waited_s: float = 0.0) -> None:
         """Submit messages and groups like `accept` and `accept_group`, each with its own waiter.
 
         `waited_s` is the time they have already waited, and is deducted from their deadline.
@@ -238,7 +238,7 @@ class Proposer:
         if self._open:
             deadline_s = max(deadline_s, self._open[-1][3])
         refusals, before = self.refusals, len(self._open)
-        for route, stored, keys, waiter in wanted:
+        for route, stored, keys, waiter in submissions:
             refusal = self.refusal
             if refusal is None and refusals:
                 refusal = refusals.get(route)
@@ -246,7 +246,7 @@ class Proposer:
                 size, count = len(stored) + len(keys) + MESSAGE_OVERHEAD_BYTES, 0
             else:
                 size, count = group_bytes(stored, keys), len(stored)
-                if refusal is None and self._is_too_much(size):
+                if refusal is None and self._is_queue_full(size):
                     refusal = RefusedError(TOO_MANY, retry_after_s=1)
             if refusal is not None:
                 self._decline(waiter, refusal, keys, count)
@@ -254,11 +254,11 @@ class Proposer:
             if count:
                 self._groups_bytes += size
             self._open.append((route, stored, waiter, deadline_s, keys, size, count))
-        came = len(self._open) - before
-        if came:
-            self._take(came)
+        queued = len(self._open) - before
+        if queued:
+            self._enqueue(queued)
 
-    def _is_too_much(self, group_size: int) -> bool:
+    def _is_queue_full(self, group_size: int) -> bool:
         """Return whether the queue is too full for this group. A single group always fits."""
         return bool(self._groups_bytes) and self._groups_bytes + group_size > GROUPS_BYTES_MAX
 
@@ -275,19 +275,19 @@ class Proposer:
         if keys and self._ledger is not None:
             left_out = self._ledger.known(keys if count else keyed(0, keys), count or 1)
             if left_out:
-                answer_known(waiter, count, left_out)
+                notify_duplicate(waiter, count, left_out)
                 return
         self.refused += 1
         if isinstance(error, BacklogFullError):
-            error = error.at(in_turn(error.retry_after_s, self.refused))
+            error = error.at(with_jitter(error.retry_after_s, self.refused))
         waiter.errback(error)
 
-    def _take(self, came: int = 1) -> None:
-        self._waiting += came
+    def _enqueue(self, queued: int = 1) -> None:
+        self._waiting += queued
         if self._checking is None:
-            self._checking = self._clock.callLater(CHECK_S, self._check)
+            self._checking = self._clock.callLater(CHECK_S, self._check_timeouts)
         if len(self._in_flight) < IN_FLIGHT_MAX:
-            self._gather()
+            self._schedule_flush()
 
     def applied(self) -> None:
         """Acknowledge the proposals that the ledger has accepted, and propose queued messages."""
@@ -298,7 +298,7 @@ class Proposer:
             if self._session is None:
                 return
         elif not self._ledger.session_is_open(self._session):
-            self._reopen()
+            self._reopen_session()
             return
         for number in list(self._in_flight):
             position = self._ledger.acceptance(self._session, number)
@@ -309,23 +309,23 @@ class Proposer:
                 self._count(batch)
                 batch.answer(position, self._ledger.left_out(self._session, number))
         if self._open and len(self._in_flight) < IN_FLIGHT_MAX:
-            self._gather()
+            self._schedule_flush()
         elif self._drained is not None:
             self._flush()
 
     def _count(self, batch: Proposal) -> None:
         """Record the latencies of a batch's remaining waiters, which are sorted by deadline."""
         until_s = self._clock.seconds() + self._within_s
-        self.acknowledged.note_falling(
+        self.acknowledged.record_descending(
             [until_s - deadline_s for _, deadline_s, _ in batch.waiters[batch.heard :]]
         )
 
     def leader_changed(self) -> None:
         """Resend every proposal, because the old leader may have lost it."""
-        self._session_offered_s = float("-inf")
+        self._session_sent_s = float("-inf")
         for batch in self._in_flight.values():
             batch.offered_s = float("-inf")
-        self._offer_due()
+        self._send_due()
 
     def drain(self) -> Deferred[None]:
         """Reject new messages. The Deferred fires when no producer is waiting any more."""
@@ -344,27 +344,27 @@ class Proposer:
         self.refusal = DrainingError("this node is stopping")
         while self._open:
             self._waiting -= 1
-            self._next()[2].errback(DrainingError("this node is stopping"))
+            self._dequeue()[2].errback(DrainingError("this node is stopping"))
         for number in list(self._in_flight):
-            self._give_up(number, float("inf"), "this node is stopping")
+            self._fail_expired(number, float("inf"), "this node is stopping")
 
-    def _gather(self) -> None:
+    def _schedule_flush(self) -> None:
         """Propose now, at the end of this reactor turn, or shortly after. Requires a free slot.
 
         An entry costs three nodes about 0.5 ms of work regardless of its size. Under light load, a
         message is proposed at the end of the turn if nothing is in flight, and otherwise within
-        `GATHER_S`; it would wait as long at the leader anyway. Under heavy load, producers arrive
+        `BATCH_DELAY_S`; it would wait as long at the leader anyway. Under heavy load, producers arrive
         in waves, because those acknowledged together post again together. A batch then waits up to
-        `GATHER_S` to reach the size of the previous one, and a second batch is sent concurrently
+        `BATCH_DELAY_S` to reach the size of the previous one, and a second batch is sent concurrently
         only if it is large.
         """
         count, is_wave = len(self._open), self._expected >= WAVE_MIN
-        if count >= SECOND_MIN or self._groups_bytes >= SECOND_BYTES:
+        if count >= PIPELINE_MESSAGES_MIN or self._groups_bytes >= PIPELINE_BYTES_MIN:
             self._flush()
         elif not self._in_flight:
-            self._flush_in(GATHER_S if is_wave and count < self._expected else 0)
+            self._flush_in(BATCH_DELAY_S if is_wave and count < self._expected else 0)
         elif not is_wave:
-            self._flush_in(GATHER_S)
+            self._flush_in(BATCH_DELAY_S)
 
     def _flush_in(self, delay_s: float) -> None:
         """Schedule a flush within `delay_s`, unless an earlier one is scheduled."""
@@ -384,7 +384,7 @@ class Proposer:
             self._flushing = None
         while self._open and self._session is not None and len(self._in_flight) < IN_FLIGHT_MAX:
             self._seal(self._session)
-        self._offer_due()
+        self._send_due()
         if self._drained is not None and not self.waiting:
             drained, self._drained = self._drained, None
             drained.callback(None)
@@ -393,7 +393,7 @@ class Proposer:
         """Build one proposal from the oldest queued messages, within the limits of an entry."""
         routes: list[RouteId] = []
         messages: list[bytes] = []
-        waiters: list[Due] = []
+        waiters: list[PendingWaiter] = []
         keys: list[bytes] = []
         size = 0
         while self._open and len(messages) < BATCH_MESSAGES_MAX:
@@ -403,7 +403,7 @@ class Proposer:
             )
             if messages and is_full:
                 break
-            route, stored, accepted, deadline_s, key, _, count = self._next()
+            route, stored, accepted, deadline_s, key, _, count = self._dequeue()
             if key:
                 place = len(messages)
                 keys.append(moved(key, place) if count else keyed(place, key))
@@ -425,43 +425,45 @@ class Proposer:
         )
         self._in_flight[self._number] = Proposal(accept, waiters)
 
-    def _next(self) -> Offered:
+    def _dequeue(self) -> QueuedMessage:
         """Dequeue the oldest message or group."""
         offered = self._open.popleft()
         if offered[6]:
             self._groups_bytes -= offered[5]
         return offered
 
-    def _offer_due(self) -> None:
+    def _send_due(self) -> None:
         now = self._clock.seconds()
         if self._session is None:
-            if self._nonce and now - self._session_offered_s >= OFFER_AGAIN_S:
+            if self._nonce and now - self._session_sent_s >= RESEND_S:
                 opening = OpenSession(node=self._node, nonce=self._nonce)
                 if self._offer(opening, encode_command(opening)):
-                    self._session_offered_s = now
+                    self._session_sent_s = now
             return
         for batch in self._in_flight.values():
-            again_s = OFFER_AGAIN_S + len(batch.encoded) // SENT_BYTES_A_SECOND
+            again_s = RESEND_S + len(batch.encoded) // SENT_BYTES_A_SECOND
             if now - batch.offered_s >= again_s and self._offer(batch.command, batch.encoded):
                 batch.offered = True
                 batch.offered_s = now
 
-    def _check(self) -> None:
+    def _check_timeouts(self) -> None:
         """Fail the waiters whose deadline has passed, and resend timed-out proposals."""
         self._checking = None
         now = self._clock.seconds()
         while self._open and self._open[0][3] <= now:
             self._waiting -= 1
-            words = f"no quorum within {self._within_s:g} s; the message was not stored"
-            self._next()[2].errback(NoQuorumError(words, retry_after_s=LATE_S))
+            detail = f"no quorum within {self._within_s:g} s; the message was not stored"
+            self._dequeue()[2].errback(NoQuorumError(detail, retry_after_s=LATE_S))
         for number in list(self._in_flight):
-            words = f"no acknowledgement within {self._within_s:g} s"
-            self._give_up(number, now, words, LATE_S)
+            detail = f"no acknowledgement within {self._within_s:g} s"
+            self._fail_expired(number, now, detail, LATE_S)
         self._flush()
         if self._session is None or self.waiting:
-            self._checking = self._clock.callLater(CHECK_S, self._check)
+            self._checking = self._clock.callLater(CHECK_S, self._check_timeouts)
 
-    def _give_up(self, number: int, until_s: float, words: str, retry_after_s: int = 1) -> None:
+    def _fail_expired(
+        self, number: int, until_s: float, detail: str, retry_after_s: int = 1
+    ) -> None:
         """Fail the waiters of a proposal whose deadline is at or before `until_s`.
 
         A proposal without waiters is dropped. Its number is never reused, and `low` advances past
@@ -473,19 +475,19 @@ class Proposer:
             batch.heard += 1
             self._waiting -= 1
             error: NoQuorumError | OutcomeUnknownError = NoQuorumError(
-                f"{words}; the message was not stored", retry_after_s=retry_after_s
+                f"{detail}; the message was not stored", retry_after_s=retry_after_s
             )
             if batch.offered:
                 error = OutcomeUnknownError(
-                    f"{words}; the message may be stored", retry_after_s=retry_after_s
+                    f"{detail}; the message may be stored", retry_after_s=retry_after_s
                 )
             accepted.errback(error)
         if batch.heard == len(batch.waiters):
             del self._in_flight[number]
         elif batch.heard and not batch.offered:
-            batch.forget_heard()
+            batch.drop_notified()
 
-    def _reopen(self) -> None:
+    def _reopen_session(self) -> None:
         """Open a new session after another process with this node's name closed the current one."""
         self._log.warn(
             "another process of this node's name wrote to the log, and this one begins anew; after a start "
@@ -493,10 +495,10 @@ class Proposer:
             session=self._session,
         )
         for number in list(self._in_flight):
-            self._give_up(number, float("inf"), "this node's session was closed")
+            self._fail_expired(number, float("inf"), "this node's session was closed")
         self._session = None
-        self._nonce = self._draw()
+        self._nonce = self._new_nonce()
         self._number = 0
-        self._session_offered_s = float("-inf")
+        self._session_sent_s = float("-inf")
         if self._checking is None:
-            self._checking = self._clock.callLater(CHECK_S, self._check)
+            self._checking = self._clock.callLater(CHECK_S, self._check_timeouts)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from twisted.logger import Logger
 
 from crowd.ledger.relocations import RELOCATED_MAX
-from crowd.model.command import RELOCATE_SINCE, RELOCATED_AT_ONCE, Index, RaiseFormat, Relocate
+from crowd.model.command import RELOCATE_BATCH_MAX, RELOCATE_SINCE, Index, RaiseFormat, Relocate
 from crowd.model.errors import DamagedEntryError
 from crowd.model.message import Position
 
@@ -107,7 +107,7 @@ class Relocator:
     def can_free(self, through: Position) -> bool:
         """Return whether the pending messages up to `through` are few enough to be relocated."""
         messages, size_bytes = self._cost(through)
-        return messages <= RELOCATED_MAX and self._pays_off(size_bytes)
+        return messages <= RELOCATED_MAX and self._is_worthwhile(size_bytes)
 
     def next_command(self, pinned: Checkpoint | None) -> Relocate | RaiseFormat | None:
         """Return what to propose now so that the log can be released up to `pinned`, or None.
@@ -121,7 +121,7 @@ class Relocator:
         if ledger.relocations.covers(Index(pinned.index), through):
             return None
         messages, size_bytes = self._cost(through)
-        if not self._pays_off(size_bytes):
+        if not self._is_worthwhile(size_bytes):
             return None
         if messages > RELOCATED_MAX:
             self._warn(f"more than {RELOCATED_MAX} are pending; deliver or skip them", through)
@@ -163,7 +163,7 @@ class Relocator:
         behind = [each for each in self._ledger.consumers.values() if each.watermark < through]
         return sum(each.backlog for each in behind), sum(each.backlog_bytes for each in behind)
 
-    def _pays_off(self, size_bytes: int) -> bool:
+    def _is_worthwhile(self, size_bytes: int) -> bool:
         ledger = self._ledger
         is_owed = ledger.lowest_watermark < ledger.beginning and size_bytes <= SMALL_BYTES
         if GARBAGE_FACTOR * size_bytes > self._log_bytes and not (is_owed and self._disk.is_short):
@@ -172,7 +172,7 @@ class Relocator:
 
     @property
     def _log_bytes(self) -> int:
-        return self._ledger.bytes_behind(self._ledger.beginning)
+        return self._ledger.bytes_after(self._ledger.beginning)
 
     def _upgrade(self, through: Position) -> RaiseFormat | None:
         if not self._disk.is_tight and self._log_bytes < self._upgrade_bytes:
@@ -220,16 +220,16 @@ class Relocator:
         for consumer in self._ledger.consumers.values():
             cursor, count = max(after, consumer.watermark), 0
             for _ in range(ROUNDS_MAX):
-                if cursor >= through or count >= RELOCATED_AT_ONCE:
+                if cursor >= through or count >= RELOCATE_BATCH_MAX:
                     break
-                more = self._ledger.pending(consumer.id, cursor, RELOCATED_AT_ONCE)
+                more = self._ledger.pending(consumer.id, cursor, RELOCATE_BATCH_MAX)
                 found.update(more)
                 cursor, count = more[-1] if more else through, count + len(more)
             through = min(through, cursor)
         positions = sorted(position for position in found if position <= through)
-        if len(positions) > RELOCATED_AT_ONCE:
-            through = Position(positions[RELOCATED_AT_ONCE] - 1)
-        return positions[:RELOCATED_AT_ONCE], through
+        if len(positions) > RELOCATE_BATCH_MAX:
+            through = Position(positions[RELOCATE_BATCH_MAX] - 1)
+        return positions[:RELOCATE_BATCH_MAX], through
 
     def _warn(self, why: str, through: Position) -> None:
         if why != self._warning:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock
     from crowd.raft.wire import PeerMessage
 
-ASK_AGAIN_S: Final = 0.5
+REQUEST_TIMEOUT_S: Final = 0.5
 """Time to wait for a peer's response before trying the next peer."""
 READ_AGAIN_S: Final = 10.0
 """Interval between re-reads of an entry while no peer is connected, since read errors can be
@@ -31,7 +31,7 @@ transient. Each read may block the reactor for as long as the disk retries.
 """
 ASKED_AT_ONCE: Final = 16
 """Maximum entries requested at once, lowest index first: at most 16 MiB in flight."""
-HOLES_MAX: Final = 100_000
+CORRUPT_ENTRIES_MAX: Final = 100_000
 """Maximum corrupt entries tracked. Beyond this, online repair is futile: see ``crowd repair``."""
 
 
@@ -77,11 +77,11 @@ class Repairs:
         self._journal = journal
         self._send = send
         self._peers = peers
-        self._mended = mended
+        self._on_repaired = mended
         self._whole = whole
         self._asked_s: dict[int, float] = {}
         self._turn = 0
-        self.mended_entries = 0
+        self.repaired_entries = 0
 
     @property
     def holes(self) -> int:
@@ -95,7 +95,7 @@ class Repairs:
 
     def damaged(self, error: DamagedEntryError) -> None:
         """Record a corrupt entry and request it from a peer."""
-        if error.index in self._asked_s or len(self._asked_s) >= HOLES_MAX:
+        if error.index in self._asked_s or len(self._asked_s) >= CORRUPT_ENTRIES_MAX:
             return
         self._log.error("damaged: {error}; asks its peers for entry {index}",
                         error=error, index=error.index)  # fmt: skip
@@ -108,22 +108,22 @@ class Repairs:
         peers = self._peers()
         for index in sorted(self._asked_s)[:ASKED_AT_ONCE]:
             if not self._journal.first_index <= index <= self._journal.last_index:
-                self._close(index)  # compacted or truncated in the meantime
-            elif peers and now_s - self._asked_s[index] >= ASK_AGAIN_S:
+                self._mark_intact(index)  # compacted or truncated in the meantime
+            elif peers and now_s - self._asked_s[index] >= REQUEST_TIMEOUT_S:
                 self._turn += 1
                 if self._send(peers[self._turn % len(peers)], Fetch(index=index)):
                     self._asked_s[index] = now_s
             elif not peers and now_s - self._asked_s[index] >= READ_AGAIN_S:
                 self._asked_s[index] = now_s
-                self._read_again(index)
+                self._reread(index)
 
-    def _read_again(self, index: int) -> None:
+    def _reread(self, index: int) -> None:
         self._journal.uncache(index)
         try:
             self._journal.entry(index)
         except DamagedEntryError:
             return
-        self._close(index)
+        self._mark_intact(index)
 
     def asked(self, name: str, index: int, commit_index: int) -> None:
         """Respond to a peer's `Fetch` if this node has the entry and knows it to be committed.
@@ -150,17 +150,17 @@ class Repairs:
                 f"{journal.term_at(index)}"
             )
         journal.repair(
-            (message.command, index, message.term), lambda whole: self._tried(index, whole)
+            (message.command, index, message.term), lambda whole: self._on_rewritten(index, whole)
         )
 
-    def _tried(self, index: int, whole: Any) -> None:
+    def _on_rewritten(self, index: int, whole: Any) -> None:
         if whole and index in self._asked_s:
-            self.mended_entries += 1
+            self.repaired_entries += 1
             self._log.info("mended entry {index}", index=index)
-            self._close(index)
-            self._mended(index)
+            self._mark_intact(index)
+            self._on_repaired(index)
 
-    def _close(self, index: int) -> None:
+    def _mark_intact(self, index: int) -> None:
         del self._asked_s[index]
         if not self._asked_s:
             self._whole()

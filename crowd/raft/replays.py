@@ -46,5 +46,5 @@ def ended_replays(ledger: Ledger, *, tight: bool) -> list[Dismiss]:
 
 
 def _has_letters(ledger: Ledger, known: Consumer) -> bool:
-    held = ledger.letter_tally(known.id).held
+    held = ledger.letter_counters(known.id).held
     return held > 0 or bool(ledger.letters_due(known.id, 0, 1))

@@ -76,7 +76,7 @@ class Progress:
         self.under_way.clear()
 
     @property
-    def bytes_under_way(self) -> int:
+    def in_flight_bytes(self) -> int:
         """The bytes of entries that are sent but not yet acknowledged."""
         return sum(size for _, size in self.under_way)
 
@@ -93,8 +93,8 @@ class Replication:
         self._now = now
         self._window = window
         self._connected: set[str] = set()
-        self._made: AppendEntries
-        self._made_of: tuple[int, ...] = ()
+        self._cached_message: AppendEntries
+        self._cached_key: tuple[int, ...] = ()
         self.term = 0
         """The term in which this node is leader."""
         self.commit_index = 0
@@ -189,7 +189,7 @@ class Replication:
         if progress.next <= self._log.first_index:
             # The next entry has been compacted. Heartbeats continue from the start of the log, and
             # the follower rejects them until it has installed the snapshot.
-            self._host.wants_snapshot(name)
+            self._host.on_snapshot_needed(name)
             if heartbeat:
                 self._append(name, progress, self._log.first_index, stamp)
             return
@@ -203,7 +203,7 @@ class Replication:
         while (
             progress.next <= self._log.last_index
             and len(progress.under_way) < self._window.messages
-            and progress.bytes_under_way < self._window.size_bytes
+            and progress.in_flight_bytes < self._window.size_bytes
             and self._outbox.writable(name)
         ):
             try:
@@ -239,12 +239,12 @@ class Replication:
 
         Caching is safe because a leader's log is append-only within a term.
         """
-        made_of = (self.term, self.commit_index, prev_index, stamp, last_index)
-        if made_of != self._made_of:
+        cache_key = (self.term, self.commit_index, prev_index, stamp, last_index)
+        if cache_key != self._cached_key:
             entries: Iterable[tuple[bytes, int, int]] = ()
             if last_index:
                 entries = self._log.entries(prev_index + 1, self._window.batch_bytes)
-            self._made = AppendEntries(
+            self._cached_message = AppendEntries(
                 term=self.term,
                 commit_index=self.commit_index,
                 prev_index=prev_index,
@@ -252,5 +252,5 @@ class Replication:
                 stamp=stamp,
                 entries=tuple(entries),
             )
-            self._made_of = made_of
-        return self._made
+            self._cached_key = cache_key
+        return self._cached_message

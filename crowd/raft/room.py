@@ -30,13 +30,13 @@ PENDING_BYTES_MAX: Final = 16 << 20
 """Limit on entries not yet written to disk. Above it, a leader accepts no proposals and a follower
 no entries, so that a stalled or full disk cannot exhaust memory. The sender retries.
 """
-TIGHT: Final = 2
+TIGHT_FACTOR: Final = 2
 """Free space is tight below this multiple of the reserve. That leaves room for the log to grow by
 64 MiB between two releases.
 """
-FULL_S: Final = 1.0
+FULL_STEP_DOWN_S: Final = 1.0
 """Time after which a leader with a full disk steps down, since other nodes may have space."""
-DISK_S: Final = 30
+DISK_RETRY_AFTER_S: Final = 30
 """Retry-After for a full disk. It is a fixed value because nobody can predict when space will be
 freed. Other nodes may have space in the meantime.
 """
@@ -71,19 +71,19 @@ class Room:
         self._consumers: dict[ConsumerId, Drains] = {}
 
     @property
-    def for_entries(self) -> bool:
+    def can_accept_entries(self) -> bool:
         """Whether the disk is keeping up well enough to accept entries from the leader."""
         return self._journal.pending_bytes < PENDING_BYTES_MAX
 
     @property
-    def for_offers(self) -> bool:
+    def can_accept_proposals(self) -> bool:
         """Whether the disk is keeping up well enough for this leader to accept proposals."""
-        return not self._journal.full and self.for_entries
+        return not self._journal.full and self.can_accept_entries
 
     def look(self) -> bool:
         """Sample the drain rates and retry a full disk.
 
-        Return whether it has been full for `FULL_S`.
+        Return whether it has been full for `FULL_STEP_DOWN_S`.
         """
         self._note()
         if not self._journal.full:
@@ -93,12 +93,12 @@ class Room:
         now_s = self._clock.seconds()
         if self._full_since_s is None:
             self._full_since_s = now_s
-        return now_s - self._full_since_s >= FULL_S
+        return now_s - self._full_since_s >= FULL_STEP_DOWN_S
 
     def _note(self) -> None:
         now_s, ledger = self._clock.seconds(), self._ledger
         backlog = self._backlog()
-        idle, accepted_bytes = not backlog.messages, ledger.passed_bytes + ledger.backlog_bytes
+        idle, accepted_bytes = not backlog.messages, ledger.drained_bytes + ledger.backlog_bytes
         self._drains.bytes.note(now_s, accepted_bytes - backlog.size_bytes, idle=idle)
         self._drains.messages.note(now_s, ledger.tip - backlog.messages, idle=idle)
         for gone in self._consumers.keys() - ledger.consumers.keys():
@@ -148,7 +148,7 @@ class Room:
     def is_tight(self) -> bool:
         """Whether free space is close to the reserve, so that replays must not retain the log."""
         space = self.space
-        return self._journal.full or space.free_bytes < TIGHT * self.floor(space)
+        return self._journal.full or space.free_bytes < TIGHT_FACTOR * self.floor(space)
 
     @property
     def space(self) -> Space:
@@ -162,8 +162,8 @@ class Room:
     def refusal(self) -> BacklogFullError | None:
         """Return the error for all producers if the disk or the total backlog is full, else None."""
         if self.is_short:
-            words = "the disk's floor of free space is reached"
-            return BacklogFullError(words, retry_after_s=DISK_S)
+            detail = "the disk's floor of free space is reached"
+            return BacklogFullError(detail, retry_after_s=DISK_RETRY_AFTER_S)
         backlog, bounds = self._backlog(), self._bounds
         after_s = _wait_s(
             self._drains,

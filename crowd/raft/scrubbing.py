@@ -35,7 +35,7 @@ class Scrubbing:
         self._store = store
         self._damaged = damaged
         self._every = checkpoints_every
-        self._pieces = 0
+        self._steps = 0
         self._busy = False
 
     def step(self, *, doubtful: bool) -> None:
@@ -46,18 +46,18 @@ class Scrubbing:
         if self._busy:
             return
         self._busy = True
-        self._pieces += 1
-        if self._pieces % self._every and not doubtful:
-            self._journal.scrub(self._scrubbed)
+        self._steps += 1
+        if self._steps % self._every and not doubtful:
+            self._journal.scrub(self._on_log_scrubbed)
         else:
-            self._store.scrub(self._checked)
+            self._store.scrub(self._on_checkpoint_scrubbed)
 
-    def _scrubbed(self, result: ScrubResult) -> None:
+    def _on_log_scrubbed(self, result: ScrubResult) -> None:
         self._busy = False
-        for flaw in result.flaws:
-            for index in range(flaw.first_index, flaw.last_index + 1):
-                words = "found by the scrub"
-                self._damaged(DamagedEntryError(words, place=flaw.place, index=index))
+        for corruption in result.flaws:
+            for index in range(corruption.first_index, corruption.last_index + 1):
+                detail = "found by the scrub"
+                self._damaged(DamagedEntryError(detail, place=corruption.place, index=index))
 
-    def _checked(self, _: object) -> None:
+    def _on_checkpoint_scrubbed(self, _: object) -> None:
         self._busy = False  # the store has logged any corrupt checkpoint and stopped using it

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from crowd.raft.compaction import Pace
 from crowd.raft.relocation import UPGRADE_BYTES
 from crowd.raft.replication import Window
-from crowd.raft.wire import SNAPSHOT_PIECE_BYTES_MAX
+from crowd.raft.wire import SNAPSHOT_CHUNK_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -60,7 +60,7 @@ class Bounds(NamedTuple):
     - A settled message stays in the log for `retention_us` of log time, or until `retention_bytes`
       (if not 0) of newer messages follow it.
     - `checkpoints` sets how much the log grows between checkpoints.
-    - `window` and `piece_bytes` limit the entries and snapshot data in flight to a follower.
+    - `window` and `chunk_bytes` limit the entries and snapshot data in flight to a follower.
     - The scrub verifies `checkpoints_every` log chunks per checkpoint chunk, which covers about one
       checkpoint per minute.
     """
@@ -72,7 +72,7 @@ class Bounds(NamedTuple):
     free_share_min: float = 0.02
     checkpoints: Pace = Pace()
     window: Window = Window()
-    piece_bytes: int = SNAPSHOT_PIECE_BYTES_MAX
+    chunk_bytes: int = SNAPSHOT_CHUNK_BYTES_MAX
     checkpoints_every: int = 120
     backlog_messages: int = 0
     retention_bytes: int = 0

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 INSTALL_S: Final = 10.0
 """Time a follower has to install and acknowledge a fully received snapshot before it is resent."""
-COMPLAIN_EVERY_S: Final = 10.0
+WARN_EVERY_S: Final = 10.0
 
 
 class Snapshots:
@@ -42,18 +42,18 @@ class Snapshots:
         writable: Callable[[str], bool],
         received: Callable[[Checkpoint], None],
         *,
-        piece_bytes: int,
+        chunk_bytes: int,
     ) -> None:
         self._clock = clock
         self._store = store
         self._send = send
         self._writable = writable
-        self._piece_bytes = piece_bytes
-        self._sending: dict[str, Sending] = {}
+        self._chunk_bytes = chunk_bytes
+        self._senders: dict[str, Sending] = {}
         self._complete_s: dict[str, float] = {}
         self._source = ""
-        self._receiving = Receiving(store, send=self._answer, on_complete=received)
-        self._complained_s = float("-inf")
+        self._receiver = Receiving(store, send=self._answer, on_complete=received)
+        self._warned_s = float("-inf")
         self.sent_bytes = 0
 
     # --- Leader ---
@@ -61,30 +61,30 @@ class Snapshots:
     @property
     def doubtful(self) -> bool:
         """Whether a follower rejected a snapshot as corrupt, so that the local copy is suspect."""
-        return any(sending.refusals for sending in self._sending.values())
+        return any(sending.refusals for sending in self._senders.values())
 
-    def wanted_by(self, name: str, term: int) -> bool:
+    def start_sending(self, name: str, term: int) -> bool:
         """Start sending the base checkpoint to a follower, unless a transfer is in progress.
 
-        Returns False, at most once per `COMPLAIN_EVERY_S`, if there is no base checkpoint. A node
+        Returns False, at most once per `WARN_EVERY_S`, if there is no base checkpoint. A node
         that has one must then take over as leader.
         """
         now_s = self._clock.seconds()
-        sending = self._sending.get(name)
+        sending = self._senders.get(name)
         if sending is not None:
             if not sending.complete or now_s - self._complete_s.setdefault(name, now_s) < INSTALL_S:
                 return True
             self.left(name)
         floor = self._store.floor
         if floor is None:
-            if now_s - self._complained_s < COMPLAIN_EVERY_S:
+            if now_s - self._warned_s < WARN_EVERY_S:
                 return True
-            self._complained_s = now_s
+            self._warned_s = now_s
             self._log.warn("{peer} needs a snapshot, and there is none here", peer=name)
             return False
         self._log.info("sends {peer} its ledger at {index}", peer=name, index=floor.index)
-        sending = self._sending[name] = Sending(
-            self._store, floor, term, piece_bytes=self._piece_bytes
+        sending = self._senders[name] = Sending(
+            self._store, floor, term, chunk_bytes=self._chunk_bytes
         )
         sending.start()
         self._pump(name, sending)
@@ -92,7 +92,7 @@ class Snapshots:
 
     def wanted(self, name: str, message: SnapshotWanted) -> None:
         """Continue from the follower's offset. Raises PeerRejectedError if it is out of range."""
-        sending = self._sending.get(name)
+        sending = self._senders.get(name)
         if sending is None:
             return
         size_bytes = sending.checkpoint.size_bytes
@@ -107,7 +107,7 @@ class Snapshots:
         A transfer is finished once the follower's acknowledged index, from `acked`, reaches the
         snapshot's.
         """
-        for name, sending in list(self._sending.items()):
+        for name, sending in list(self._senders.items()):
             if acked(name) >= sending.checkpoint.index:
                 self._stop(name)
             elif sending.checkpoint not in self._store.checkpoints:
@@ -121,12 +121,12 @@ class Snapshots:
     def _pump(self, name: str, sending: Sending) -> None:
         if not self._writable(name):
             return
-        for offset, size_bytes in sending.pieces_due(self._clock.seconds()):
+        for offset, size_bytes in sending.chunks_due(self._clock.seconds()):
             self.sent_bytes += size_bytes
             self._send(name, sending.piece(offset, size_bytes))
 
     def _stop(self, name: str) -> None:
-        self._sending.pop(name).stop()
+        self._senders.pop(name).stop()
         self._complete_s.pop(name, None)
 
     # --- Follower ---
@@ -134,7 +134,7 @@ class Snapshots:
     def piece(self, name: str, message: SnapshotPiece) -> None:
         """Process a chunk from the current leader."""
         self._source = name
-        self._receiving.take(message)
+        self._receiver.take(message)
 
     def _answer(self, message: SnapshotWanted) -> None:
         self._send(self._source, message)
@@ -143,13 +143,13 @@ class Snapshots:
 
     def left(self, name: str) -> None:
         """Cancel any transfer with a peer that disconnected."""
-        if name in self._sending:
+        if name in self._senders:
             self._stop(name)
         if name == self._source:
-            self._receiving.cancel()
+            self._receiver.cancel()
 
     def reset(self) -> None:
         """Cancel all transfers after a change of term, role or leader."""
-        for name in list(self._sending):
+        for name in list(self._senders):
             self._stop(name)
-        self._receiving.cancel()
+        self._receiver.cancel()

@@ -11,7 +11,7 @@ import msgspec
 
 from crowd import __version__
 from crowd.ledger.backlog import backlog_of
-from crowd.model.command import FORMAT_BEFORE, Index
+from crowd.model.command import PREVIOUS_FORMAT, Index
 
 if TYPE_CHECKING:
     from crowd.raft.engine import Engine
@@ -32,8 +32,8 @@ def describe(engine: Engine) -> dict[str, Any]:
         "version": __version__,
         "format": {
             "log": ledger.format,
-            "members": engine.formats.understood(),
-            "can_go_back": ledger.format <= FORMAT_BEFORE,
+            "members": engine.formats.supported_formats(),
+            "can_go_back": ledger.format <= PREVIOUS_FORMAT,
             "waiting": engine.formats.waiting,
         },
         "role": engine.role,
@@ -53,16 +53,16 @@ def describe(engine: Engine) -> dict[str, Any]:
         "first_index": journal.first_index,
         "checkpoints": [checkpoint.index for checkpoint in engine.store.checkpoints],
         "damaged_entries": engine.repairs.holes,
-        "mended_entries": engine.repairs.mended_entries,
+        "mended_entries": engine.repairs.repaired_entries,
         "damaged_checkpoints": list(engine.store.damaged),
         "letters": len(ledger.letters),
         "idempotency": {
-            "held": ledger.keys_held,
-            **msgspec.to_builtins(msgspec.structs.asdict(ledger.key_bounds)),
-            **msgspec.to_builtins(ledger.key_tally),
+            "held": ledger.key_count,
+            **msgspec.to_builtins(msgspec.structs.asdict(ledger.key_limits)),
+            **msgspec.to_builtins(ledger.key_counters),
         },
         "lacking_letters": engine.letters.lacking,
-        "scrub": msgspec.to_builtins(journal.upkeep_counters),
+        "scrub": msgspec.to_builtins(journal.maintenance_counters),
         "snapshots_sent_bytes": engine.snapshots.sent_bytes,
         "stored_bytes": journal.stored_bytes,
         "digests": {str(index): digest.hex() for index, digest in ledger.digests.items()},

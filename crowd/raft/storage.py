@@ -45,13 +45,13 @@ def open_storage(
     writer: Writer,
     background: Writer,
     letters: Callable[[], LetterStore],
-    piece_bytes: int = PIECE_BYTES,
+    chunk_bytes: int = PIECE_BYTES,
     **sizes: object,
 ) -> Storage:
     """Open a node's data directory, creating it if necessary. Blocks.
 
     `writer` is the log's I/O thread and `background` runs low-priority I/O. `letters` opens the
-    letter store. `sizes` are passed to the journal, and `piece_bytes` to the checkpoint store. A
+    letter store. `sizes` are passed to the journal, and `chunk_bytes` to the checkpoint store. A
     snapshot that was fully received but not installed before the node stopped is installed now.
 
     Raises the errors of `open_journal` and `letters`. Also raises DamagedError if the log ends
@@ -62,9 +62,9 @@ def open_storage(
     def covered() -> int:
         store = open_store(
             directory, cluster=cluster, filesystem=filesystem, background=background,
-            piece_bytes=piece_bytes,
+            chunk_bytes=chunk_bytes,
         )  # fmt: skip
-        found = _newest_whole(store)
+        found = _newest_intact(store)
         opened.append((store, found))
         return found[0].index if found is not None else 0
 
@@ -76,7 +76,7 @@ def open_storage(
     if store.received is not None and (restored is None or restored[0] != store.received):
         store.discard()  # obsolete: the log advanced before the snapshot was installed
     try:
-        _fit(directory, journal, store, restored)
+        _align_log(directory, journal, store, restored)
         kept = letters()
     except FatalError:
         journal.close()
@@ -84,7 +84,7 @@ def open_storage(
     return Storage(journal, store, kept, restored)
 
 
-def _newest_whole(store: CheckpointStore) -> tuple[Checkpoint, Loaded] | None:
+def _newest_intact(store: CheckpointStore) -> tuple[Checkpoint, Loaded] | None:
     """Load and return the newest checkpoint that passes verification."""
     received = () if store.received is None else (store.received,)
     for checkpoint in sorted(
@@ -97,7 +97,7 @@ def _newest_whole(store: CheckpointStore) -> tuple[Checkpoint, Loaded] | None:
     return None
 
 
-def _fit(
+def _align_log(
     directory: str,
     journal: Journal,
     store: CheckpointStore,

@@ -28,12 +28,12 @@ from crowd.model.errors import ConfigurationError, PeerRejectedError
 from crowd.raft.certificates import identity_of
 from crowd.sockets.tls import (
     NewestContext,
-    belongs,
-    flaw_words,
+    describe_verify_error,
+    key_matches,
     make_options,
     read_certificates,
     read_key,
-    untimely,
+    validity_error,
 )
 
 if TYPE_CHECKING:
@@ -93,9 +93,11 @@ class MutualTLS:
         key = _read("cluster.private_key", read_key, private_key, problems)
         authorities = _read("cluster.authority", read_certificates, authority, problems)
         if not problems:
-            problems = _misfits(identity_of(self._cluster, self._name), chain, key, authorities)
-            if now is not None and (words := untimely(chain[0], now)):
-                problems.append(f"cluster.certificate: {words}")
+            problems = _find_mismatches(
+                identity_of(self._cluster, self._name), chain, key, authorities
+            )
+            if now is not None and (detail := validity_error(chain[0], now)):
+                problems.append(f"cluster.certificate: {detail}")
         if problems:
             raise ConfigurationError(tuple(problems))
         try:
@@ -124,9 +126,9 @@ class MutualTLS:
         if certificate is None:
             raise PeerRejectedError(f"found no certificate; {wanted}")
         found = certificate.to_cryptography()
-        proved = [name for name, identity in expected.items() if _proves(found, identity)]
+        proved = [name for name, identity in expected.items() if _has_identity(found, identity)]
         if len(proved) != 1:
-            raise PeerRejectedError(f"found a certificate for {_names(found)}; {wanted}")
+            raise PeerRejectedError(f"found a certificate for {_format_names(found)}; {wanted}")
         return proved[0]
 
     def identify_member(self, transport: Any) -> str:
@@ -141,17 +143,17 @@ class MutualTLS:
         if certificate is None:
             raise PeerRejectedError(f"found no certificate; {wanted}")
         found = certificate.to_cryptography()
-        proved = {name for name in _first_labels(found) if self._is_proved(found, name)}
+        proved = {name for name in _first_labels(found) if self._is_authenticated(found, name)}
         if len(proved) != 1:
-            raise PeerRejectedError(f"found a certificate for {_names(found)}; {wanted}")
+            raise PeerRejectedError(f"found a certificate for {_format_names(found)}; {wanted}")
         return proved.pop()
 
-    def _is_proved(self, certificate: x509.Certificate, name: str) -> bool:
+    def _is_authenticated(self, certificate: x509.Certificate, name: str) -> bool:
         try:
             identity = identity_of(self._cluster, name)
         except ValueError:  # not a valid node name
             return False
-        return _proves(certificate, identity)
+        return _has_identity(certificate, identity)
 
 
 class _TellingWhy(NewestContext):
@@ -162,11 +164,11 @@ class _TellingWhy(NewestContext):
         connection = super().serverConnectionForTLS(tlsProtocol)
         protocol = weakref.ref(tlsProtocol)  # the protocol owns the connection; avoid a cycle
 
-        def judge(_: Any, found: X509, flaw: int, depth: int, ok: int) -> bool:
+        def judge(_: Any, found: X509, error_code: int, depth: int, ok: int) -> bool:
             del found
             judged = protocol()
             if not ok and judged is not None:
-                refused = PeerRejectedError(flaw_words(flaw, depth))
+                refused = PeerRejectedError(describe_verify_error(error_code, depth))
                 judged.failVerification(Failure(refused))  # type: ignore[no-untyped-call]
             return bool(ok)
 
@@ -271,11 +273,11 @@ class _DirectTLSEndpoint:
         return connecting.addCallback(lambda protocol: protocol.wrappedProtocol)
 
 
-def _proves(certificate: x509.Certificate, identity: str) -> bool:
+def _has_identity(certificate: x509.Certificate, identity: str) -> bool:
     """Return whether `identity` is one of the certificate's alternative names, without wildcards."""
     try:
         verify_service_identity(
-            cert_patterns=_literals(certificate),
+            cert_patterns=_literal_dns_names(certificate),
             obligatory_ids=[DNS_ID(identity)],
             optional_ids=[],
         )
@@ -284,7 +286,7 @@ def _proves(certificate: x509.Certificate, identity: str) -> bool:
     return True
 
 
-def _literals(certificate: x509.Certificate) -> list[DNSPattern]:
+def _literal_dns_names(certificate: x509.Certificate) -> list[DNSPattern]:
     """Return the certificate's non-wildcard DNS names in lowercase, or none if they are malformed."""
     try:
         patterns = extract_patterns(certificate)
@@ -295,11 +297,11 @@ def _literals(certificate: x509.Certificate) -> list[DNSPattern]:
 
 def _first_labels(certificate: x509.Certificate) -> set[str]:
     """Return the first label of each DNS name in the certificate: the candidate node names."""
-    labels = (pattern.pattern.partition(b".")[0] for pattern in _literals(certificate))
+    labels = (pattern.pattern.partition(b".")[0] for pattern in _literal_dns_names(certificate))
     return {label.decode("ascii", "replace") for label in labels}
 
 
-def _names(certificate: x509.Certificate) -> str:
+def _format_names(certificate: x509.Certificate) -> str:
     """Format a certificate's DNS names for logging, in at most 200 characters."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
@@ -317,17 +319,17 @@ def _read(what: str, read: Callable[[bytes], Any], pem: bytes, problems: list[st
         return None
 
 
-def _misfits(
+def _find_mismatches(
     identity: str, chain: list[x509.Certificate], key: Any, authorities: list[x509.Certificate]
 ) -> list[str]:
     """Return the mismatches between a well-formed identity, certificate chain, key and CAs."""
     problems: list[str] = []
     own = chain[0]
-    if not belongs(key, own):
+    if not key_matches(key, own):
         problems.append("cluster.private_key: found another key; expected the certificate's")
-    if not _proves(own, identity):
-        problems.append(f"cluster.certificate: found {_names(own)}; expected {identity}")
-    if len(chain) == 1 and not any(_issued(own, issuer) for issuer in authorities):
+    if not _has_identity(own, identity):
+        problems.append(f"cluster.certificate: found {_format_names(own)}; expected {identity}")
+    if len(chain) == 1 and not any(_is_issued_by(own, issuer) for issuer in authorities):
         problems.append(
             f"cluster.certificate: found one issued by {own.issuer.rfc4514_string()!r}; "
             "expected one issued by cluster.authority"
@@ -335,7 +337,7 @@ def _misfits(
     return problems
 
 
-def _issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
     except (ValueError, TypeError, InvalidSignature):

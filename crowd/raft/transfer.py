@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Final, Protocol
 from twisted.logger import Logger
 
 from crowd.model.errors import MalformedError, NoSpaceError
-from crowd.raft.wire import SNAPSHOT_PIECE_BYTES_MAX, SnapshotPiece, SnapshotWanted
+from crowd.raft.wire import SNAPSHOT_CHUNK_BYTES_MAX, SnapshotPiece, SnapshotWanted
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.raft.checkpoints import Checkpoint, Incoming
 
-PIECES_UNDER_WAY_MAX: Final = 4
+CHUNKS_IN_FLIGHT_MAX: Final = 4
 """Maximum chunks in flight, and in the receiver's memory: 1 MiB covers 10 ms at 100 MiB/s."""
 RESEND_S: Final = 1.0
 """Retransmission timeout. A chunk normally takes milliseconds."""
@@ -33,7 +33,7 @@ PROBE_S: Final = 5.0
 GIVE_UP_S: Final = 30.0
 """Timeout for an unresponsive receiver, which must not block the leader's log compaction."""
 
-_Announced = tuple[int, int, int, bytes, int]
+_TransferKey = tuple[int, int, int, bytes, int]
 
 
 class CheckpointSource(Protocol):
@@ -73,18 +73,18 @@ class Sending:
         checkpoint: Checkpoint,
         term: int,
         *,
-        piece_bytes: int = SNAPSHOT_PIECE_BYTES_MAX,
+        chunk_bytes: int = SNAPSHOT_CHUNK_BYTES_MAX,
     ) -> None:
         self._source = source
         self.checkpoint = checkpoint
         self.term = term
-        self._piece_bytes = piece_bytes
+        self._chunk_bytes = chunk_bytes
         self.offset = 0
         self.refusals = 0
         self._next_offset = 0
         self._pinned = False
         self._heard = True
-        self._sent_s = self._heard_s = 0.0
+        self._sent_s = self._response_s = 0.0
 
     @property
     def complete(self) -> bool:
@@ -125,7 +125,7 @@ class Sending:
         self.offset = message.offset
         self._next_offset = max(self._next_offset, self.offset)
 
-    def pieces_due(self, now_s: float) -> list[tuple[int, int]]:
+    def chunks_due(self, now_s: float) -> list[tuple[int, int]]:
         """Return (offset, size) of each chunk to send now, in order.
 
         Call it after `start` and `wanted`, and about ten times a second.
@@ -134,18 +134,18 @@ class Sending:
             return []
         if self._heard:
             self._heard = False
-            self._heard_s = self._sent_s = now_s
+            self._response_s = self._sent_s = now_s
         total = self.checkpoint.size_bytes
         if now_s - self._sent_s >= (PROBE_S if self.complete else RESEND_S):
             # Resend from the follower's offset. If it has everything, resend the last chunk as a
             # probe.
             self._next_offset = min(
-                self.offset, (total - 1) // self._piece_bytes * self._piece_bytes
+                self.offset, (total - 1) // self._chunk_bytes * self._chunk_bytes
             )
         due = []
-        end = min(total, self.offset + PIECES_UNDER_WAY_MAX * self._piece_bytes)
+        end = min(total, self.offset + CHUNKS_IN_FLIGHT_MAX * self._chunk_bytes)
         while self._next_offset < end:
-            size_bytes = min(self._piece_bytes, total - self._next_offset)
+            size_bytes = min(self._chunk_bytes, total - self._next_offset)
             due.append((self._next_offset, size_bytes))
             self._next_offset += size_bytes
         if due:
@@ -162,7 +162,7 @@ class Sending:
 
     def given_up(self, now_s: float) -> bool:
         """Return whether the follower has been unresponsive for `GIVE_UP_S`."""
-        return not self._heard and now_s - self._heard_s >= GIVE_UP_S
+        return not self._heard and now_s - self._response_s >= GIVE_UP_S
 
 
 class Receiving:
@@ -189,7 +189,7 @@ class Receiving:
         self._incoming: Incoming | None = None
         self._first: SnapshotPiece | None = None  # current transfer's metadata, without data
         self._finishing = False
-        self._completed: _Announced | None = None
+        self._completed: _TransferKey | None = None
 
     @property
     def active(self) -> bool:
@@ -212,10 +212,10 @@ class Receiving:
         if self._first is not None:
             if message.term < self._first.term:
                 return
-            if _announced(message) != _announced(self._first):
+            if _transfer_key(message) != _transfer_key(self._first):
                 self.cancel()
         if self._incoming is None:
-            if _announced(message) == self._completed:
+            if _transfer_key(message) == self._completed:
                 self._answer(message, message.total)
                 return
             if message.offset:
@@ -226,11 +226,11 @@ class Receiving:
         incoming = self._incoming
         assert incoming is not None
         if message.offset != incoming.offset:
-            # Not `incoming.offset`: this response must not be ahead of those sent by `_written`.
+            # Not `incoming.offset`: this response must not be ahead of those sent by `_on_written`.
             self._answer(message, incoming.written)
             return
         try:
-            incoming.add(message.offset, message.data, partial(self._written, incoming, message))
+            incoming.add(message.offset, message.data, partial(self._on_written, incoming, message))
         except MalformedError as error:
             self._refuse(message, error)
 
@@ -240,10 +240,10 @@ class Receiving:
         except MalformedError as error:
             self._log.warn("refused a snapshot: {error}", error=error)
             return False
-        self._first = SnapshotPiece(*_announced(message), 0, b"")
+        self._first = SnapshotPiece(*_transfer_key(message), 0, b"")
         return True
 
-    def _written(
+    def _on_written(
         self, incoming: Incoming, message: SnapshotPiece, result: int | NoSpaceError
     ) -> None:
         if incoming is not self._incoming:
@@ -256,9 +256,9 @@ class Receiving:
         self._answer(message, result)
         if result == incoming.total_bytes and not self._finishing:
             self._finishing = True
-            incoming.finish(partial(self._finished, incoming, message))
+            incoming.finish(partial(self._on_finished, incoming, message))
 
-    def _finished(
+    def _on_finished(
         self,
         incoming: Incoming,
         message: SnapshotPiece,
@@ -275,7 +275,7 @@ class Receiving:
             self._target.discard()
             self._refuse(message, MalformedError(f"received a checkpoint at {result.index}"))
         else:
-            self._completed = _announced(message)
+            self._completed = _transfer_key(message)
             self.cancel()
             self._on_complete(result)
 
@@ -288,6 +288,6 @@ class Receiving:
         self._send(SnapshotWanted(message.term, message.digest, offset))
 
 
-def _announced(message: SnapshotPiece) -> _Announced:
+def _transfer_key(message: SnapshotPiece) -> _TransferKey:
     """Return the fields that identify a transfer, which all of its chunks share."""
     return message.term, message.index, message.index_term, message.digest, message.total

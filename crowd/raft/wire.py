@@ -24,7 +24,7 @@ from crowd.model.value import (
     Bytes32,
     Value,
     by_kind,
-    complaint,
+    decode_error_text,
     decode_value,
     encode_value,
 )
@@ -35,32 +35,32 @@ PROTOCOL: Final = 1
 MAGIC: Final = "crowd-peer"
 """First field of a hello, so that a connection to the wrong port gives a clear error."""
 
-ROSTER_MEMBERS_MAX: Final = 32
+HELLO_MEMBERS_MAX: Final = 32
 """Raft clusters have 3 to 7 members; 32 leaves room for learners and a margin."""
 
 NAME_LENGTH_MAX: Final = 63
 """A node name is a DNS label (RFC 1035, 2.3.4), because it appears in the node's certificate."""
 
-FOUNDING_BYTES_MAX: Final = 16 * 1024
+BOOTSTRAP_BYTES_MAX: Final = 16 * 1024
 """Maximum size of an encoded configuration. 32 members of 63 + 16 bytes need 3 KiB."""
 
-SNAPSHOT_PIECE_BYTES_MAX: Final = 256 * 1024
+SNAPSHOT_CHUNK_BYTES_MAX: Final = 256 * 1024
 """Maximum size of a snapshot chunk: about a millisecond of disk I/O. At most four are in flight."""
 
 WITHIN_MS_MAX: Final = 60_000
 """Maximum time a producer may wait for a consumer's response (`crowd.config.policy_kinds.WAIT`)."""
 
-ANSWER_FIELDS_MAX: Final = 256
+RESPONSE_HEADERS_MAX: Final = 256
 ANSWER_BYTES_MAX: Final = 1 << 20
 """Limits on a consumer's response in one `AwaitEnded` (see `crowd.delivery.awaited`)."""
 
-ANSWER_BYTES_BEFORE: Final = 64 << 10
+LEGACY_BODY_BYTES_MAX: Final = 64 << 10
 """Maximum response body accepted by a node that supports only log format 1 (version 0.1.0)."""
 
 RESPONSE_BYTES_MAX: Final = 16 << 20
 """Largest response body that is returned to a waiting client, in parts."""
 
-TOLD_BYTES_MAX: Final = 2 << 20
+STATUS_REPLY_BYTES_MAX: Final = 2 << 20
 """Maximum size of a status response: 2 KiB for each of 1,024 consumers, though one may use more."""
 
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_LENGTH_MAX)]
@@ -171,7 +171,7 @@ class SnapshotPiece(Value, frozen=True, tag=16):
     digest: Bytes32
     total: Amount
     offset: Amount
-    data: Annotated[bytes, Meta(min_length=1, max_length=SNAPSHOT_PIECE_BYTES_MAX)]
+    data: Annotated[bytes, Meta(min_length=1, max_length=SNAPSHOT_CHUNK_BYTES_MAX)]
 
 
 class SnapshotWanted(Value, frozen=True, tag=17):
@@ -231,7 +231,7 @@ class AwaitEnded(Value, frozen=True, tag=33):
     consumer: Amount
     state: Literal["delivered", "rejected", "dead", "settled", "unknown"]
     status: Annotated[int, Meta(ge=0, le=999)]
-    headers: Annotated[tuple[tuple[bytes, bytes], ...], Meta(max_length=ANSWER_FIELDS_MAX)]
+    headers: Annotated[tuple[tuple[bytes, bytes], ...], Meta(max_length=RESPONSE_HEADERS_MAX)]
     body: Annotated[bytes, Meta(max_length=ANSWER_BYTES_MAX)]
 
 
@@ -266,7 +266,7 @@ class Told(Value, frozen=True, tag=35):
     """Response to the `Ask` with this `number`: JSON for display, or empty from a non-leader."""
 
     number: Amount
-    document: Annotated[bytes, Meta(max_length=TOLD_BYTES_MAX)]
+    document: Annotated[bytes, Meta(max_length=STATUS_REPLY_BYTES_MAX)]
 
 
 PeerMessage = (
@@ -313,9 +313,9 @@ class Hello(Value, frozen=True):
     cluster: Name
     node: Name
     journal_id: Bytes16
-    roster: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=ROSTER_MEMBERS_MAX)]
+    roster: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=HELLO_MEMBERS_MAX)]
     roster_index: Amount
-    founding: Annotated[bytes, Meta(max_length=FOUNDING_BYTES_MAX)]
+    founding: Annotated[bytes, Meta(max_length=BOOTSTRAP_BYTES_MAX)]
     empty: bool
 
 
@@ -366,7 +366,7 @@ def decode_hello(data: bytes) -> Hello:
     try:
         value: Any = unpack(data)
     except MalformedError as error:
-        raise MalformedFrameError(f"not a hello: {complaint(error)}") from error
+        raise MalformedFrameError(f"not a hello: {decode_error_text(error)}") from error
     if type(value) is not tuple or value[:1] != (MAGIC,):
         raise MalformedFrameError(f"not a hello: it does not begin with {MAGIC!r}")
     if type(version := value[1] if len(value) > 1 else None) is int and version != PROTOCOL:
@@ -374,7 +374,7 @@ def decode_hello(data: bytes) -> Hello:
     try:
         return msgspec.convert(value[1:], Hello, builtin_types=PLAIN)
     except msgspec.ValidationError as error:
-        raise MalformedFrameError(f"not a hello: {complaint(error)}") from error
+        raise MalformedFrameError(f"not a hello: {decode_error_text(error)}") from error
 
 
 def objection(own: Hello, found: Hello, name: str) -> str | None:

@@ -62,11 +62,11 @@ def are_short(reserved: int = FILES + OPERATORS) -> bool:
 class Descriptors:
     """Descriptor checks by which the producer ports pause and resume accepting."""
 
-    def are_few(self) -> bool:
+    def should_pause(self) -> bool:
         """Return whether to pause accepting, with headroom for connections already queued."""
         return are_short(FILES + OPERATORS + QUEUED)
 
-    def are_back(self) -> bool:
+    def may_resume(self) -> bool:
         """Return whether enough descriptors are free to resume. Counts them in /proc/self/fd."""
         most = limit()
         reserved = min(FILES + OPERATORS + QUEUED, most // 2)

@@ -17,7 +17,7 @@ THREADS_MAX: Final = 1_024
 """Threads start on demand: one per consumer, and a few per unreachable peer."""
 
 
-def look_up_apart(reactor: Any) -> None:
+def install_threaded_resolver(reactor: Any) -> None:
     """Install a resolver in `reactor` that uses a dedicated thread pool."""
     pool = ThreadPool(0, THREADS_MAX, "lookups")
     pool.threadFactory = partial(Thread, daemon=True)  # type: ignore[assignment]

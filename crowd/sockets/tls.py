@@ -32,7 +32,7 @@ _USABLE: Final = (
 """Key types that can sign a TLS 1.2 or 1.3 handshake."""
 
 _NOT_TRUSTED: Final = "is not of an authority that is trusted"
-_FLAWS: Final = {
+_VERIFY_ERRORS: Final = {
     2: _NOT_TRUSTED, 9: "is not valid yet, by this machine's clock", 10: "has expired",
     18: _NOT_TRUSTED, 19: _NOT_TRUSTED, 20: _NOT_TRUSTED, 21: _NOT_TRUSTED, 23: "is revoked",
     26: "is not made for a server",
@@ -61,7 +61,7 @@ def read_key(pem: bytes) -> Any:
     raise ValueError("found another kind of key; expected RSA, ECDSA or EdDSA")
 
 
-def belongs(key: Any, certificate: x509.Certificate) -> bool:
+def key_matches(key: Any, certificate: x509.Certificate) -> bool:
     """Return whether the private `key` matches `certificate`, whose key may be of any type."""
     try:
         return bool(certificate.public_key() == key.public_key())
@@ -69,7 +69,7 @@ def belongs(key: Any, certificate: x509.Certificate) -> bool:
         return False
 
 
-def untimely(certificate: x509.Certificate, now: datetime) -> str:
+def validity_error(certificate: x509.Certificate, now: datetime) -> str:
     """Return an error if `certificate` is expired or not yet valid at `now` (UTC), otherwise ""."""
     if certificate.not_valid_after_utc <= now:
         return "found one that has ended; expected a newer one"
@@ -79,10 +79,10 @@ def untimely(certificate: x509.Certificate, now: datetime) -> str:
     return ""
 
 
-def flaw_words(flaw: int, depth: int) -> str:
-    """Describe OpenSSL's verification error code `flaw` at chain depth `depth`."""
+def describe_verify_error(error_code: int, depth: int) -> str:
+    """Describe OpenSSL's verification error code `error_code` at chain depth `depth`."""
     which = "an authority's certificate" if depth else "the certificate"
-    return f"{which} {_FLAWS.get(flaw, f'does not hold (verify error {flaw} of OpenSSL)')}"
+    return f"{which} {_VERIFY_ERRORS.get(error_code, f'does not hold (verify error {error_code} of OpenSSL)')}"
 
 
 @implementer(IOpenSSLServerConnectionCreator, IOpenSSLClientConnectionCreator)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
 
-def reason_words(failure: Failure) -> str:
+def describe_failure(failure: Failure) -> str:
     """Describe a connection failure without Twisted's internal details."""
     error = failure.value
     if isinstance(error, ConnectingCancelledError | TimeoutError | defer.TimeoutError):

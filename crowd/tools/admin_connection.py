@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import quote, urlsplit
 
 from crowd.model.errors import UsageError
-from crowd.tools.terminal import complain
+from crowd.tools.terminal import print_error
 
 ALONE: Final = "http://127.0.0.1:2106"
 """The default admin URL."""
@@ -29,7 +29,7 @@ def connection_to(address: str, timeout_s: float, cacert: str | None = None) -> 
         if parts.scheme == "http" and parts.hostname:
             return HTTPConnection(parts.hostname, parts.port or 80, timeout=timeout_s)
         if parts.scheme == "https" and parts.hostname:
-            context = _context(cacert)
+            context = _tls_context(cacert)
             return HTTPSConnection(
                 parts.hostname, parts.port or 443, timeout=timeout_s, context=context
             )
@@ -39,12 +39,12 @@ def connection_to(address: str, timeout_s: float, cacert: str | None = None) -> 
 
 
 @lru_cache(maxsize=8)
-def _context(cacert: str | None) -> ssl.SSLContext:
+def _tls_context(cacert: str | None) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=cacert)
     except OSError as error:  # includes ssl.SSLError
-        words = f"{cacert}: found {error.strerror or error}; expected an authority's certificate"
-        raise UsageError(f"{words} (PEM)") from None
+        detail = f"{cacert}: found {error.strerror or error}; expected an authority's certificate"
+        raise UsageError(f"{detail} (PEM)") from None
 
 
 def credentials(address: str, token: str | None) -> dict[str, str]:
@@ -56,19 +56,19 @@ def credentials(address: str, token: str | None) -> dict[str, str]:
     if token is not None:
         fields["Authorization"] = f"Bearer {token}"
         if address.startswith("http://"):
-            _warn_of(address)
+            _warn_if_unencrypted(address)
     return fields
 
 
 @lru_cache(maxsize=64)  # warn once per address
-def _warn_of(address: str) -> None:
+def _warn_if_unencrypted(address: str) -> None:
     host = urlsplit(address).hostname or ""
     try:
         is_near = ipaddress.ip_address(host).is_loopback
     except ValueError:
         is_near = host == "localhost"
     if not is_near:
-        complain(f"warning: the token goes to {address} unencrypted; expected https there")
+        print_error(f"warning: the token goes to {address} unencrypted; expected https there")
 
 
 @lru_cache(maxsize=1)
@@ -81,7 +81,7 @@ def operator() -> str:
     return quote(f"{user}@{socket.gethostname()}", safe="@.-_+ ")
 
 
-def trouble_of(error: OSError | HTTPException, address: str) -> str:
+def describe_failure(error: OSError | HTTPException, address: str) -> str:
     """Return a readable description of a failure to reach the node at `address`."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return (

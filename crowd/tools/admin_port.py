@@ -12,7 +12,7 @@ import msgspec
 
 from crowd.admin.token import FILE_NAME, read_token
 from crowd.model.errors import ConfigurationError, CrowdError
-from crowd.tools.admin_connection import ALONE, connection_to, credentials, trouble_of
+from crowd.tools.admin_connection import ALONE, connection_to, credentials, describe_failure
 from crowd.tools.status import ANSWER_BYTES_MAX, TIMEOUT_S, ask, best_node, gather
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ LOOK_EVERY_S: Final = 0.25
 
 PIECE_BYTES: Final = 1 << 20
 
-SILENT_S: Final = 30.0
+READ_TIMEOUT_S: Final = 30.0
 """Read timeout for streamed responses. A node normally sends something every second."""
 
 
@@ -59,16 +59,18 @@ def ports_of(directory: Path) -> list[AdminPort]:
     """
     files = sorted(directory.glob("*.toml"))
     if not files and (directory / FILE_NAME).is_file():
-        beside = Path(f"{directory}.toml")  # the layout that `crowd init` creates
+        sibling = Path(f"{directory}.toml")  # the layout that `crowd init` creates
         return (
-            _asked_of([beside]) if beside.is_file() else [AdminPort(ALONE, directory / FILE_NAME)]
+            _ports_of_files([sibling])
+            if sibling.is_file()
+            else [AdminPort(ALONE, directory / FILE_NAME)]
         )
     if not files:
         raise ConfigurationError((f"{directory}: found no *.toml; expected one for each node",))
-    return _asked_of(files)
+    return _ports_of_files(files)
 
 
-def _asked_of(files: Sequence[Path], *, among_others: bool = False) -> list[AdminPort]:
+def _ports_of_files(files: Sequence[Path], *, among_others: bool = False) -> list[AdminPort]:
     # Imported here because configuration parsing takes longer to load than most commands take to
     # run.
     from crowd.tools.node_files import asked_of  # noqa: PLC0415
@@ -98,7 +100,7 @@ def find_ports(
         return [AdminPort(address, own, cacert) for address in addresses]
     folder = Path(directory or CLUSTER_DIRECTORY)
     if directory is None and not folder.is_dir():
-        ports = _asked_of(sorted(Path().glob("*.toml")), among_others=True) or [
+        ports = _ports_of_files(sorted(Path().glob("*.toml")), among_others=True) or [
             AdminPort(ALONE, None)
         ]
     else:
@@ -138,7 +140,7 @@ def token_of(port: AdminPort) -> str:
     return read_token(port.token_file)
 
 
-def known_token(port: AdminPort) -> str | None:
+def optional_token(port: AdminPort) -> str | None:
     """Return a node's token, or None if unavailable. For endpoints where it is optional."""
     try:
         return token_of(port)
@@ -162,56 +164,60 @@ def send(
     try:
         connection.request(method, path, body, headers)
         response = connection.getresponse()
-        answer = response.read(ANSWER_BYTES_MAX)
+        payload = response.read(ANSWER_BYTES_MAX)
     except (OSError, HTTPException) as error:
-        asked = "" if method == "GET" else "; it may have been asked"
-        raise NotChangedError(f"{port.admin}: {trouble_of(error, port.admin)}{asked}") from error
+        caveat = "" if method == "GET" else "; it may have been asked"
+        raise NotChangedError(
+            f"{port.admin}: {describe_failure(error, port.admin)}{caveat}"
+        ) from error
     finally:
         connection.close()
     if response.status not in {200, 202}:
-        raise AnsweredError(_refusal(port.admin, response.status, answer), status=response.status)
+        raise AnsweredError(
+            _error_text(port.admin, response.status, payload), status=response.status
+        )
     try:
-        return msgspec.json.decode(answer, type=dict[str, Any])
+        return msgspec.json.decode(payload, type=dict[str, Any])
     except msgspec.MsgspecError as error:
         raise NotChangedError(f"{port.admin}: found no answer of crowd's: {error}") from error
 
 
 def download(port: AdminPort, path: str, *, token: str) -> Iterator[bytes]:
     """GET a response of any length and yield its chunks. Raises like `send`."""
-    with _opened(port, path, token) as response:
-        while piece := response.read1(PIECE_BYTES):
-            yield piece
+    with _open_stream(port, path, token) as response:
+        while chunk := response.read1(PIECE_BYTES):
+            yield chunk
 
 
 def stream(port: AdminPort, path: str, *, token: str) -> Iterator[dict[str, Any]]:
     """GET a newline-delimited JSON stream and yield each object. Raises like `send`."""
-    with _opened(port, path, token) as response:
+    with _open_stream(port, path, token) as response:
         while line := response.readline(ANSWER_BYTES_MAX):
             yield msgspec.json.decode(line, type=dict[str, Any])
 
 
 @contextmanager
-def _opened(port: AdminPort, path: str, token: str) -> Iterator[HTTPResponse]:
-    connection = connection_to(port.admin, SILENT_S, port.cacert)
+def _open_stream(port: AdminPort, path: str, token: str) -> Iterator[HTTPResponse]:
+    connection = connection_to(port.admin, READ_TIMEOUT_S, port.cacert)
     try:
         connection.request("GET", path, headers=credentials(port.admin, token))
         response = connection.getresponse()
         if response.status != 200:
-            answer = response.read(ANSWER_BYTES_MAX)
-            words = _refusal(port.admin, response.status, answer)
-            raise AnsweredError(words, status=response.status)
+            payload = response.read(ANSWER_BYTES_MAX)
+            detail = _error_text(port.admin, response.status, payload)
+            raise AnsweredError(detail, status=response.status)
         yield response
     except msgspec.MsgspecError as error:
         raise NotChangedError(f"{port.admin}: found no answer of crowd's: {error}") from error
     except (OSError, HTTPException) as error:
-        raise NotChangedError(f"{port.admin}: {trouble_of(error, port.admin)}") from error
+        raise NotChangedError(f"{port.admin}: {describe_failure(error, port.admin)}") from error
     finally:
         connection.close()
 
 
-def _refusal(admin: str, status: int, answer: bytes) -> str:
+def _error_text(admin: str, status: int, payload: bytes) -> str:
     try:
-        problem = msgspec.json.decode(answer, type=dict[str, Any])
+        problem = msgspec.json.decode(payload, type=dict[str, Any])
     except msgspec.MsgspecError:
         return f"{admin}: answered {status}"
     if problem.get("type") == "/problems/unknown-route":

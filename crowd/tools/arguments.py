@@ -7,7 +7,7 @@ import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from crowd.model.quantity import duration_us, plain_rate, plain_time, time_us
+from crowd.model.quantity import canonical_rate, duration_us, format_utc_time, time_us
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,9 +35,9 @@ COMPLETE_WITHIN_S: Final = 0.5
 # --- Subcommands and help -------------------------------------------------------------------------
 
 
-def explain(command: argparse.ArgumentParser, words: str, *examples: str) -> None:
+def explain(command: argparse.ArgumentParser, help_text: str, *examples: str) -> None:
     """Set a command's `--help` description and examples."""
-    command.description = words
+    command.description = help_text
     command.epilog = "\n".join(["for example:", *(f"  {example}" for example in examples)])
     command.formatter_class = argparse.RawDescriptionHelpFormatter
 
@@ -48,11 +48,11 @@ def add_verbs(command: argparse.ArgumentParser) -> Verbs:
 
 
 def add_verb(
-    verbs: Verbs, name: str, words: str, run: Callable[[argparse.Namespace], int], example: str
+    verbs: Verbs, name: str, help_text: str, run: Callable[[argparse.Namespace], int], example: str
 ) -> argparse.ArgumentParser:
     """Add a verb, such as the ``list`` of `crowd dead list`, that `run` implements."""
-    verb = verbs.add_parser(name, help=words)
-    explain(verb, f"{words[0].upper()}{words[1:]}.", example)
+    verb = verbs.add_parser(name, help=help_text)
+    explain(verb, f"{help_text[0].upper()}{help_text[1:]}.", example)
     verb.set_defaults(run=run)
     return verb
 
@@ -60,7 +60,7 @@ def add_verb(
 # --- Shared options -------------------------------------------------------------------------------
 
 
-def add_where(command: argparse.ArgumentParser, *, several: bool = False) -> None:
+def add_node_options(command: argparse.ArgumentParser, *, several: bool = False) -> None:
     """Add the options that select nodes and credentials, which `ports_of` reads."""
     where = command.add_mutually_exclusive_group()
     where.add_argument(
@@ -93,14 +93,16 @@ def ports_of(options: argparse.Namespace) -> list[AdminPort]:
     return find_ports(options.admin, options.directory, options.token_file, options.cacert)
 
 
-def add_json(command: argparse.ArgumentParser, words: str = "one JSON object") -> None:
+def add_json(command: argparse.ArgumentParser, help_text: str = "one JSON object") -> None:
     """Add `--json`."""
-    command.add_argument("--json", action="store_true", help=words)
+    command.add_argument("--json", action="store_true", help=help_text)
 
 
-def add_shown(command: argparse.ArgumentParser, words: str = "one JSON object") -> None:
+def add_output_options(
+    command: argparse.ArgumentParser, help_text: str = "one JSON object"
+) -> None:
     """Add `--json` and `--watch`, which `crowd.tools.shown.show` reads."""
-    add_json(command, words)
+    add_json(command, help_text)
     command.add_argument(
         "--watch",
         metavar="SECONDS",
@@ -132,12 +134,12 @@ def wait_of(options: argparse.Namespace) -> ChangeWait:
 
 def add_period(command: argparse.ArgumentParser, what: str) -> None:
     """Add `--since` and `--until`. `what` is the event whose time they are compared with."""
-    for name, words in (("--since", "then or later"), ("--until", "before then")):
+    for name, help_text in (("--since", "then or later"), ("--until", "before then")):
         command.add_argument(
             name,
             type=time_or_id,
             metavar="TIME",
-            help=f"{what} {words}: 10:03, RFC 3339, 2h ago, or a message ID",
+            help=f"{what} {help_text}: 10:03, RFC 3339, 2h ago, or a message ID",
         )
 
 
@@ -209,7 +211,7 @@ def _interval(text: str) -> float:
     return every_s
 
 
-def typed_time(text: str, now: datetime | None = None) -> str:
+def parse_time(text: str, now: datetime | None = None) -> str:
     """Convert a time argument to RFC 3339.
 
     Accepts a timestamp (in local time if it has no zone), a time of day today, or a duration such
@@ -218,14 +220,14 @@ def typed_time(text: str, now: datetime | None = None) -> str:
     now = now or datetime.now(UTC)
     try:
         ago_us = duration_us(text.removesuffix("ago").strip())
-        return plain_time(max(0, int(now.timestamp() * 1e6) - ago_us))
+        return format_utc_time(max(0, int(now.timestamp() * 1e6) - ago_us))
     except ValueError:
         pass
     try:
         local = now.astimezone()
         day = f"{local:%Y-%m-%dT}" if text[2:3] == ":" else ""
         typed = datetime.fromisoformat(day + text)
-        return plain_time(time_us(typed.astimezone().isoformat()))
+        return format_utc_time(time_us(typed.astimezone().isoformat()))
     except (ValueError, OverflowError):
         raise argparse.ArgumentTypeError(
             f'found {text!r}; expected a time such as "10:03" or "2026-11-24T12:00:00Z", "2h ago", or a message ID'
@@ -234,7 +236,7 @@ def typed_time(text: str, now: datetime | None = None) -> str:
 
 def time_or_id(text: str) -> str:
     """Return a message id unchanged, and a time in RFC 3339."""
-    return text if _MESSAGE_ID.fullmatch(text) else typed_time(text)
+    return text if _MESSAGE_ID.fullmatch(text) else parse_time(text)
 
 
 def id_or_number(text: str) -> str | int:
@@ -251,7 +253,7 @@ def id_or_number(text: str) -> str | int:
 def rate(text: str) -> str:
     """Return a rate with its unit, such as ``30/min``. A plain number is per second."""
     try:
-        return plain_rate(f"{text}/s" if text.replace(".", "", 1).isdecimal() else text)
+        return canonical_rate(f"{text}/s" if text.replace(".", "", 1).isdecimal() else text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
 

@@ -119,7 +119,7 @@ def take(
         result: Result | None = None
         for source in sources:
             try:
-                result = run.take_from(source, allow_stale=False)
+                result = run.back_up_from(source, allow_stale=False)
             except CrowdError as error:
                 errors.append(str(error))
                 if isinstance(error, AnsweredError) and error.status == UNAVAILABLE:
@@ -129,7 +129,7 @@ def take(
                     break
         for source in stale if result is None or not result.current else ():
             with suppress(CrowdError):  # its first error is already in `errors`
-                result = run.take_from(source, allow_stale=True)
+                result = run.back_up_from(source, allow_stale=True)
         if result is None:
             raise CrowdError("\n".join(dict.fromkeys(errors)))
         result.warnings[:0] = dict.fromkeys(errors)
@@ -151,7 +151,7 @@ class _BackupRun:
         self._folder, self._part, self._keep = folder, part, keep
         self._progress, self._full = progress, full
 
-    def take_from(self, source: BackupServer, *, allow_stale: bool) -> Result:
+    def back_up_from(self, source: BackupServer, *, allow_stale: bool) -> Result:
         """Download and store one backup. Raises CrowdError before anything in the folder has changed."""
         folder = self._folder
         suffix = "&stale=allow" if allow_stale else ""
@@ -159,7 +159,7 @@ class _BackupRun:
         received = None
         if chain:
             query = f"after={chain[-1].last_index}&term={chain[-1].last_term}{suffix}"
-            received = self._receive(source, query, lambda header: self._fits(header, chain))
+            received = self._receive(source, query, lambda header: self._should_keep(header, chain))
         received = received or self._receive(source, f"after=0&term=0{suffix}", lambda _: True)
         assert received is not None
         header, last_index, last_term = received
@@ -193,7 +193,7 @@ class _BackupRun:
         chain = folder.chain(tag)
         return chain if chain and chain[-1].last_index == folder.last_index(tag) else []
 
-    def _fits(self, header: Header, chain: Sequence[BackupFile]) -> bool:
+    def _should_keep(self, header: Header, chain: Sequence[BackupFile]) -> bool:
         """Return whether to keep receiving this response, rather than to request a full backup."""
         if header.is_full:
             return True
@@ -230,7 +230,7 @@ class _BackupRun:
         return warnings
 
     def _receive(
-        self, source: BackupServer, query: str, is_wanted: Callable[[Header], bool]
+        self, source: BackupServer, query: str, should_keep: Callable[[Header], bool]
     ) -> tuple[Header, int, int] | None:
         """Write a backup to the temporary file and verify it; return its header, last index and term.
 
@@ -251,7 +251,7 @@ class _BackupRun:
                             raise CrowdError(
                                 "the node sent an unknown format; upgrade this command"
                             )
-                        if not is_wanted(header):
+                        if not should_keep(header):
                             return None
                     elif len(frame) < _END_FRAME_BYTES_MAX and decode_frame(frame)[0] == "end":
                         end = decode_frame(frame)

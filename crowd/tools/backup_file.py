@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.ledger.head import read_head
-from crowd.model.command import Birth, Refound, open_entry, read_command
+from crowd.model.command import Birth, Refound, read_command, split_entry
 from crowd.model.errors import DamagedError, MalformedError
 from crowd.raft.checkpoints.shape import CheckpointVerifier
 from crowd.raft.frames import FrameDecoder, encode_frame
@@ -149,7 +149,7 @@ def ancestors_of(path: Path, header: Header) -> dict[str, int]:
             head = read_head(checkpoint.bodies[1])
             tag, ancestors = head.tag, {each.tag: each.index for each in head.accepted.origins}
         if kind == "entry" and fields[2][:1] == REGULAR:
-            command = read_command(open_entry(fields[2], len(REGULAR))[1])
+            command = read_command(split_entry(fields[2], len(REGULAR))[1])
             if isinstance(command, Birth):
                 tag = tag or command.tag
             elif isinstance(command, Refound) and tag is not None:

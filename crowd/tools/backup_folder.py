@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.model.errors import CrowdError, DamagedError
-from crowd.model.quantity import counted, duration_us, plain_time
+from crowd.model.quantity import counted, duration_us, format_utc_time
 from crowd.tools.backup_file import NAME, ancestors_of, is_intact, open_file
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def read_retention(text: str) -> Retention:
 
 def timestamp(time_us: int) -> str:
     """Format microseconds since 1970 in UTC, to the second."""
-    return plain_time(time_us - time_us % 1_000_000)
+    return format_utc_time(time_us - time_us % 1_000_000)
 
 
 class Folder:

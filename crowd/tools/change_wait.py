@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from crowd.tools.terminal import complain, say
+from crowd.tools.terminal import print_error, say
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,12 +22,12 @@ class ChangeWait(msgspec.Struct, frozen=True):
     seconds: Callable[[], float] = time.monotonic
     sleep: Callable[[float], None] = time.sleep
 
-    def tell(self, words: str) -> None:
+    def tell(self, text: str) -> None:
         """Print a progress message; in JSON mode, to standard error."""
-        (complain if self.as_json else self.say)(words)
+        (print_error if self.as_json else self.say)(text)
 
-    def done(self, words: str, change: str, **facts: object) -> None:
-        """Report a completed change: `words` as text, or `change` and `facts` as JSON."""
+    def done(self, text: str, change: str, **facts: object) -> None:
+        """Report a completed change: `text` as text, or `change` and `facts` as JSON."""
         if self.as_json:
-            words = msgspec.json.encode({"change": change, **facts}).decode()
-        self.say(words)
+            text = msgspec.json.encode({"change": change, **facts}).decode()
+        self.say(text)

@@ -16,11 +16,11 @@ from crowd.tools.admin_port import (
     LOOK_EVERY_S,
     NotChangedError,
     best_port,
-    known_token,
+    optional_token,
     send,
     token_of,
 )
-from crowd.tools.terminal import Tone, painted, table_lines
+from crowd.tools.terminal import Tone, colored, table_lines
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -38,7 +38,7 @@ def consumers(ports: Sequence[AdminPort]) -> list[Found]:
     return _consumers(best_port(ports, upgraded=False))  # an old leader does not report to peers
 
 
-def of_name(found: Sequence[Found], name: str) -> Found:
+def find_by_name(found: Sequence[Found], name: str) -> Found:
     """Return the consumer with this name; raise CrowdError if there is none."""
     for consumer in found:
         if consumer["name"] == name:
@@ -56,10 +56,10 @@ def consumer_lines(found: Sequence[Found]) -> list[str]:
     for consumer in found:
         letters = consumer["letters"]
         counts = [letters.get(key) for key in ("dead", "parked", "skipped")]
-        state, word, tone = state_of(consumer), _word_of(consumer), _tone_of(consumer)
-        if state != word:
-            below.append(f"{painted(consumer['name'], tone)}: {state}")
-        row = [consumer["name"], painted(word, tone), consumer["backlog"], *counts]
+        state, label, tone = state_of(consumer), _short_state(consumer), _tone_of(consumer)
+        if state != label:
+            below.append(f"{colored(consumer['name'], tone)}: {state}")
+        row = [consumer["name"], colored(label, tone), consumer["backlog"], *counts]
         rows.append([*row, consumer["url"]])
     return table_lines(heads, rows) + below
 
@@ -81,10 +81,10 @@ def state_of(consumer: Found) -> str:
     return f"delivering; the last attempt failed: {problem}" if problem else "delivering"
 
 
-def _word_of(consumer: Found) -> str:
+def _short_state(consumer: Found) -> str:
     """Return a short form of `state_of` for a table column."""
     if consumer.get("replay_of"):
-        return f"replay for {consumer['replay_of']}: {_word_of(consumer | {'replay_of': None})}"
+        return f"replay for {consumer['replay_of']}: {_short_state(consumer | {'replay_of': None})}"
     delivery = consumer["delivery"] or {}
     if consumer["paused"] or not (delivery.get("troubles") or delivery.get("held")):
         return state_of(consumer).partition(";")[0]
@@ -99,18 +99,18 @@ def _tone_of(consumer: Found) -> Tone:
 
 def detail_lines(consumer: Found) -> list[str]:
     """Format all fields of a consumer as ``key = value`` lines."""
-    return list(_facts("", consumer))
+    return list(_field_lines("", consumer))
 
 
-def _facts(place: str, value: object) -> list[str]:
+def _field_lines(prefix: str, value: object) -> list[str]:
     if isinstance(value, dict):
         return [
             line
             for key, inner in value.items()
-            for line in _facts(f"{place}.{key}" if place else key, inner)
+            for line in _field_lines(f"{prefix}.{key}" if prefix else key, inner)
         ]
     text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
-    return [f"{place} = {text}"]
+    return [f"{prefix} = {text}"]
 
 
 def control(ports: Sequence[AdminPort], name: str, action: str, wait: ChangeWait) -> None:
@@ -124,29 +124,29 @@ def control(ports: Sequence[AdminPort], name: str, action: str, wait: ChangeWait
     def done(found: Sequence[Found]) -> bool:
         return any(one["name"] == name and one["paused"] == paused for one in found)
 
-    _await(port, wait, done)
+    _wait_until(port, wait, done)
     wait.done(f"{name} is {'paused' if paused else 'resumed'}", action, name=name)
 
 
 def skip(ports: Sequence[AdminPort], name: str, through: int | None, wait: ChangeWait) -> None:
     """Skip a consumer's messages through a position, or all of them. Raises like `control`."""
-    wanted = None if through is None else {"through": through}
-    port, answer = _change(ports, name, "skip", wanted)
+    body = None if through is None else {"through": through}
+    port, answer = _change(ports, name, "skip", body)
     last = answer["through"]
 
     def done(found: Sequence[Found]) -> bool:
         return all(one["name"] != name or one["watermark"] >= last for one in found)
 
-    _await(port, wait, done)
+    _wait_until(port, wait, done)
     wait.done(f"{name} goes on behind position {last}", "skip", name=name, through=last)
 
 
 def remove(ports: Sequence[AdminPort], name: str, *, drop: bool, wait: ChangeWait) -> None:
     """Remove a consumer, which needs `drop` if it has a backlog. Raises like `control`."""
     port, _ = _change(ports, name, "remove", {"backlog": "drop"} if drop else None)
-    _await(port, wait, lambda found: all(one["name"] != name for one in found))
-    words = f"{name} is removed; take it out of the nodes' files, or a changed one brings it back"
-    wait.done(words, "remove", name=name)
+    _wait_until(port, wait, lambda found: all(one["name"] != name for one in found))
+    text = f"{name} is removed; take it out of the nodes' files, or a changed one brings it back"
+    wait.done(text, "remove", name=name)
 
 
 def apply(ports: Sequence[AdminPort], file: Path, wait: ChangeWait) -> None:
@@ -158,35 +158,35 @@ def apply(ports: Sequence[AdminPort], file: Path, wait: ChangeWait) -> None:
     # Imported here because configuration parsing is slower to load than all the other verbs.
     from crowd.admin.consumers import plain  # noqa: PLC0415
     from crowd.config.file import consumer_tables, read_consumer  # noqa: PLC0415
-    from crowd.ledger.unclaimed import in_vain  # noqa: PLC0415
+    from crowd.ledger.unclaimed import missing_route_warning  # noqa: PLC0415
 
     tables = consumer_tables(file)
     port = best_port(ports)
     token = token_of(port)
-    began = {one["name"]: one["definition"]["from"] for one in _consumers(port)}
+    starts = {one["name"]: one["definition"]["from"] for one in _consumers(port)}
     for table in tables:
         definition = read_consumer(table, str(file), None)
         wanted = msgspec.json.decode(msgspec.json.encode(plain(definition)))
-        asked = send(port, "POST", "/api/consumers", table, token=token)
+        response = send(port, "POST", "/api/consumers", table, token=token)
 
         def done(found: Sequence[Found], wanted: Any = wanted) -> bool:
             return any(one["definition"] == wanted for one in found)
 
-        _await(port, wait, done)
-        behind = asked.get("left_behind", 0)
-        unserved = asked.get("unserved", [])
-        words = f"{definition.name} is as {file} has it"
-        wait.done(words, "apply", name=definition.name, left_behind=behind, unserved=unserved)
+        _wait_until(port, wait, done)
+        behind = response.get("left_behind", 0)
+        unserved = response.get("unserved", [])
+        text = f"{definition.name} is as {file} has it"
+        wait.done(text, "apply", name=definition.name, left_behind=behind, unserved=unserved)
         if unserved:
-            wait.tell(f"WARNING: {in_vain([definition.name], unserved).sentence}")
+            wait.tell(f"WARNING: {missing_route_warning([definition.name], unserved).sentence}")
         if behind:
-            wait.tell(_left_behind(definition.name, behind, file))
-        if wanted["from"] not in {"now", began.get(definition.name, wanted["from"])}:
-            words = f"`crowd replay {definition.name}` delivers what came before"
-            wait.tell(f"its `from` counted when it was new: {words}")
+            wait.tell(_backlog_advice(definition.name, behind, file))
+        if wanted["from"] not in {"now", starts.get(definition.name, wanted["from"])}:
+            text = f"`crowd replay {definition.name}` delivers what came before"
+            wait.tell(f"its `from` counted when it was new: {text}")
 
 
-def _left_behind(name: str, messages: int, file: Path) -> str:
+def _backlog_advice(name: str, messages: int, file: Path) -> str:
     """Return advice about earlier messages that no consumer, including `name`, will receive."""
     return (
         f"{counted(messages, 'message')} came before {name}, and no consumer has had them. To have them delivered, "
@@ -196,15 +196,15 @@ def _left_behind(name: str, messages: int, file: Path) -> str:
 
 
 def _change(
-    ports: Sequence[AdminPort], name: str, change: str, wanted: Any
+    ports: Sequence[AdminPort], name: str, change: str, body: Any
 ) -> tuple[AdminPort, Found]:
     """Request a change; return the admin port that was used, and its response."""
     port = best_port(ports)
     path = f"/api/consumers/{quote(name, '')}/{change}"
-    return port, send(port, "POST", path, wanted, token=token_of(port))
+    return port, send(port, "POST", path, body, token=token_of(port))
 
 
-def _await(port: AdminPort, wait: ChangeWait, done: Callable[[Sequence[Found]], bool]) -> None:
+def _wait_until(port: AdminPort, wait: ChangeWait, done: Callable[[Sequence[Found]], bool]) -> None:
     """Poll the node until `done` is true; raise NotChangedError on timeout."""
     until_s = wait.seconds() + wait.wait_s
     while not done(_consumers(port)):
@@ -217,5 +217,7 @@ def _await(port: AdminPort, wait: ChangeWait, done: Callable[[Sequence[Found]], 
 
 def _consumers(port: AdminPort) -> list[Found]:
     # Without the token, the consumer's path and the path of its URL are redacted.
-    found: list[Found] = send(port, "GET", "/api/consumers", token=known_token(port))["consumers"]
+    found: list[Found] = send(port, "GET", "/api/consumers", token=optional_token(port))[
+        "consumers"
+    ]
     return found

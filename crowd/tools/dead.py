@@ -20,7 +20,7 @@ from crowd.tools.admin_port import (
     token_of,
 )
 from crowd.tools.freshness import require_current, warn_if_stale
-from crowd.tools.terminal import ProgressLine, Tone, painted, table_lines
+from crowd.tools.terminal import ProgressLine, Tone, colored, table_lines
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -62,11 +62,11 @@ def letters(
     found: list[Found] = []
     following: int | None = after
     while following is not None and len(found) <= limit:  # an extra one shows that more follow
-        asked = msgspec.to_builtins(filters) | {
+        query = msgspec.to_builtins(filters) | {
             "after": following,
             "limit": min(PAGE, limit + 1 - len(found)),
         }
-        page = send(port, "GET", f"/api/dead?{urlencode(asked)}", token=token)
+        page = send(port, "GET", f"/api/dead?{urlencode(query)}", token=token)
         found += page["letters"]
         following = page["next"]
     return found[:limit], found[limit - 1]["number"] if len(found) > limit else None
@@ -74,7 +74,7 @@ def letters(
 
 def last_letter_of(ports: Sequence[AdminPort], message_id: str) -> int:
     """Return the highest letter number of a message. Raises CrowdError if it has no letter."""
-    consumers = of_any(ports, f"/api/find/{message_id}")[0]["found"]["consumers"]
+    consumers = get_from_any(ports, f"/api/find/{message_id}")[0]["found"]["consumers"]
     numbers: list[int] = [each["letter"] for each in consumers if "letter" in each]
     if not numbers:
         raise CrowdError(f"message {message_id} is not a dead letter")
@@ -88,7 +88,7 @@ def letter_lines(found: Sequence[Found], following: int | None) -> list[str]:
     heads = ("number", "consumer", "state", "reason", "status", "attempts", "buried", "size", "id")
     rows = [
         [
-            one["number"], one["consumer"], painted(one["state"], _TONES.get(one["state"])),
+            one["number"], one["consumer"], colored(one["state"], _TONES.get(one["state"])),
             one["reason"], one["status"],
             one["attempts"], moment(one["buried_us"]), one["size"], one["id"],
         ]
@@ -103,7 +103,7 @@ def moment(time_us: int) -> str:
     return datetime.fromtimestamp(time_us / 1e6, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def of_any(ports: Sequence[AdminPort], path: str) -> tuple[Found, bool]:
+def get_from_any(ports: Sequence[AdminPort], path: str) -> tuple[Found, bool]:
     """GET `path` from the first node that has the data; also return whether that node is stale.
 
     Raises CrowdError.
@@ -123,7 +123,7 @@ def of_any(ports: Sequence[AdminPort], path: str) -> tuple[Found, bool]:
     raise last
 
 
-def whole_lines(found: Found, *, reveal: bool = False) -> list[str]:
+def letter_detail_lines(found: Found, *, reveal: bool = False) -> list[str]:
     """Format a letter and its message."""
     one, message = found["letter"], found["message"]
     whom = f" to {one['target']}" if one["target"] else ""
@@ -159,8 +159,12 @@ def message_lines(message: Found, *, reveal: bool = False) -> list[str]:
             lines.append(f"({part}what {message['body_bytes']} bytes of {decoded['coding']} hold)")
         return lines
     body = base64.b64decode(message["body"])
-    shown = [repr(body[:256])[2:-1]] if body else []
-    return [*lines, *shown, f"({message['body_bytes']} bytes that are no text; --json has them)"]
+    body_lines = [repr(body[:256])[2:-1]] if body else []
+    return [
+        *lines,
+        *body_lines,
+        f"({message['body_bytes']} bytes that are no text; --json has them)",
+    ]
 
 
 def escaped(text: str) -> str:
@@ -171,11 +175,13 @@ def escaped(text: str) -> str:
 def orders(ports: Sequence[AdminPort]) -> list[Found]:
     """Fetch the jobs of all nodes, each tagged with its ``admin`` URL. Raises CrowdError."""
     return [
-        {"admin": port.admin, **order} for port in ports for order in _orders(port, token_of(port))
+        {"admin": port.admin, **order}
+        for port in ports
+        for order in _fetch_jobs(port, token_of(port))
     ]
 
 
-def order_lines(found: Sequence[Found]) -> list[str]:
+def job_lines(found: Sequence[Found]) -> list[str]:
     """Format jobs as a table."""
     if not found:
         return ["no orders since the nodes were started"]
@@ -186,45 +192,47 @@ def order_lines(found: Sequence[Found]) -> list[str]:
 
 def _state_of(order: Found) -> str:
     if not order["ended"]:
-        return painted("under way", Tone.WAITS)
+        return colored("under way", Tone.WAITS)
     if order["problem"] is not None:
-        return painted(f"ended early: {order['problem']}", Tone.BAD)
-    return painted("done", Tone.GOOD)
+        return colored(f"ended early: {order['problem']}", Tone.BAD)
+    return colored("done", Tone.GOOD)
 
 
-def _orders(port: AdminPort, token: str) -> list[Found]:
+def _fetch_jobs(port: AdminPort, token: str) -> list[Found]:
     found: list[Found] = send(port, "GET", "/api/dead/orders", token=token)["orders"]
     return found
 
 
-def order(ports: Sequence[AdminPort], kind: str, wanted: dict[str, Any], wait: ChangeWait) -> None:
+def order(
+    ports: Sequence[AdminPort], kind: str, selection: dict[str, Any], wait: ChangeWait
+) -> None:
     """Start a replay or purge job and wait for it to finish.
 
-    `wanted` is the body for ``/api/dead/replay`` or ``/api/dead/purge``. Raises CrowdError;
+    `selection` is the body for ``/api/dead/replay`` or ``/api/dead/purge``. Raises CrowdError;
     NotChangedError if the job is rejected, ends early or times out. After a timeout the job keeps
     running.
     """
     port = best_port(ports)
     token = token_of(port)
     require_current(port)  # the node selects the letters from its own state
-    number = send(port, "POST", f"/api/dead/{kind}", wanted, token=token)["order"]
+    number = send(port, "POST", f"/api/dead/{kind}", selection, token=token)["order"]
     known = _ended(port, token, number, wait)
     if known["problem"] is not None:
         raise NotChangedError(
             f"order {number} ended after {counted(known['done'], 'letter')}: {known['problem']}"
         )
     done, letters = {"replay": "to be delivered again", "purge": "purged"}[kind], known["done"]
-    words = f"{counted(letters, 'letter')} {'is' if letters == 1 else 'are'} {done}"
-    wait.done(words, kind, order=number, letters=letters)
+    text = f"{counted(letters, 'letter')} {'is' if letters == 1 else 'are'} {done}"
+    wait.done(text, kind, order=number, letters=letters)
 
 
 def _ended(port: AdminPort, token: str, number: int, wait: ChangeWait) -> Found:
     """Poll a job, showing progress, and return its final state. Raises NotChangedError."""
     until_s = wait.seconds() + wait.wait_s
-    told = 0
+    reported = 0
     with ProgressLine() as progress:
         while True:
-            known = next((one for one in _orders(port, token) if one["order"] == number), None)
+            known = next((one for one in _fetch_jobs(port, token) if one["order"] == number), None)
             if known is None:
                 raise NotChangedError(f"{port.admin} does not know order {number} any more")
             if known["ended"]:
@@ -234,8 +242,8 @@ def _ended(port: AdminPort, token: str, number: int, wait: ChangeWait) -> Found:
                     f"order {number} of {port.admin} goes on: {counted(known['done'], 'letter')} in "
                     f"{wait.wait_s:g} s"
                 )
-            if known["done"] > told:
-                told = known["done"]
-                words = f"order {number}: {counted(told, 'letter')} so far"
-                (progress.tell if progress.is_shown else wait.tell)(words)
+            if known["done"] > reported:
+                reported = known["done"]
+                text = f"order {number}: {counted(reported, 'letter')} so far"
+                (progress.tell if progress.is_shown else wait.tell)(text)
             wait.sleep(LOOK_EVERY_S)

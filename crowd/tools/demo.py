@@ -25,7 +25,7 @@ import msgspec
 
 from crowd.model.errors import CrowdError
 from crowd.tools.arguments import port_number
-from crowd.tools.init import PORTS_APART, ClusterPlan
+from crowd.tools.init import PORT_STRIDE, ClusterPlan
 from crowd.tools.local_cluster import LocalNode, down, is_free, start, up
 from crowd.tools.status import gather
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 POST_EVERY_S: Final = 0.4
-ANSWER_WITHIN_S: Final = 15.0
+RESPONSE_WITHIN_S: Final = 15.0
 """Longer than a node's default quorum timeout, so that the node responds before the client gives
 up.
 """
@@ -41,7 +41,7 @@ up.
 DELIVERED_WITHIN_S: Final = 20.0
 """Time allowed for the last deliveries. The first retry follows after 1 s, the next after 2 s."""
 
-FAIL: Final = 0.1
+FAIL_RATIO: Final = 0.1
 """The fraction of attempts that the consumer fails, so that the demo shows retries."""
 
 _NODES: Final = 3
@@ -87,11 +87,11 @@ class Demonstration:
         self._plan = plan
         self._nodes = nodes
         self._deliveries = sink_log.open("rb")
-        self._begin_s = time.monotonic()
+        self._start_s = time.monotonic()
         self._turn = 0
         self._waiting: dict[str, PostedMessage] = {}
         self._done: set[str] = set()
-        self._rest = b""
+        self._partial_line = b""
         self.accepted = 0
         self.delivered = 0
         self.refused = 0
@@ -102,7 +102,7 @@ class Demonstration:
         span_s = float("inf") if seconds is None else seconds
         kill_at_s, restart_at_s = min(_KILL_AT_S, 0.3 * span_s), min(_RESTART_AT_S, 0.6 * span_s)
         restarted = False
-        while (passed_s := self._passed_s()) < span_s:
+        while (passed_s := self._elapsed_s()) < span_s:
             if self.killed is None and passed_s >= kill_at_s:
                 self._kill_leader()
             if self.killed is not None and not restarted and passed_s >= restart_at_s:
@@ -122,12 +122,12 @@ class Demonstration:
             self.show("MISSING", "", f"{message.title}  {message_id}")
         return not self._waiting
 
-    def show(self, what: str, where: str, words: str) -> None:
+    def show(self, what: str, where: str, text: str) -> None:
         """Print one event with the elapsed time."""
-        print(f"{self._passed_s():7.2f} s  {what:<10} {where:<3} {words}", flush=True)
+        print(f"{self._elapsed_s():7.2f} s  {what:<10} {where:<3} {text}", flush=True)
 
-    def _passed_s(self) -> float:
-        return time.monotonic() - self._begin_s
+    def _elapsed_s(self) -> float:
+        return time.monotonic() - self._start_s
 
     def _kill_leader(self) -> None:
         leader = gather([node.admin for node in self._nodes])["leader"]
@@ -144,7 +144,7 @@ class Demonstration:
             node = self._nodes[number % len(self._nodes)]
             begin_s = time.time()
             try:
-                status, message_id, words = _request(node, example)
+                status, message_id, text = _request(node, example)
             except ConnectionRefusedError:
                 self.show("down", node.name, "the producer asks the next node")
                 continue
@@ -153,7 +153,7 @@ class Demonstration:
                 return
             if status != 200 or message_id is None:
                 self.refused += 1
-                self.show("refused", node.name, f"{title}: {status} {words}")
+                self.show("refused", node.name, f"{title}: {status} {text}")
                 return
             self.accepted += 1
             self._waiting[message_id] = PostedMessage(title, begin_s)
@@ -164,7 +164,7 @@ class Demonstration:
     def _follow(self, until_s: float) -> None:
         """Print the consumer's requests from the sink's log until `until_s`."""
         while True:
-            *lines, self._rest = (self._rest + self._deliveries.read()).split(b"\n")
+            *lines, self._partial_line = (self._partial_line + self._deliveries.read()).split(b"\n")
             for line in lines:
                 self._delivery(msgspec.json.decode(line))
             left_s = until_s - time.monotonic()
@@ -176,8 +176,8 @@ class Demonstration:
         attempt = next((v for n, v in record["headers"] if n.lower() == "crowd-attempt"), "?")
         title = f"{record['method']} {record['target']}"
         if record["status"] != 200:
-            words = f"{title:<30} attempt {attempt} answered {record['status']}"
-            self.show("to retry", "", words)
+            text = f"{title:<30} attempt {attempt} answered {record['status']}"
+            self.show("to retry", "", text)
             return
         message = self._waiting.pop(record["id"], None)
         if message is None:
@@ -193,32 +193,32 @@ class Demonstration:
 
 def _request(node: LocalNode, example: Example) -> tuple[int, str | None, str]:
     parts = urlsplit(node.http)
-    connection = HTTPConnection(parts.hostname or "", parts.port, timeout=ANSWER_WITHIN_S)
+    connection = HTTPConnection(parts.hostname or "", parts.port, timeout=RESPONSE_WITHIN_S)
     try:
         headers = {"Content-Type": example.kind, "Accept": "application/json"}
         connection.request(example.method, example.target, example.body, headers)
         response = connection.getresponse()
-        words = response.read(1 << 16).decode("utf-8", "replace")
-        return response.status, response.getheader("Crowd-Message-Id"), words
+        text = response.read(1 << 16).decode("utf-8", "replace")
+        return response.status, response.getheader("Crowd-Message-Id"), text
     finally:
         connection.close()
 
 
-def free_port(wanted: int, nodes: int) -> int:
-    """Return the first base port, from `wanted` in steps of 100, with all nodes' ports free."""
-    last = 65_535 - PORTS_APART * nodes
-    for base in range(max(wanted, 1), min(wanted + 5_000, last), 100):
-        ports = [base + PORTS_APART * node + offset for node in range(nodes) for offset in range(3)]
+def free_port(preferred: int, nodes: int) -> int:
+    """Return the first base port, from `preferred` in steps of 100, with all nodes' ports free."""
+    last = 65_535 - PORT_STRIDE * nodes
+    for base in range(max(preferred, 1), min(preferred + 5_000, last), 100):
+        ports = [base + PORT_STRIDE * node + offset for node in range(nodes) for offset in range(3)]
         if all(map(is_free, ports)):
             return base
-    raise CrowdError(f"found no free ports from {wanted} on; expected nine, or another --port")
+    raise CrowdError(f"found no free ports from {preferred} on; expected nine, or another --port")
 
 
 def _start_sink(log: Path) -> tuple[subprocess.Popen[str], str]:
     log.touch()
     command = [sys.executable, "-m", "crowd.cli", "sink", "--port", "0"]
     process = subprocess.Popen(  # noqa: S603 - runs crowd itself, with a generated path
-        [*command, "--fail", str(FAIL), "--log", str(log)],
+        [*command, "--fail", str(FAIL_RATIO), "--log", str(log)],
         stdout=subprocess.PIPE, text=True, start_new_session=True,
     )  # fmt: skip
     assert process.stdout is not None
@@ -238,13 +238,13 @@ def run(seconds: float | None, port: int, directory: Path) -> int:
         nodes = up(directory, plan)
         for node in nodes:
             print(f"node {node.name}: producers {node.http}, dashboard {node.admin}/", flush=True)
-        print(f"consumer: {url}, which fails {FAIL:.0%} of all attempts", flush=True)
+        print(f"consumer: {url}, which fails {FAIL_RATIO:.0%} of all attempts", flush=True)
         demonstration = Demonstration(directory, plan, nodes, directory / "sink.log")
         try:
             demonstration.play(seconds)
         except KeyboardInterrupt:
             demonstration.show("ending", "", "waiting for the last deliveries")
-        whole = demonstration.settle()
+        all_delivered = demonstration.settle()
     finally:
         down(directory)
         sink.terminate()
@@ -254,7 +254,7 @@ def run(seconds: float | None, port: int, directory: Path) -> int:
         f"{demonstration.refused} refused; leader killed: {demonstration.killed or 'none'}"
     )
     shown = demonstration.killed is not None or seconds is None
-    return 0 if whole and demonstration.accepted and shown else 1
+    return 0 if all_delivered and demonstration.accepted and shown else 1
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.admin.operator_commands import PATIENCE_S
-from crowd.model.command import ERASED_AT_ONCE
+from crowd.model.command import ERASE_BATCH_MAX
 from crowd.model.errors import CrowdError, UsageError
 from crowd.model.quantity import counted
 from crowd.tools.admin_port import (
@@ -25,7 +25,7 @@ from crowd.tools.admin_port import (
     token_of,
 )
 from crowd.tools.freshness import MEMBER, cluster_view, require_current
-from crowd.tools.terminal import complain, say
+from crowd.tools.terminal import print_error, say
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -36,11 +36,11 @@ if TYPE_CHECKING:
 
 WAIT_S: Final = 600.0
 """A node scans a gigabyte of its log in a minute."""
-COMMIT_S: Final = PATIENCE_S + 5.0
+COMMIT_TIMEOUT_S: Final = PATIENCE_S + 5.0
 """The node that received a request proposes it for at most `PATIENCE_S`."""
 COMMIT_POLL_S: Final = 0.02
 """A commit takes milliseconds, and each batch waits for one."""
-SILENT_S: Final = 5.0
+UNREACHABLE_S: Final = 5.0
 """How long a connected member may fail to report its progress: several polls by its peer."""
 
 
@@ -74,30 +74,30 @@ def erase(ports: Sequence[AdminPort], ids: Sequence[str], *, as_json: bool = Fal
     port = best_port(ports)
     token, order = token_of(port), ""
     require_current(port)
-    for start in range(0, len(ids), ERASED_AT_ONCE):
+    for start in range(0, len(ids), ERASE_BATCH_MAX):
         try:
-            order = _commit(port, token, ids[start : start + ERASED_AT_ONCE], report)
+            order = _commit(port, token, ids[start : start + ERASE_BATCH_MAX], report)
         except CrowdError:
             if start:
-                complain(f"only the first {start:,} of {len(ids):,} messages are being erased")
+                print_error(f"only the first {start:,} of {len(ids):,} messages are being erased")
             raise
     problems = _confirm(ports, port, order, report)
     for problem in problems:
-        complain(problem)
-    _point_out_other_copies(port)
+        print_error(problem)
+    _warn_of_copies(port)
     return 1 if problems else 0
 
 
-def _point_out_other_copies(port: AdminPort) -> None:
+def _warn_of_copies(port: AdminPort) -> None:
     """Print a note for each place in the cluster that an erasure does not reach, if it is in use."""
     if send(port, "GET", "/api/status").get("checkpoints"):
-        complain(
+        print_error(
             "note: existing checkpoints are not rewritten, and can hold a message or an error response "
             "until the log is compacted past them"
         )
     for replay in send(port, "GET", "/api/replays")["replays"]:
         if replay.get("text") is not None:
-            complain(
+            print_error(
                 f"note: the search text of {replay['name']} is stored until that replay ends; "
                 f"`crowd replay cancel {replay['name']}` erases it"
             )
@@ -107,7 +107,7 @@ def _commit(port: AdminPort, token: str, ids: Sequence[str], report: Report) -> 
     """Submit one batch and wait until the node has applied it; return the request's name."""
     response = send(port, "POST", "/api/erase", {"messages": list(ids)}, token=token)
     order: str = response["order"]
-    deadline_s = time.monotonic() + COMMIT_S
+    deadline_s = time.monotonic() + COMMIT_TIMEOUT_S
     while not (progress := send(port, "GET", f"/api/erase/{order}"))["heard"]:
         if time.monotonic() > deadline_s:
             raise NotChangedError(
@@ -137,7 +137,7 @@ def _confirm(ports: Sequence[AdminPort], port: AdminPort, order: str, report: Re
     for name in set(left).intersection(
         send(port, "GET", f"/api/erase/{order}").get("empty_members", ())
     ):
-        complain(f"{name}: has never connected, so it has nothing to erase")
+        print_error(f"{name}: has never connected, so it has nothing to erase")
         left.remove(name)
     began_s = time.monotonic()
     reported_s = dict.fromkeys(left, began_s)
@@ -161,7 +161,7 @@ def _confirm(ports: Sequence[AdminPort], port: AdminPort, order: str, report: Re
                     )
             elif not node.get("connected"):
                 problems.append(f"{name}: down or unreachable; it erases them when it is back")
-            elif time.monotonic() > reported_s[name] + SILENT_S:
+            elif time.monotonic() > reported_s[name] + UNREACHABLE_S:
                 problems.append(
                     f"{name}: does not report its progress (an older version?); "
                     "to confirm, run the command with --directory, or with that node's --admin"
@@ -181,7 +181,7 @@ def _member_ports(
     direct, problems = {}, []
     for port, node in zip(ports, status_of(ports)["nodes"], strict=True):
         if "error" in node:
-            complain(f"{port.admin}: {node['error']}")
+            print_error(f"{port.admin}: {node['error']}")
         elif node["name"] in members and node["standing"] in MEMBER:
             direct[node["name"]] = port
         else:
@@ -193,7 +193,7 @@ def _member_ports(
 
 
 def _progress(
-    port: AdminPort | None, order: str, said: dict[str, Any] | None, index: int
+    port: AdminPort | None, order: str, peer_report: dict[str, Any] | None, index: int
 ) -> dict[str, Any] | None:
     """Return a member's progress from its admin port, else from its report to a peer; None if unknown."""
     if port is not None:
@@ -201,9 +201,9 @@ def _progress(
             return send(port, "GET", f"/api/erase/{order}")
         except CrowdError:
             pass  # its peers may still reach it
-    if said is None or said.get("erasing") is None:
+    if peer_report is None or peer_report.get("erasing") is None:
         return None
     return {
-        "done": said["applied_index"] >= index and not said["erasing"],
-        "unreadable_entries": said["unerased_entries"],
+        "done": peer_report["applied_index"] >= index and not peer_report["erasing"],
+        "unreadable_entries": peer_report["unerased_entries"],
     }

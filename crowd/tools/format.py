@@ -35,5 +35,5 @@ def raise_format(ports: Sequence[AdminPort], wait: ChangeWait) -> None:
                 "members connected"
             )
         wait.sleep(LOOK_EVERY_S)
-    words = f"the log has format {version}; the version before cannot come back"
-    wait.done(words, "raise", format=version)
+    text = f"the log has format {version}; the version before cannot come back"
+    wait.done(text, "raise", format=version)

@@ -13,7 +13,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from crowd.tools.admin_port import AnsweredError, NotChangedError, send
-from crowd.tools.terminal import complain
+from crowd.tools.terminal import print_error
 
 if TYPE_CHECKING:
     from crowd.tools.admin_port import AdminPort
@@ -60,7 +60,7 @@ def require_current(port: AdminPort) -> None:
 def warn_if_stale(port: AdminPort) -> bool:
     """Print a warning and return True unless a node is current. For commands that only read."""
     if reason := staleness(port):
-        complain(f"the result may be incomplete or out of date: {reason}. {_ADVICE}")
+        print_error(f"the result may be incomplete or out of date: {reason}. {_ADVICE}")
     return reason is not None
 
 

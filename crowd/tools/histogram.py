@@ -56,10 +56,10 @@ class Histogram:
 
     def percentile_us(self, percent: float) -> float:
         """Return the latency at a percentile, where 0 < `percent` <= 100."""
-        wanted = max(1, -int(-self.count * percent // 100))  # rounded up
+        rank = max(1, -int(-self.count * percent // 100))  # rounded up
         seen = 0
         for bucket, count in enumerate(self._counts):
             seen += count
-            if seen >= wanted:
+            if seen >= rank:
                 return min(_middle_us(bucket), float(self.max_us))
         return 0.0

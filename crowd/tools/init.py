@@ -34,7 +34,7 @@ NODES_MAX: Final = 9
 PORT: Final = 2104
 """The default producer port. The next two are the peer port and the admin port."""
 
-PORTS_APART: Final = 10
+PORT_STRIDE: Final = 10
 LOOPBACK: Final = frozenset({"127.0.0.1", "localhost", "::1"})
 
 
@@ -73,7 +73,7 @@ def node_plans(plan: ClusterPlan) -> tuple[NodePlan, ...]:
         raise ValueError(f"--nodes: found {plan.nodes}; expected 1 to {NODES_MAX}")
     if len(plan.hosts) not in {1, plan.nodes}:
         raise ValueError(f"--host: found {len(plan.hosts)} of them; expected 1 or {plan.nodes}")
-    apart = PORTS_APART if len(plan.hosts) == 1 else 0
+    apart = PORT_STRIDE if len(plan.hosts) == 1 else 0
     if not 1 <= plan.port <= 65_535 - 2 - apart * (plan.nodes - 1):
         raise ValueError(f"--port: found {plan.port}; expected a port with room for every node's")
     hosts = plan.hosts * plan.nodes if apart else plan.hosts
@@ -111,7 +111,7 @@ def node_content(plan: ClusterPlan, node: NodePlan, nodes: tuple[NodePlan, ...])
     return merged(merged(beneath, plan.extra), own)
 
 
-def space_at(directory: Path) -> int:
+def free_bytes_at(directory: Path) -> int:
     """Return the free bytes of the file system for `directory`, which need not exist yet."""
     there = next(each for each in (directory, *directory.absolute().parents) if each.exists())
     return shutil.disk_usage(there).free
@@ -158,7 +158,7 @@ def add_node(directory: Path, name: str, host: str, port: int | None) -> Path:
     lacks a cluster or its CA, or already has one of the node's files. Nothing is written in those
     cases.
     """
-    cluster, peers, extra = _described(directory)
+    cluster, peers, extra = _read_cluster(directory)
     if port is None:
         port = _next_port(peers, host)
     if not 1 <= port <= 65_535 - 2:
@@ -182,7 +182,7 @@ def renew_nodes(directory: Path) -> list[Path]:
     Returns the certificates' paths. They are signed by the first certificate in ``authority.pem``.
     Raises ConfigurationError, or DirectoryError if the directory lacks a cluster or its CA.
     """
-    cluster, peers, _ = _described(directory)
+    cluster, peers, _ = _read_cluster(directory)
     files: dict[str, bytes] = {}
     for name, address in peers.items():
         files |= _proofs(directory, cluster, name, split_address(address)[0])
@@ -197,23 +197,23 @@ def renew_nodes(directory: Path) -> list[Path]:
 def _proofs(directory: Path, cluster: str, name: str, host: str) -> dict[str, bytes]:
     """Return a new key and certificate, signed by the directory's CA, keyed by file name."""
     authority, authority_key = (
-        _authority(directory / file) for file in ("authority.pem", "authority.key")
+        _read_ca_file(directory / file) for file in ("authority.pem", "authority.key")
     )
     try:
         certificate, key = make_node(authority, authority_key, cluster, name, [host])
     except (ValueError, TypeError) as error:
-        words = f"cannot sign a certificate for {name} with {directory / 'authority.key'}"
-        raise DirectoryError(f"{words}: {error}") from error
+        detail = f"cannot sign a certificate for {name} with {directory / 'authority.key'}"
+        raise DirectoryError(f"{detail}: {error}") from error
     return {f"{name}.key": key, f"{name}.pem": certificate}
 
 
 def _next_port(peers: dict[str, str], host: str) -> int:
     """Return the producer port for a new node on `host`, after those of `peers` on that host."""
     there = [port - 1 for at, port in map(split_address, peers.values()) if at == host]
-    return max(there) + PORTS_APART if there else PORT
+    return max(there) + PORT_STRIDE if there else PORT
 
 
-def _described(directory: Path) -> tuple[str, dict[str, str], dict[str, Any]]:
+def _read_cluster(directory: Path) -> tuple[str, dict[str, str], dict[str, Any]]:
     """Return the cluster's name, its peer addresses, and the first file's other settings."""
     clusters: set[str] = set()
     peers: dict[str, str] = {}
@@ -233,7 +233,7 @@ def _described(directory: Path) -> tuple[str, dict[str, str], dict[str, Any]]:
     return clusters.pop(), peers, extra
 
 
-def _authority(path: Path) -> bytes:
+def _read_ca_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:

@@ -136,13 +136,13 @@ class Load:
         self._idle.append(sender)
         self._send_due()
 
-    def answered(self, sender: Sender, answer: Answer) -> None:
+    def answered(self, sender: Sender, outcome: Answer) -> None:
         """Record a request's outcome. The sender calls `ready` next if it is still connected."""
-        self.tally.add(sender.number, answer)
+        self.tally.add(sender.number, outcome)
         if self._lines is not None:
             url = self._plan.targets[sender.number].url
-            self._lines.add(answer.line(self._wall_s, url))
-        if not self._open and self._nothing_in_flight():
+            self._lines.add(outcome.line(self._wall_s, url))
+        if not self._open and self._is_idle():
             self._loop.stop()
 
     # --- Scheduling --------------------------------------------------------------------------
@@ -175,17 +175,17 @@ class Load:
         requests = self._plan.requests
         if due_s < self._end_s and (requests is None or self._sent < requests):
             return True
-        self._close_door()
+        self._stop_sending()
         return False
 
-    def _close_door(self) -> None:
+    def _stop_sending(self) -> None:
         if self._open:
             self._open = False
             self.tally.end(min(self._loop.now_s(), self._end_s))
-            if self._nothing_in_flight():
+            if self._is_idle():
                 self._loop.stop()
 
-    def _nothing_in_flight(self) -> bool:
+    def _is_idle(self) -> bool:
         return not any(sender.busy for sender in self._senders)
 
     def _sweep(self) -> None:
@@ -196,9 +196,9 @@ class Load:
         grace_s = self._plan.timeout_s if self._plan.rate and connected else 0.0
         if now_s >= self._end_s + grace_s:
             self._count_unsent()
-            self._close_door()
+            self._stop_sending()
         for sender in self._senders:
-            sender.check_time(now_s - self._plan.timeout_s)
+            sender.check_timeout(now_s - self._plan.timeout_s)
         self._loop.call_at(now_s + _SWEEP_S, self._sweep)
 
     def _count_unsent(self) -> None:

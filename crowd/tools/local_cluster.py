@@ -45,9 +45,9 @@ STOPPED_WITHIN_S: Final = 20.0
 
 PORTS_FREE_WITHIN_S: Final = 1.0
 
-_LOOK_EVERY_S: Final = 0.05
-_LOOKS_AT_MEMBERS: Final = 20
-_EMPTY_LOOKS_MAX: Final = 100
+_POLL_EVERY_S: Final = 0.05
+_POLLS_PER_MEMBER_CHECK: Final = 20
+_EMPTY_READS_MAX: Final = 100
 _TAIL_LINES: Final = 20
 
 
@@ -83,7 +83,7 @@ def start(directory: Path, plan: ClusterPlan) -> list[LocalNode]:
     """Start the nodes like `up`, without waiting until they are ready."""
     directory = directory.absolute()
     directory.mkdir(parents=True, exist_ok=True)
-    with _alone(directory):
+    with _locked(directory):
         if not configurations(directory):
             for each in node_plans(plan):  # before writing, so a retry can use other ports
                 _check_ports(each.name, (each.port, each.port + 2))
@@ -98,7 +98,7 @@ def start(directory: Path, plan: ClusterPlan) -> list[LocalNode]:
 def down(directory: Path) -> list[str]:
     """Stop the cluster in `directory`; return the names of the nodes that were running."""
     directory = directory.absolute()
-    with _alone(directory):
+    with _locked(directory):
         nodes = [_local_node(config) for config in configurations(directory)]
         running = [node for node in nodes if node.pid]
         for node in running:
@@ -106,11 +106,11 @@ def down(directory: Path) -> list[str]:
         deadline_s = time.monotonic() + STOPPED_WITHIN_S
         for node in running:
             while is_running(node) and time.monotonic() < deadline_s:
-                time.sleep(_LOOK_EVERY_S)
+                time.sleep(_POLL_EVERY_S)
             if is_running(node):
                 os.kill(node.pid, signal.SIGKILL)
         for node in nodes:
-            _beside(Path(node.config), ".pid").unlink(missing_ok=True)
+            _sibling(Path(node.config), ".pid").unlink(missing_ok=True)
     return [node.name for node in running]
 
 
@@ -127,7 +127,7 @@ def is_running(node: LocalNode) -> bool:
 def _local_node(config: Path) -> LocalNode:
     configuration = load_file(config)
     node, cluster = configuration.node, configuration.cluster
-    pid = _pid(_beside(config, ".pid"))
+    pid = _pid(_sibling(config, ".pid"))
     return LocalNode(
         name=node.name,
         http=admin_url(node.http[0]),
@@ -145,13 +145,13 @@ def _start(node: LocalNode) -> LocalNode:
     root = str(Path(crowd.__file__).parents[1])
     paths = [root, *filter(None, [os.environ.get("PYTHONPATH")])]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
-    with _beside(config, ".log").open("ab") as log:
+    with _sibling(config, ".log").open("ab") as log:
         process = subprocess.Popen(  # noqa: S603 - runs crowd itself, with a generated path
             [sys.executable, str(twistd), "-n", "--pidfile=", "crowd", "--config", str(config)],
             stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment,
             cwd=config.parent, start_new_session=True,
         )  # fmt: skip
-    _beside(config, ".pid").write_text(f"{process.pid}\n")
+    _sibling(config, ".pid").write_text(f"{process.pid}\n")
     return msgspec.structs.replace(node, pid=process.pid)
 
 
@@ -165,7 +165,7 @@ def _check_ports(name: str, ports: Iterable[int | None]) -> None:
         while port is not None and not is_free(port):
             if time.monotonic() > deadline_s:
                 raise NotReadyError(f"node {name}: found port {port} in use; expected it free")
-            time.sleep(_LOOK_EVERY_S)
+            time.sleep(_POLL_EVERY_S)
 
 
 def is_free(port: int) -> bool:
@@ -180,29 +180,29 @@ def is_free(port: int) -> bool:
 
 
 def _wait_ready(node: LocalNode, nodes: Sequence[LocalNode], deadline_s: float) -> None:
-    for look in itertools.count(1):
-        if _answers_ready(node):
+    for attempt in itertools.count(1):
+        if _is_ready(node):
             return
         # Check /proc instead of waiting: a node started by an earlier `up` is not our child.
         if not is_running(node):
             raise NotReadyError(f"node {node.name} ended:\n{_tail(node)}")
         if time.monotonic() > deadline_s:
             raise NotReadyError(f"node {node.name} is not ready in time:\n{_tail(node)}")
-        if look % _LOOKS_AT_MEMBERS == 0 and _is_no_member(node, nodes):
+        if attempt % _POLLS_PER_MEMBER_CHECK == 0 and _is_non_member(node, nodes):
             raise NotReadyError(
                 f"node {node.name} is no member of the cluster: `crowd member add {node.name} "
                 f"{node.peer}` has it join. If it was removed, take {node.config} away"
             )
-        time.sleep(_LOOK_EVERY_S)
+        time.sleep(_POLL_EVERY_S)
 
 
-def _is_no_member(node: LocalNode, nodes: Sequence[LocalNode]) -> bool:
+def _is_non_member(node: LocalNode, nodes: Sequence[LocalNode]) -> bool:
     """Return whether any ready node reports a membership that lacks `node`."""
-    told = gather([other.admin for other in nodes])["nodes"]
-    return any(each.get("ready") and node.name not in each["members"] for each in told)
+    statuses = gather([other.admin for other in nodes])["nodes"]
+    return any(each.get("ready") and node.name not in each["members"] for each in statuses)
 
 
-def _answers_ready(node: LocalNode) -> bool:
+def _is_ready(node: LocalNode) -> bool:
     parts = urlsplit(node.admin)
     connection = HTTPConnection(parts.hostname or "", parts.port, timeout=3)
     try:
@@ -215,11 +215,11 @@ def _answers_ready(node: LocalNode) -> bool:
 
 
 def _tail(node: LocalNode) -> str:
-    lines = _beside(Path(node.config), ".log").read_text("utf-8", "replace").splitlines()
+    lines = _sibling(Path(node.config), ".log").read_text("utf-8", "replace").splitlines()
     return "\n".join(lines[-_TAIL_LINES:])
 
 
-def _beside(config: Path, suffix: str) -> Path:
+def _sibling(config: Path, suffix: str) -> Path:
     return config.with_suffix(suffix)
 
 
@@ -246,17 +246,17 @@ def _command_line(pid: int) -> bytes:
     It is also briefly empty while a process starts, so this retries.
     """
     process = Path(f"/proc/{pid}")
-    for _ in range(_EMPTY_LOOKS_MAX):
+    for _ in range(_EMPTY_READS_MAX):
         command = (process / "cmdline").read_bytes()
         state = (process / "stat").read_text().rpartition(")")[2].split()[0]
         if command or state in "ZX":
             return command
-        time.sleep(_LOOK_EVERY_S / 10)
+        time.sleep(_POLL_EVERY_S / 10)
     return b""
 
 
 @contextmanager
-def _alone(directory: Path) -> Iterator[None]:
+def _locked(directory: Path) -> Iterator[None]:
     """Hold the directory's lock, so that concurrent commands do not start a node twice."""
     if not directory.is_dir():
         raise ConfigurationError((f"{directory}: found no directory; expected a local cluster's",))

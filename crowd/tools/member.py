@@ -19,7 +19,7 @@ from crowd.tools.admin_port import (
     token_of,
 )
 from crowd.tools.status import ask, best_node
-from crowd.tools.terminal import Tone, painted
+from crowd.tools.terminal import Tone, colored
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -55,12 +55,12 @@ def members(status: dict[str, Any]) -> list[dict[str, Any]]:
     """
     node = best_node(status)
     leads = node["role"] == "leader"
-    said = {one["name"]: one["said"] for one in status.get("others", []) if one["said"]}
+    reported = {one["name"]: one["said"] for one in status.get("others", []) if one["said"]}
     found = []
     for name, member in sorted(node["members"].items()):
         own = name == node["name"]
         peer = node["peers"].get(name, {})
-        match = peer.get("match_index") if leads else said.get(name, {}).get("applied_index")
+        match = peer.get("match_index") if leads else reported.get(name, {}).get("applied_index")
         found.append(
             {
                 "name": name,
@@ -81,7 +81,7 @@ def member_lines(found: Sequence[dict[str, Any]]) -> list[str]:
     lines = []
     for member in found:
         there = member["connected"]
-        connected = painted("connected", Tone.GOOD) if there else painted("NOT connected", Tone.BAD)
+        connected = colored("connected", Tone.GOOD) if there else colored("NOT connected", Tone.BAD)
         match = member["match_index"]
         lines.append(
             f"{member['name']:<{wide}}  {member['role']:<7}  {member['address'] or 'no address'}  "
@@ -101,11 +101,11 @@ def change_members(ports: Sequence[AdminPort], change: Change, wait: ChangeWait)
         from crowd.config.kinds import split_address  # noqa: PLC0415  slow to import
 
         split_address(change.address)
-    node, port = _asked(ports, change)
+    node, port = _choose_node(ports, change)
     _send(port, change, token_of(port))
     wait.tell(f"asked {node['name']} to {change.words}")
     until_s = wait.seconds() + wait.wait_s
-    said = ""
+    reported = ""
     while True:
         node = ask(port.admin, port.cacert)
         state = _state(node, change)
@@ -114,13 +114,13 @@ def change_members(ports: Sequence[AdminPort], change: Change, wait: ChangeWait)
             return
         if wait.seconds() >= until_s:
             raise NotChangedError(f"not done within {wait.wait_s:g} s: {state}")
-        if state != said and "learner" in state:
-            said = state
+        if state != reported and "learner" in state:
+            reported = state
             wait.tell(state)
         wait.sleep(LOOK_EVERY_S)
 
 
-def _asked(ports: Sequence[AdminPort], change: Change) -> tuple[dict[str, Any], AdminPort]:
+def _choose_node(ports: Sequence[AdminPort], change: Change) -> tuple[dict[str, Any], AdminPort]:
     """Choose the node for the request; return its status and its admin port."""
     status = status_of(ports)
     nodes = [node for node in status["nodes"] if "error" not in node]
@@ -136,8 +136,8 @@ def _send(port: AdminPort, change: Change, token: str) -> None:
     if change.address is None:
         send(port, "DELETE", f"/api/members/{quote(change.name, '')}", token=token)
     else:
-        wanted = {"name": change.name, "address": change.address}
-        send(port, "POST", "/api/members", wanted, token=token)
+        body = {"name": change.name, "address": change.address}
+        send(port, "POST", "/api/members", body, token=token)
 
 
 def _state(node: dict[str, Any], change: Change) -> str | None:

@@ -13,23 +13,23 @@ from crowd.admin.token import FILE_NAME
 from crowd.config.destinations import destination_of
 from crowd.config.file import load_file
 from crowd.config.kinds import admin_url, split_address
-from crowd.ledger.unclaimed import sentence_of, unclaimed
+from crowd.ledger.unclaimed import unclaimed, unclaimed_warning_text
 from crowd.model.errors import ConfigurationError
-from crowd.tools.terminal import complain
+from crowd.tools.terminal import print_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from crowd.config.file import Configuration
 
-_FOREIGN: Final = re.compile(r"\*|(?<=/):\w+|\{.*?\}")
+_FOREIGN_SYNTAX: Final = re.compile(r"\*|(?<=/):\w+|\{.*?\}")
 """Wildcard and parameter syntax of other frameworks' routes, which crowd matches literally."""
 
 LOOPBACK: Final = "http://127.0.0.1:"
 
 
 def asked_of(files: Iterable[Path], *, among_others: bool = False) -> dict[str, Path]:
-    """Load configuration files and return `asked_from_here` for the valid ones.
+    """Load configuration files and return `admin_urls` for the valid ones.
 
     An invalid file is skipped with a warning. If no file is usable, raises the first error:
     ConfigurationError, or ValueError for an unusable admin endpoint. With `among_others`, the files
@@ -49,11 +49,11 @@ def asked_of(files: Iterable[Path], *, among_others: bool = False) -> dict[str, 
         if not nodes:
             raise problems[0]
         for problem in problems:
-            complain(f"WARNING: not asked: {problem}")
-    return asked_from_here(nodes)
+            print_error(f"WARNING: not asked: {problem}")
+    return admin_urls(nodes)
 
 
-def asked_from_here(nodes: Iterable[Configuration]) -> dict[str, Path]:
+def admin_urls(nodes: Iterable[Configuration]) -> dict[str, Path]:
     """Map each node's admin URL to its token file.
 
     Admin ports are on loopback by default, so nodes on different machines can have the same URL. In
@@ -77,17 +77,17 @@ def _url_of(configuration: Configuration) -> str:
     return url.replace(LOOPBACK, f"http://{f'[{host}]' if ':' in host else host}:")
 
 
-def warn_of(configuration: Configuration, place: str = "") -> None:
+def print_warnings(configuration: Configuration, place: str = "") -> None:
     """Warn about missing client libraries, foreign route syntax and unconsumed routes."""
     for consumer in configuration.consumers:
         destination = destination_of(consumer.url)
         if destination is not None and destination.lack:
-            complain(f"{place}WARNING: consumer {consumer.name}: {destination.lack}")
+            print_error(f"{place}WARNING: consumer {consumer.name}: {destination.lack}")
     for route in (*configuration.routes, *configuration.pass_through):
-        if found := _FOREIGN.search(route.path):
-            complain(
+        if found := _FOREIGN_SYNTAX.search(route.path):
+            print_error(
                 f"{place}WARNING: route {route.path}: {found[0]} stands for itself there; expected <name> for one "
                 "part of a path, or <path:rest> for all that follows"
             )
-    if words := sentence_of(unclaimed(configuration.routes, configuration.consumers)):
-        complain(f"{place}WARNING: {words}")
+    if warning := unclaimed_warning_text(unclaimed(configuration.routes, configuration.consumers)):
+        print_error(f"{place}WARNING: {warning}")

@@ -36,7 +36,7 @@ from crowd.raft.journal.sectors import MendableFileSystem
 from crowd.raft.letters.sqlite import FILE_NAME as LETTERS
 from crowd.raft.letters.sqlite import flaws
 from crowd.raft.losses import Losses, Salvage, Snapshot
-from crowd.raft.membership import decode_roster
+from crowd.raft.membership import decode_raft_config
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -45,12 +45,12 @@ if TYPE_CHECKING:
 
 FOLDER: Final = re.compile(r"damaged-\d{8}T\d{6}Z")
 PIECE_BYTES: Final = 1 << 20
-TOLD_BYTES: Final = 16 * PIECE_BYTES
+PROGRESS_BYTES: Final = 16 * PIECE_BYTES
 """Bytes of a large file read between progress reports."""
 
 _KEPT: Final = frozenset({TOKEN, LOCK_NAME, "lost+found"})
 """Files that are not quarantined. ``lost+found`` exists if the directory is a mount point."""
-OF_A_NODE: Final = re.compile(
+NODE_FILE: Final = re.compile(
     rf"memory|{re.escape(LETTERS)}|[0-9]+\.(segment|index|checkpoint|floor|install)"
 )
 
@@ -71,12 +71,12 @@ class Damage(msgspec.Struct):
     """
 
     refused: list[str]
-    mendable: list[str]
+    repairable: list[str]
     set_aside: str | None = None
     lost: Losses | None = None
 
 
-def place_of(config: str) -> NodeDirectory:
+def node_directory_of(config: str) -> NodeDirectory:
     """Return the data directory and voters of a configuration file. Raises ConfigurationError."""
     configuration = load_file(config)
     cluster, node = configuration.cluster, configuration.node
@@ -84,7 +84,7 @@ def place_of(config: str) -> NodeDirectory:
     return NodeDirectory(node.directory, voters, node.name)
 
 
-def give_back(owner: Path, *folders: Path) -> None:
+def restore_owner(owner: Path, *folders: Path) -> None:
     """If running as root, give `folders` and their files to the owner of the path `owner`.
 
     Otherwise a node that runs as that user could not start.
@@ -104,19 +104,19 @@ class Repair:
 
     def __init__(self, place: NodeDirectory, tell: Callable[[str], None] = lambda _: None) -> None:
         """Call `tell` with progress messages while reading, which can take minutes."""
-        self._place = place
-        self._tell = tell
+        self._target = place
+        self._report = tell
         self._directory = place.directory
         self._filesystem = MendableFileSystem(DiskFileSystem())
         self.damage = Damage([], [])
-        self._memory: Memory | None = None
+        self._metadata: Memory | None = None
         self._checkpoints: dict[int, Snapshot] = {}  # intact ones; single-node clusters only
         self._is_log_damaged = False
         self._salvage: Salvage | None = None
 
     def __enter__(self) -> Self:
         """Acquire the directory's lock."""
-        if not any(map(OF_A_NODE.fullmatch, self._names())):
+        if not any(map(NODE_FILE.fullmatch, self._names())):
             raise DirectoryError(
                 f"{self._directory}: found no journal; expected a node's directory"
             )
@@ -131,24 +131,24 @@ class Repair:
         """Check all data, and yield a line for each corruption found. Blocks."""
         redo.finish(self._filesystem, self._directory)  # as at start-up; this is not corruption
         try:
-            self._memory = self._read_memory(self._directory)
+            self._metadata = self._read_metadata(self._directory)
         except DamagedError as error:
             self.damage.refused.append(str(error))
         else:
-            self._verify(self._memory)
-        self._tell("reading letters")
-        self.damage.mendable.extend(flaws(self._directory))
+            self._verify(self._metadata)
+        self._report("reading letters")
+        self.damage.repairable.extend(flaws(self._directory))
         for problem in self.damage.refused:
             yield f"damaged, and the node does not start: {problem}"
         others = "nobody else has it" if self.is_alone else "mended by the node while it runs"
-        for problem in self.damage.mendable:
+        for problem in self.damage.repairable:
             yield f"damaged, and {others}: {problem}"
-        if not self.damage.refused and not self.damage.mendable:
+        if not self.damage.refused and not self.damage.repairable:
             yield "nothing is damaged"
 
     def check(self, *, force: bool) -> None:
         """Raise CrowdError if this is the only voter, or if it can start and `force` is false."""
-        node, voters = self._roster()
+        node, voters = self._membership()
         if not voters - {node}:
             raise CrowdError(
                 f"{self._directory}: node {node or 'single'} is the only one that votes, so nobody "
@@ -165,30 +165,30 @@ class Repair:
     @property
     def is_alone(self) -> bool:
         """Whether the directory's metadata shows that this node is the only member."""
-        memory = self._memory
-        if memory is None:
+        metadata = self._metadata
+        if metadata is None:
             return False
         try:
-            return decode_roster(memory.cluster, memory.founding).names == {memory.node}
+            return decode_raft_config(metadata.cluster, metadata.founding).names == {metadata.node}
         except MalformedError:
             return False
 
     @property
     def node(self) -> str:
         """The node's name, or an empty string if the metadata is unreadable."""
-        return "" if self._memory is None else self._memory.node
+        return "" if self._metadata is None else self._metadata.node
 
     def losses(self) -> Losses:
         """Return what a salvage would lose. Call after `found`, and only if `is_alone`.
 
         Raises CrowdError if the log is intact, or cannot be salvaged.
         """
-        assert self._memory is not None
+        assert self._metadata is not None
         if not self._is_log_damaged:
             raise CrowdError(f"{self._directory}: the node starts as it is, with all of its log")
         checkpoints = [self._checkpoints[index] for index in sorted(self._checkpoints)]
         self._salvage = Salvage(
-            self._filesystem, self._directory, self._memory, checkpoints, self._tell
+            self._filesystem, self._directory, self._metadata, checkpoints, self._report
         )
         self.damage.lost = self._salvage.examine()
         return self.damage.lost
@@ -210,13 +210,13 @@ class Repair:
             self._sync(path)
 
         self._salvage.give_up(keep)
-        give_back(Path(self._directory), Path(self._directory), Path(path))
+        restore_owner(Path(self._directory), Path(self._directory), Path(path))
         self.damage.set_aside = path
         yield f"Start the node: it has everything else. The damaged files, as they were, are in {path}."
 
     def warning(self) -> Iterator[str]:
         """Yield the warning to show before quarantining. Call after `check`."""
-        node, voters = self._roster()
+        node, voters = self._membership()
         others = sorted(voters - {node})
         may_lack = (len(voters) - 1) // 2
         yield f"The other voters are {', '.join(others)}. The node will start empty, as a learner,"
@@ -229,7 +229,7 @@ class Repair:
     def set_aside(self) -> Iterator[str]:
         """Durably quarantine everything but the token and lock; yield the next steps."""
         names = [n for n in self._names() if n not in _KEPT and not FOLDER.fullmatch(n)]
-        # False sorts first, so `memory` is moved first.
+        # False sorts first, so `metadata` is moved first.
         names.sort(key=lambda name: (name != MEMORY, name))
         path = self._make_folder()
         for name in names:
@@ -265,7 +265,7 @@ class Repair:
         self._filesystem.sync_directory(path)
         self._filesystem.sync_directory(self._directory)
 
-    def _read_memory(self, directory: str) -> Memory:
+    def _read_metadata(self, directory: str) -> Memory:
         path = f"{directory}/{MEMORY}"
         try:
             file = self._filesystem.open(path)
@@ -279,25 +279,25 @@ class Repair:
             raise DamagedError("neither copy of term and vote is whole", place=f"{path}, offset 0")
         return max(good, key=lambda slot: slot[0])[1]
 
-    def _verify(self, memory: Memory) -> None:
+    def _verify(self, metadata: Memory) -> None:
         """Verify what start-up reads, then the entries that the checkpoint covers."""
-        newest = self._newest_checkpoint(memory.cluster)
+        newest = self._newest_checkpoint(metadata.cluster)
         covered = newest.index if newest is not None else 0
-        self._tell("reading the log")
+        self._report("reading the log")
         try:
-            found = recover(self._filesystem, self._directory, memory, covered)
-            self._fit(found, newest)
+            found = recover(self._filesystem, self._directory, metadata, covered)
+            self._check_consistent(found, newest)
         except DamagedError as error:
             self._is_log_damaged = True
             self.damage.refused.append(str(error))
             return
         try:
-            recover(self._filesystem, self._directory, memory)
+            recover(self._filesystem, self._directory, metadata)
         except DamagedError as error:
             self._is_log_damaged = True
-            self.damage.mendable.append(str(error))
+            self.damage.repairable.append(str(error))
 
-    def _fit(self, found: RecoveredJournal, newest: Checkpoint | None) -> None:
+    def _check_consistent(self, found: RecoveredJournal, newest: Checkpoint | None) -> None:
         """Raise DamagedError if the log and checkpoint conflict, like ``crowd.raft.storage``."""
         first = found.places.first_index if found.places.segments else 1
         last = found.places.last_index if found.places.segments else 0
@@ -318,28 +318,28 @@ class Repair:
 
     def _newest_checkpoint(self, cluster: str) -> Checkpoint | None:
         """Return the newest intact checkpoint, and record the corrupt ones in `damage`."""
-        whole = []
+        intact = []
         for name in self._names():
             match = NAME.fullmatch(name)
             if match is None:
                 continue
             try:
-                checkpoint = self._verified(f"{self._directory}/{name}", cluster)
+                checkpoint = self._verify_checkpoint(f"{self._directory}/{name}", cluster)
             except DamagedError as error:
-                self.damage.mendable.append(str(error))
+                self.damage.repairable.append(str(error))
                 continue
             received = match[2] == RECEIVED
-            whole.append(msgspec.structs.replace(checkpoint, installed=not received))
-        return max(whole, key=lambda checkpoint: checkpoint.index, default=None)
+            intact.append(msgspec.structs.replace(checkpoint, installed=not received))
+        return max(intact, key=lambda checkpoint: checkpoint.index, default=None)
 
-    def _verified(self, path: str, cluster: str) -> Checkpoint:
+    def _verify_checkpoint(self, path: str, cluster: str) -> Checkpoint:
         verifier = CheckpointVerifier(path, cluster, keep=self.is_alone)
         file = self._filesystem.open(path)
         try:
             offset = 0
             while data := file.read(PIECE_BYTES, offset):
-                if offset % TOLD_BYTES == 0:
-                    self._tell(f"reading {path}: {offset >> 20} of {file.size() >> 20} MiB")
+                if offset % PROGRESS_BYTES == 0:
+                    self._report(f"reading {path}: {offset >> 20} of {file.size() >> 20} MiB")
                 verifier.feed(data)
                 offset += len(data)
         finally:
@@ -351,28 +351,30 @@ class Repair:
             )
         return checkpoint
 
-    def _roster(self) -> tuple[str, frozenset[str]]:
+    def _membership(self) -> tuple[str, frozenset[str]]:
         """Return this node's name and the voters, from its metadata or its configuration.
 
         After an interrupted repair without a configuration, they come from the metadata in the
         newest quarantine folder. Raises CrowdError if no source has them.
         """
-        roster = self._roster_in(self._directory)
-        if roster is None and self._place.voters is not None:
-            roster = self._place.node, self._place.voters
-        if roster is None:
+        membership = self._raft_config_in(self._directory)
+        if membership is None and self._target.voters is not None:
+            membership = self._target.node, self._target.voters
+        if membership is None:
             folders = [name for name in self._names() if FOLDER.fullmatch(name)]
-            roster = self._roster_in(f"{self._directory}/{folders[-1]}") if folders else None
-        if roster is None:
+            membership = (
+                self._raft_config_in(f"{self._directory}/{folders[-1]}") if folders else None
+            )
+        if membership is None:
             raise CrowdError(
                 f"{self._directory}: nothing in it says who else is a member; expected --config "
                 "FILE, the node's configuration"
             )
-        return roster
+        return membership
 
-    def _roster_in(self, directory: str) -> tuple[str, frozenset[str]] | None:
+    def _raft_config_in(self, directory: str) -> tuple[str, frozenset[str]] | None:
         try:
-            memory = self._read_memory(directory)
-            return memory.node, decode_roster(memory.cluster, memory.founding).voters
+            metadata = self._read_metadata(directory)
+            return metadata.node, decode_raft_config(metadata.cluster, metadata.founding).voters
         except (DamagedError, MalformedError):
             return None  # corrupt metadata cannot be trusted for membership either

@@ -18,23 +18,23 @@ from crowd.tools.admin_port import (
     AnsweredError,
     NotChangedError,
     best_port,
-    known_token,
+    optional_token,
     send,
     token_of,
 )
 from crowd.tools.dead import moment
 from crowd.tools.freshness import require_current
-from crowd.tools.terminal import can_redraw, complain, confirmed, say, table_lines
+from crowd.tools.terminal import can_redraw, confirmed, print_error, say, table_lines
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.tools.admin_port import AdminPort
 
-SILENT_S: Final = 60.0
+UNREACHABLE_S: Final = 60.0
 """How long to wait for news of a replay. An election takes only a few seconds."""
 
-TELL_EVERY_S: Final = 10.0
+PROGRESS_EVERY_S: Final = 10.0
 """Interval between progress lines when the output is not a terminal."""
 
 _OLDER_NODE: Final = (
@@ -44,7 +44,7 @@ _OLDER_NODE: Final = (
 
 
 def begin(
-    ports: Sequence[AdminPort], wanted: dict[str, Any], *, ask: bool, watch: bool = True
+    ports: Sequence[AdminPort], request: dict[str, Any], *, ask: bool, watch: bool = True
 ) -> int:
     """Preview a replay, confirm if `ask`, start it, and follow it if `watch`.
 
@@ -53,34 +53,38 @@ def begin(
     port = best_port(ports)
     token = token_of(port)
     require_current(port)  # the node decides from its own state where the replay ends
-    found = send(port, "POST", "/api/replays/count", wanted, token=token)
-    for line in foreseen_lines(found):
+    found = send(port, "POST", "/api/replays/count", request, token=token)
+    for line in preview_lines(found):
         say(line)
     if not found["messages"] or found.get("meant") == 0:
         return 1
     if ask and not confirmed("Replay them? Type yes: "):
-        complain("nothing was replayed")
+        print_error("nothing was replayed")
         return 1
-    name = send(port, "POST", "/api/replays", wanted, token=token)["name"]
+    name = send(port, "POST", "/api/replays", request, token=token)["name"]
     try:
         _wait_until_committed(port, name)
         say(f"{name} begins")
         status = follow(ports, name) if watch else 0
     except KeyboardInterrupt:
-        complain(f"\n{name} goes on: see `crowd replay list`, or end it with `crowd replay cancel`")
+        print_error(
+            f"\n{name} goes on: see `crowd replay list`, or end it with `crowd replay cancel`"
+        )
         raise
     if found.get("truncated"):
-        complain("the replay covers only part of the period: the log does not go back far enough")
+        print_error(
+            "the replay covers only part of the period: the log does not go back far enough"
+        )
         return 1
     return status
 
 
 def _wait_until_committed(port: AdminPort, name: str) -> None:
     """Wait until the node that received the request lists the replay. Raises CrowdError."""
-    deadline_s = time.monotonic() + SILENT_S
+    deadline_s = time.monotonic() + UNREACHABLE_S
     while True:
         found = replays(port)
-        if _of([*found["replays"], *found["ended"]], name) is not None:
+        if _find_replay([*found["replays"], *found["ended"]], name) is not None:
             return
         if time.monotonic() > deadline_s:
             raise NotChangedError(
@@ -89,7 +93,7 @@ def _wait_until_committed(port: AdminPort, name: str) -> None:
         time.sleep(LOOK_EVERY_S)
 
 
-def foreseen_lines(found: dict[str, Any]) -> list[str]:
+def preview_lines(found: dict[str, Any]) -> list[str]:
     """Format the preview of a replay, including its warnings."""
     log = found["log_from_us"]
     reach = "the log is empty" if log is None else f"the log goes back to {moment(log)}"
@@ -100,7 +104,7 @@ def foreseen_lines(found: dict[str, Any]) -> list[str]:
     again = "" if found.get("new") or found.get("maybe_new") else " once more"
     gets, takes = (
         f"{who} gets {many}{again}",
-        f"at {found['rate']} that takes {span(found['takes_s'])}",
+        f"at {found['rate']} that takes {format_duration(found['takes_s'])}",
     )
     meant = found.get("meant")
     if meant == 0:
@@ -116,7 +120,7 @@ def foreseen_lines(found: dict[str, Any]) -> list[str]:
     return [f"{gets}, from {moment(found['first_us'])} on; {reach}", takes, *warnings]
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration, rounded to seconds or minutes."""
     minutes = round(seconds / 60)
     if seconds < 90:
@@ -138,32 +142,32 @@ def follow(ports: Sequence[AdminPort], name: str) -> int:
         except CrowdError as error:  # the node may be down; pick another one
             port, problem = None, str(error)
         else:
-            found = _of(answer["replays"], name)
-            ended = _of(answer["ended"], name)
+            found = _find_replay(answer["replays"], name)
+            ended = _find_replay(answer["ended"], name)
             if ended is not None:
-                _tell(live, end="\n")
+                _write_progress(live, end="\n")
                 return _ended(name, ended["left"])
         now_s = time.monotonic()
         if found is not None:
             seen_s = now_s
             if found["state"] == "done" and found["dead"]:
-                _tell(live, end="\n")
+                _write_progress(live, end="\n")
                 letters = f"`crowd dead list --consumer {name}`"
                 say(f"{name} is done, but for {found['dead']} dead letters: {letters}")
                 return 1
-            if live or now_s - told_s >= TELL_EVERY_S:
+            if live or now_s - told_s >= PROGRESS_EVERY_S:
                 told_s = now_s
-                _tell(live, progress_line(found), end="" if live else "\n")
-        elif now_s - seen_s > SILENT_S:
+                _write_progress(live, progress_line(found), end="" if live else "\n")
+        elif now_s - seen_s > UNREACHABLE_S:
             raise NotChangedError(f"{name}: {problem}")
         time.sleep(LOOK_EVERY_S)
 
 
-def _of(found: Sequence[dict[str, Any]], name: str) -> dict[str, Any] | None:
+def _find_replay(found: Sequence[dict[str, Any]], name: str) -> dict[str, Any] | None:
     return next((each for each in found if each["name"] == name), None)
 
 
-def _tell(live: bool, line: str = "", *, end: str) -> None:  # noqa: FBT001 - selects the output mode
+def _write_progress(live: bool, line: str = "", *, end: str) -> None:  # noqa: FBT001 - selects the output mode
     """Write a progress line. If `live`, it replaces the previous one."""
     if live or line:
         start = "\r\x1b[K" if live and line else ""
@@ -174,7 +178,7 @@ def _ended(name: str, left: int) -> int:
     if not left:
         say(f"{name} is done")
         return 0
-    complain(f"{name} was ended with {counted(left, 'message')} left")
+    print_error(f"{name} was ended with {counted(left, 'message')} left")
     return 1
 
 
@@ -189,7 +193,7 @@ def progress_line(found: dict[str, Any]) -> str:
     if found["troubles"]:
         return f"{line}; {'; '.join(found['troubles'])}"
     moves = found["ends_in_s"] and found["per_s"] >= 1
-    ends = f", {span(found['ends_in_s'])} left" if moves else ""
+    ends = f", {format_duration(found['ends_in_s'])} left" if moves else ""
     return f"{line}, {found['per_s']:.0f}/s{ends}"
 
 
@@ -215,8 +219,8 @@ def change(ports: Sequence[AdminPort], name: str, verb: str) -> int:
     port = best_port(ports)
     require_current(port)
     answer = send(port, "POST", f"/api/replays/{quote(name, '')}/{verb}", token=token_of(port))
-    until_s = time.monotonic() + SILENT_S
-    while not _is_so(replays(port), name, verb):
+    until_s = time.monotonic() + UNREACHABLE_S
+    while not _is_applied(replays(port), name, verb):
         if time.monotonic() > until_s:
             raise NotChangedError(f"asked {port.admin}, and not done yet (is there a leader?)")
         time.sleep(LOOK_EVERY_S)
@@ -226,18 +230,18 @@ def change(ports: Sequence[AdminPort], name: str, verb: str) -> int:
     say(
         f"{name} is cancelled; {counted(answer['left'], 'message')} {'was' if answer['left'] == 1 else 'were'} left. To take it up again there:"
     )
-    say(f"  crowd replay {again_words(answer['again'])}")
+    say(f"  crowd replay {continue_arguments(answer['again'])}")
     return 0
 
 
-def _is_so(found: dict[str, Any], name: str, verb: str) -> bool:
-    there = _of(found["replays"], name)
+def _is_applied(found: dict[str, Any], name: str, verb: str) -> bool:
+    there = _find_replay(found["replays"], name)
     if verb == "cancel" or there is None:
         return there is None
     return bool(there["state"] == "paused") == (verb == "pause")
 
 
-def again_words(again: dict[str, Any]) -> str:
+def continue_arguments(again: dict[str, Any]) -> str:
     """Return the shell-quoted arguments that continue a cancelled replay."""
     routes = "".join(f" --route {shlex.quote(path)}" for path in again["routes"])
     text = again.get("text")
@@ -250,4 +254,4 @@ def again_words(again: dict[str, Any]) -> str:
 
 def replays(port: AdminPort) -> dict[str, Any]:
     """Fetch ``/api/replays`` from a node."""
-    return send(port, "GET", "/api/replays", token=known_token(port))
+    return send(port, "GET", "/api/replays", token=optional_token(port))

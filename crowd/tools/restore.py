@@ -20,10 +20,10 @@ from crowd.raft.checkpoints.files import RECEIVED
 from crowd.raft.journal import DiskFileSystem
 from crowd.raft.journal.memory import FILE_NAME as MEMORY
 from crowd.raft.journal.opening import LOCK_NAME
-from crowd.raft.offline import REFOUND_AT_FORMAT, OfflineNode
+from crowd.raft.offline import FORK_AT_FORMAT, OfflineNode
 from crowd.tools.backup_file import frames
 from crowd.tools.backup_folder import Folder, timestamp
-from crowd.tools.repair import OF_A_NODE, give_back
+from crowd.tools.repair import NODE_FILE, restore_owner
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -75,7 +75,7 @@ def restore(
             entries = load(chain, node, report)
             state = node.read_state()
             members = _members(configuration, state, use_file=use_file)
-            new_tag = _refound(node, state, members)
+            new_tag = _bootstrap(node, state, members)
     report(f"Restored cluster {header.tag} as of {timestamp(header.complete_us)}.")
     _report_contents(state, report)
     _report_next_steps(configuration, members, new_tag, report)
@@ -132,7 +132,7 @@ def recover(
         )
         if not confirm():
             return found
-        tag = _refound(node, state, members)
+        tag = _bootstrap(node, state, members)
     _report_next_steps(configuration, members, tag, report)
     return found | {"tag": tag}
 
@@ -179,13 +179,15 @@ def select_members(
     return {each: configured.get(each) or logged.get(each, "") for each in sorted({*logged, name})}
 
 
-def _configured(configuration: Configuration) -> dict[str, str]:
+def _configured_members(configuration: Configuration) -> dict[str, str]:
     return {} if configuration.cluster is None else dict(configuration.cluster.peers)
 
 
 def _members(configuration: Configuration, state: LogState, *, use_file: bool) -> dict[str, str]:
     name = configuration.node.name
-    return select_members(name, state.members, _configured(configuration), use_file=use_file)
+    return select_members(
+        name, state.members, _configured_members(configuration), use_file=use_file
+    )
 
 
 # --- Writing the directory ----------------------------------------------------------------------
@@ -244,7 +246,7 @@ def _batches(
     yield entries, letters
 
 
-def _refound(node: OfflineNode, state: LogState, members: Mapping[str, str]) -> str:
+def _bootstrap(node: OfflineNode, state: LogState, members: Mapping[str, str]) -> str:
     tag = secrets.token_hex(4)
     node.refound(state, members, tag, time.time_ns() // 1_000)
     return tag
@@ -252,7 +254,7 @@ def _refound(node: OfflineNode, state: LogState, members: Mapping[str, str]) -> 
 
 def _expect_no_data(directory: Path) -> None:
     names = (path.name for path in directory.iterdir()) if directory.is_dir() else ()
-    if any(map(OF_A_NODE.fullmatch, names)):
+    if any(map(NODE_FILE.fullmatch, names)):
         raise UsageError(
             f"{directory} already holds a node's data. Stop the node and move the data away first"
         )
@@ -289,7 +291,7 @@ def _staged(directory: Path) -> Iterator[Path]:
         # The metadata file comes last: a node refuses to start on a log without it.
         disk.sync_directory(str(directory))
         (part / MEMORY).replace(directory / MEMORY)
-        give_back(directory, directory)
+        restore_owner(directory, directory)
         disk.sync_directory(str(directory))
 
 
@@ -308,7 +310,7 @@ def _node(configuration: Configuration, directory: Path) -> Iterator[OfflineNode
         ) as opened:
             yield opened
     finally:
-        give_back(Path(node.directory), directory)
+        restore_owner(Path(node.directory), directory)
 
 
 # --- Reporting ----------------------------------------------------------------------------------
@@ -339,7 +341,7 @@ def _report_risks(state: LogState, report: Callable[[str], None]) -> None:
         report(
             f"Not known to be committed: the last {counted(state.unconfirmed, 'message')}. Recovery keeps "
             "them under new ids, so a consumer that already got one cannot recognize the duplicate. "
-            f"This needs log format {REFOUND_AT_FORMAT}, which nodes of 0.2.0 cannot read."
+            f"This needs log format {FORK_AT_FORMAT}, which nodes of 0.2.0 cannot read."
         )
 
 
@@ -350,7 +352,7 @@ def _report_next_steps(
     report: Callable[[str], None],
 ) -> None:
     name = configuration.node.name
-    for other, address in _configured(configuration).items():
+    for other, address in _configured_members(configuration).items():
         if other not in members:
             report(
                 f"{other} is in cluster.peers but was not a member. To add it: crowd member add {other} {address}"

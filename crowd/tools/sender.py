@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from crowd.tools.load import LoadTarget
     from crowd.tools.loop import Loop
 
-_AGAIN_S: Final = 0.1
+_RECONNECT_S: Final = 0.1
 """Reconnection delay; short, so that a restarted node is found promptly."""
 
 _READ_BYTES: Final = 1 << 16
@@ -28,7 +28,7 @@ class SenderOwner(Protocol):
     def ready(self, sender: Sender) -> None:
         """Handle a sender that is connected and has no request in flight."""
 
-    def answered(self, sender: Sender, answer: Answer) -> None:
+    def answered(self, sender: Sender, outcome: Answer) -> None:
         """Handle the outcome of the request that was in flight."""
 
 
@@ -44,7 +44,7 @@ class Sender:
         self._target = target
         self._callbacks = _NamingCallbacks(self) if naming else _Callbacks(self)
         self._socket: socket.socket | None = None
-        self._rest = b""
+        self._unsent = b""
         self._due_s = 0.0
         self.busy = False
         self.usable = False
@@ -65,7 +65,7 @@ class Sender:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         result = connection.connect_ex((self._target.host, self._target.port))
         if result not in {0, errno.EINPROGRESS}:
-            self._lost(os.strerror(result))
+            self._on_lost(os.strerror(result))
             return
         self._loop.watch(connection.fileno(), WRITE, self._connected)
 
@@ -80,13 +80,13 @@ class Sender:
         except ConnectionError:
             return  # the socket becomes readable, and `_ready` fails the request
         if sent < len(request):
-            self._rest = request[sent:]
+            self._unsent = request[sent:]
             self._loop.watch(self._socket.fileno(), READ | WRITE, self._ready)
 
-    def check_time(self, before_s: float) -> None:
+    def check_timeout(self, before_s: float) -> None:
         """Fail the request in flight if it was due before `before_s`."""
         if self.busy and self._due_s < before_s:
-            self._lost("no answer in time")
+            self._on_lost("no answer in time")
 
     def close(self) -> None:
         """Close the connection and stop reconnecting."""
@@ -97,7 +97,7 @@ class Sender:
         assert self._socket is not None
         failure = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if failure:
-            self._lost(os.strerror(failure))
+            self._on_lost(os.strerror(failure))
             return
         self._parser = self._callbacks.parser = HttpResponseParser(self._callbacks)
         self._loop.watch(self._socket.fileno(), READ, self._ready)
@@ -107,24 +107,24 @@ class Sender:
     def _ready(self, events: int) -> None:
         assert self._socket is not None
         try:
-            if self._rest and events & WRITE:
-                self._rest = self._rest[self._socket.send(self._rest) :]
-                if not self._rest:
+            if self._unsent and events & WRITE:
+                self._unsent = self._unsent[self._socket.send(self._unsent) :]
+                if not self._unsent:
                     self._loop.watch(self._socket.fileno(), READ, self._ready)
                 return
             data = self._socket.recv(_READ_BYTES)
         except BlockingIOError:
             return
         except OSError as error:
-            self._lost(error.strerror or "connection lost")
+            self._on_lost(error.strerror or "connection lost")
             return
         if not data:
-            self._lost("connection closed")
+            self._on_lost("connection closed")
             return
         try:
             self._parser.feed_data(data)
         except (HttpParserError, HttpParserUpgrade):
-            self._lost("an answer that is not HTTP")
+            self._on_lost("an answer that is not HTTP")
             return
         if self.complete:
             self._finish()
@@ -135,36 +135,36 @@ class Sender:
         if status == 100:
             return
         if not self.busy:
-            self._lost("an answer to no request")
+            self._on_lost("an answer to no request")
             return
-        keep = self.keeps_alive and not self._rest
+        keep = self.keeps_alive and not self._unsent
         self.busy = False
         now_s = self._loop.now_s()
-        answer = Answer(now_s, now_s - self._due_s, status, self.message_id, None)
+        outcome = Answer(now_s, now_s - self._due_s, status, self.message_id, None)
         self.message_id = None
         if not keep:
             self._drop()
-            self._owner.answered(self, answer)
+            self._owner.answered(self, outcome)
             self.connect()
             return
         self.usable = True
-        self._owner.answered(self, answer)
+        self._owner.answered(self, outcome)
         self._owner.ready(self)
 
-    def _lost(self, why: str) -> None:
+    def _on_lost(self, reason: str) -> None:
         """Close the connection, fail any request in flight, and schedule a reconnection."""
         was_busy, self.busy = self.busy, False
-        self.trouble = why
+        self.trouble = reason
         self._drop()
         now_s = self._loop.now_s()
-        self._loop.call_at(now_s + _AGAIN_S, self.connect)
+        self._loop.call_at(now_s + _RECONNECT_S, self.connect)
         if was_busy:
-            self._owner.answered(self, Answer(now_s, now_s - self._due_s, 0, None, why))
+            self._owner.answered(self, Answer(now_s, now_s - self._due_s, 0, None, reason))
 
     def _drop(self) -> None:
         self.usable = False
         self.complete = False
-        self._rest = b""
+        self._unsent = b""
         connection, self._socket = self._socket, None
         if connection is not None:
             self._loop.unwatch(connection.fileno())

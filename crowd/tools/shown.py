@@ -10,7 +10,7 @@ import msgspec
 
 from crowd.model.errors import ConfigurationError, CrowdError, UsageError
 from crowd.tools.admin_port import AnsweredError
-from crowd.tools.terminal import Tone, can_redraw, complain, folded, painted, say, size_of
+from crowd.tools.terminal import Tone, can_redraw, colored, print_error, say, size_of, wrapped
 
 if TYPE_CHECKING:
     import argparse
@@ -25,21 +25,21 @@ class Shown(msgspec.Struct, frozen=True):
     status: int = 0
 
 
-def show(options: argparse.Namespace, look: Callable[[], Shown]) -> int:
-    """Print the result of `look`, honoring `--json` and `--watch`; return the exit status."""
+def show(options: argparse.Namespace, fetch: Callable[[], Shown]) -> int:
+    """Print the result of `fetch`, honoring `--json` and `--watch`; return the exit status."""
     if getattr(options, "watch", None) is not None:
-        return _watch(options, look)
-    shown = look()
-    say(text_of(shown, as_json=options.json))
-    return shown.status
+        return _watch(options, fetch)
+    output = fetch()
+    say(text_of(output, as_json=options.json))
+    return output.status
 
 
-def text_of(shown: Shown, *, as_json: bool) -> str:
+def text_of(output: Shown, *, as_json: bool) -> str:
     """Render a result as one line of JSON, or as text."""
-    return msgspec.json.encode(shown.value).decode() if as_json else "\n".join(shown.lines)
+    return msgspec.json.encode(output.value).decode() if as_json else "\n".join(output.lines)
 
 
-def _watch(options: argparse.Namespace, look: Callable[[], Shown]) -> int:
+def _watch(options: argparse.Namespace, fetch: Callable[[], Shown]) -> int:
     """Repeat the output until Ctrl-C, continuing while nodes are unreachable.
 
     Text on a terminal is redrawn in place. Otherwise results are appended, with a blank line after
@@ -51,7 +51,7 @@ def _watch(options: argparse.Namespace, look: Callable[[], Shown]) -> int:
         while True:
             trouble = ""
             try:
-                text = text_of(look(), as_json=options.json)
+                text = text_of(fetch(), as_json=options.json)
             except CrowdError as error:
                 if _is_final(error):
                     raise
@@ -59,7 +59,7 @@ def _watch(options: argparse.Namespace, look: Callable[[], Shown]) -> int:
             if screen is not None:
                 screen.draw(text, trouble, options.watch)
             elif trouble:
-                complain(trouble)
+                print_error(trouble)
             else:
                 say(text if options.json else text + "\n")
             time.sleep(options.watch)
@@ -88,16 +88,16 @@ class _Screen:
         now = time.strftime("%H:%M:%S")
         last = f"{now}, every {every_s:g} s until Ctrl-C"
         if trouble:
-            last = painted(f"{now}, not reached, shown as it was last: {trouble}", Tone.BAD)
-        ending = folded(last, columns)
-        lines = [part for line in text.splitlines() for part in folded(line, columns)]
-        room = rows - 2 - len(ending)
-        if len(lines) > room:
-            lines = [*lines[:room], f"({len(lines) - room} more lines)"]
+            last = colored(f"{now}, not reached, shown as it was last: {trouble}", Tone.BAD)
+        footer = wrapped(last, columns)
+        lines = [part for line in text.splitlines() for part in wrapped(line, columns)]
+        rows_free = rows - 2 - len(footer)
+        if len(lines) > rows_free:
+            lines = [*lines[:rows_free], f"({len(lines) - rows_free} more lines)"]
         # Turn off auto-wrap while drawing: a wrapped line would make the line count wrong.
         up = f"\x1b[{self._drawn}A" if self._drawn else ""
-        print(f"\r{up}\x1b[J\x1b[?7l" + "\n".join([*lines, *ending]) + "\x1b[?7h", flush=True)
-        self._drawn = len(lines) + len(ending)
+        print(f"\r{up}\x1b[J\x1b[?7l" + "\n".join([*lines, *footer]) + "\x1b[?7h", flush=True)
+        self._drawn = len(lines) + len(footer)
 
     def leave(self) -> None:
         """Erase the ^C that the terminal echoed."""

@@ -62,7 +62,7 @@ class RequestReader:
         self, choose: Callable[[], int], answered: Callable[[int, bool, Recorded | None], None],
         *, recording: bool,
     ) -> None:  # fmt: skip
-        self._choose = choose
+        self._choose_status = choose
         self._answered = answered
         self._parser = HttpRequestParser(_Recording(self) if recording else _Counting(self))
 
@@ -76,7 +76,7 @@ class RequestReader:
 
     def complete(self, target: bytes, headers: list[tuple[bytes, bytes]], digest: str) -> None:
         """Record and respond to a request. Called by `_Recording` at the end of each one."""
-        status = self._choose()
+        status = self._choose_status()
         named = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
         ids = (value for name, value in named if name.lower() == "crowd-message-id")
         record = Recorded(
@@ -87,7 +87,7 @@ class RequestReader:
 
     def count(self) -> None:
         """Respond to a request without recording it."""
-        self._answered(self._choose(), self._parser.should_keep_alive(), None)
+        self._answered(self._choose_status(), self._parser.should_keep_alive(), None)
 
 
 class _Counting:
@@ -126,7 +126,7 @@ class _Recording:
         self._exchange.complete(self._target, self._headers, self._hash.hexdigest())
 
 
-def answer_bytes(status: int, *, keep_alive: bool) -> bytes:
+def response_bytes(status: int, *, keep_alive: bool) -> bytes:
     """Return an encoded HTTP response with an empty body."""
     try:
         phrase = HTTPStatus(status).phrase
@@ -146,10 +146,10 @@ class Sink:
         self.loop = loop
         self.plan = plan
         self.statuses: dict[int, int] = {}
-        self._chance = chance or random.Random()  # noqa: S311 - not used for security
+        self._rng = chance or random.Random()  # noqa: S311 - not used for security
         self._lines = LineFile(log, loop) if log is not None else None
         self._encode = msgspec.json.Encoder().encode
-        self._answers: dict[tuple[int, bool], bytes] = {}
+        self._responses: dict[tuple[int, bool], bytes] = {}
         self._connections: set[_Connection] = set()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._listener = socket.create_server((host, port), family=family, backlog=1_024)
@@ -168,24 +168,26 @@ class Sink:
 
     def exchange(self, answered: Callable[[int, bool, Recorded | None], None]) -> RequestReader:
         """Return a request parser for a new connection."""
-        return RequestReader(self._choose, answered, recording=self._lines is not None)
+        return RequestReader(self._choose_status, answered, recording=self._lines is not None)
 
     def answer(self, status: int, keep_alive: bool, record: Recorded | None) -> bytes:  # noqa: FBT001 - a callback
         """Count and log one request; return the encoded response."""
         self.statuses[status] = self.statuses.get(status, 0) + 1
         if record is not None and self._lines is not None:
             self._lines.add(self._encode(record))
-        answer = self._answers.get((status, keep_alive))
+        answer = self._responses.get((status, keep_alive))
         if answer is None:
-            answer = self._answers[status, keep_alive] = answer_bytes(status, keep_alive=keep_alive)
+            answer = self._responses[status, keep_alive] = response_bytes(
+                status, keep_alive=keep_alive
+            )
         return answer
 
     def forget(self, connection: _Connection) -> None:
         """Stop tracking a closed connection."""
         self._connections.discard(connection)
 
-    def _choose(self) -> int:
-        if self.plan.fail and self._chance.random() < self.plan.fail:
+    def _choose_status(self) -> int:
+        if self.plan.fail and self._rng.random() < self.plan.fail:
             return self.plan.failed
         return self.plan.status
 
@@ -232,7 +234,7 @@ class _Connection:
             self.close()
         elif not self._exchange.feed(data):
             self._closing = True
-            self._write(answer_bytes(400, keep_alive=False))
+            self._write(response_bytes(400, keep_alive=False))
         elif self._out:
             self._send()
 
@@ -241,12 +243,14 @@ class _Connection:
         delay_s = self._sink.plan.delay_s
         if delay_s:
             due_s = self._sink.loop.now_s() + delay_s
-            self._sink.loop.call_at(due_s, lambda: self._late(answer, keep_alive=keep_alive))
+            self._sink.loop.call_at(
+                due_s, lambda: self._write_delayed(answer, keep_alive=keep_alive)
+            )
         else:
             self._out += answer  # sent in one write after the received bytes are parsed
             self._closing = self._closing or not keep_alive
 
-    def _late(self, answer: bytes, *, keep_alive: bool) -> None:
+    def _write_delayed(self, answer: bytes, *, keep_alive: bool) -> None:
         if self._fd >= 0:
             self._closing = self._closing or not keep_alive
             self._write(answer)
@@ -283,8 +287,8 @@ def run_sink(
     try:
         sink = Sink(loop, plan, host=host, port=port, log=log)
     except OSError as error:
-        place = f"{host}:{port}" if log is None else f"{host}:{port}, or write {log}"
-        say(f"cannot listen on {place}: {error.strerror}")
+        where = f"{host}:{port}" if log is None else f"{host}:{port}, or write {log}"
+        say(f"cannot listen on {where}: {error.strerror}")
         return 1
     say(f"sink listening on http://{f'[{host}]' if ':' in host else host}:{sink.port}")
     loop.run()

@@ -15,8 +15,8 @@ import msgspec
 
 from crowd.model.errors import CrowdError
 from crowd.model.quantity import counted
-from crowd.tools.admin_connection import connection_to, trouble_of
-from crowd.tools.terminal import Tone, painted
+from crowd.tools.admin_connection import connection_to, describe_failure
+from crowd.tools.terminal import Tone, colored
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -38,7 +38,7 @@ def ask(address: str, cacert: str | None = None, timeout_s: float = TIMEOUT_S) -
             return {"admin": address, "error": f"answered {response.status}"}
         node: dict[str, Any] = msgspec.json.decode(body, type=dict[str, Any])
     except (OSError, HTTPException) as error:
-        return {"admin": address, "error": trouble_of(error, address)}
+        return {"admin": address, "error": describe_failure(error, address)}
     except msgspec.MsgspecError as error:
         return {"admin": address, "error": f"found no answer of crowd's: {error}"}
     finally:
@@ -58,7 +58,7 @@ def gather(
     is null if the node no longer has that digest.
     """
     with ThreadPoolExecutor(max(len(addresses), 1)) as threads:
-        nodes = [_shaped(node, at) for node in threads.map(ask, addresses)]
+        nodes = [_with_json_keys(node, at) for node in threads.map(ask, addresses)]
     leaders = [node for node in nodes if node.get("role") == "leader"]
     leader = max(leaders, key=lambda node: node["term"], default=None)
     terms = [node["term"] for node in nodes if "error" not in node]
@@ -104,14 +104,14 @@ def best_node(status: dict[str, Any]) -> dict[str, Any]:
 def status_lines(status: dict[str, Any]) -> list[str]:
     """Format a cluster's status as text."""
     if all("error" in node for node in status["nodes"]):
-        lines = [painted("leader none known: no node answers", Tone.BAD)]
+        lines = [colored("leader none known: no node answers", Tone.BAD)]
     else:
-        leader = status["leader"] or painted("none", Tone.BAD)
+        leader = status["leader"] or colored("none", Tone.BAD)
         lines = [f"leader {leader}, term {status['term']}"]
-    teller = _teller(status)
+    teller = _reporting_node(status)
     for node in status["nodes"]:
         if "error" in node:
-            lines.append(f"{node['admin']}: {painted(node['error'], Tone.BAD)}")
+            lines.append(f"{node['admin']}: {colored(node['error'], Tone.BAD)}")
             continue
         digest = node["digest"]
         shown = f"{digest['sha256'][:16]} at {digest['index']}" if digest else "none yet"
@@ -131,21 +131,21 @@ def status_lines(status: dict[str, Any]) -> list[str]:
                 told += _troubles(consumer)
                 lines.append(f"  consumer {consumer.get('name')}: {', '.join(told)}")
     others = status.get("others", [])
-    said = [node["said"] for node in others if node["said"]]
+    reported = [node["said"] for node in others if node["said"]]
     return [
         *lines,
-        *map(_other_line, others),
-        *_version_lines([*status["nodes"], *said]),
+        *map(_peer_line, others),
+        *_version_lines([*status["nodes"], *reported]),
         *(line for alert in status.get("alerts", []) for line in _alert_lines(alert)),
     ]
 
 
 def readiness(node: dict[str, Any]) -> str:
     """Format a node's readiness, in color."""
-    return painted("ready", Tone.GOOD) if node.get("ready") else painted("not ready", Tone.BAD)
+    return colored("ready", Tone.GOOD) if node.get("ready") else colored("not ready", Tone.BAD)
 
 
-def _teller(status: dict[str, Any]) -> str | None:
+def _reporting_node(status: dict[str, Any]) -> str | None:
     """Return the name of the node whose view of members and consumers is shown."""
     try:
         name: str = best_node(status)["name"]
@@ -157,26 +157,26 @@ def _teller(status: dict[str, Any]) -> str | None:
 def _troubles(consumer: dict[str, Any]) -> list[str]:
     """Return why a consumer's backlog grows. Lasting problems are shown as alerts instead."""
     if consumer.get("paused"):
-        return [painted("paused", Tone.WAITS)]
+        return [colored("paused", Tone.WAITS)]
     problem = consumer.get("backlog") and (consumer.get("delivery") or {}).get("last_problem")
-    return [painted(f"the last attempt failed: {problem}", Tone.BAD)] if problem else []
+    return [colored(f"the last attempt failed: {problem}", Tone.BAD)] if problem else []
 
 
-def _other_line(node: dict[str, Any]) -> str:
+def _peer_line(node: dict[str, Any]) -> str:
     """Format a node that is known only from a peer's report."""
-    said = node["said"]
+    reported = node["said"]
     if not node["connected"]:
-        return f"{node['name']}: {painted('away', Tone.BAD)}"
-    if said is None:
+        return f"{node['name']}: {colored('away', Tone.BAD)}"
+    if reported is None:
         return f"{node['name']}: connected; it runs an older crowd, or is busy"
-    return f"{node['name']}: {said['role']}, {readiness(said)}, applied {said['applied_index']}"
+    return f"{node['name']}: {reported['role']}, {readiness(reported)}, applied {reported['applied_index']}"
 
 
 def _alert_lines(alert: dict[str, Any]) -> list[str]:
     """Format an alert and its remedy."""
-    title = painted(alert["title"], Tone.BAD if alert["urgent"] else Tone.WAITS)
-    look = [f"       {alert['command']}"] if alert["command"] else []
-    return ["", title, f"  why: {alert['why']}", f"  do:  {alert['do']}", *look]
+    title = colored(alert["title"], Tone.BAD if alert["urgent"] else Tone.WAITS)
+    command_lines = [f"       {alert['command']}"] if alert["command"] else []
+    return ["", title, f"  why: {alert['why']}", f"  do:  {alert['do']}", *command_lines]
 
 
 def _version_lines(nodes: Sequence[dict[str, Any]]) -> list[str]:
@@ -185,15 +185,18 @@ def _version_lines(nodes: Sequence[dict[str, Any]]) -> list[str]:
     Release 0.1 reports no version. If all nodes run it, the result is empty.
     """
     there = [node for node in nodes if "error" not in node]
-    telling = [node["format"] for node in there if "format" in node]
-    if not telling:
+    formats = [node["format"] for node in there if "format" in node]
+    if not formats:
         return []
     versions = ", ".join(f"{node['name']} {node.get('version', 'older')}" for node in there)
-    newest = max(telling, key=lambda told: told["log"])
+    newest = max(formats, key=lambda told: told["log"])
     back = "possible" if newest["can_go_back"] else "not possible any more"
     return [
         f"versions: {versions}; log format {newest['log']}, going back to the version before is {back}",
-        *(f"  waits: {words}" for words in sorted({told["waiting"] for told in telling} - {""})),
+        *(
+            f"  waits: {wait_reason}"
+            for wait_reason in sorted({told["waiting"] for told in formats} - {""})
+        ),
     ]
 
 
@@ -222,10 +225,10 @@ def _damage_lines(node: dict[str, Any]) -> list[str]:
         lines.insert(0, f"{entries} damaged entries, not yet mended by the others' copies")
     if letters := node.get("lacking_letters"):
         lines.append(f"{counted(letters, 'letter')} lacking, asked of the others")
-    return [f"  {painted('damaged', Tone.BAD)}: {line}" for line in lines]
+    return [f"  {colored('damaged', Tone.BAD)}: {line}" for line in lines]
 
 
-def _shaped(node: dict[str, Any], at: int | None) -> dict[str, Any]:
+def _with_json_keys(node: dict[str, Any], at: int | None) -> dict[str, Any]:
     """Add the documented keys of `crowd status --json` to a node's status."""
     if "error" in node:
         return node

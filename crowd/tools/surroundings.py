@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from crowd.tools.admin_port import AdminPort
 
 
-def whole_status(ports: Sequence[AdminPort], *, at: int | None = None) -> dict[str, Any]:
+def cluster_status(ports: Sequence[AdminPort], *, at: int | None = None) -> dict[str, Any]:
     """Return `status_of`, plus ``others`` and ``alerts`` from the leader or the next best node.
 
     ``others`` are the nodes that were not queried directly. If a queried node did not respond,
@@ -24,28 +24,32 @@ def whole_status(ports: Sequence[AdminPort], *, at: int | None = None) -> dict[s
     ``/api/cluster``, so such a node is skipped.
     """
     status = status_of(ports, at=at)
-    answered = [node for node in status["nodes"] if "error" not in node]
-    while answered:
-        best = best_node(status | {"nodes": answered})
+    responding = [node for node in status["nodes"] if "error" not in node]
+    while responding:
+        best = best_node(status | {"nodes": responding})
         port = next(port for port in ports if port.admin == best["admin"])
         try:
-            return _with(status, send(port, "GET", "/api/cluster"))
+            return _merge(status, send(port, "GET", "/api/cluster"))
         except NotChangedError:
-            answered.remove(best)
+            responding.remove(best)
     return status
 
 
-def _with(status: dict[str, Any], seen: dict[str, Any]) -> dict[str, Any]:
+def _merge(status: dict[str, Any], seen: dict[str, Any]) -> dict[str, Any]:
     """Merge one node's ``/api/cluster`` response, `seen`, into a status."""
     nodes = {node["name"]: node for node in seen.get("nodes", [])}
     silent = any("error" in node for node in status["nodes"])
-    asked = {node.get("name") for node in status["nodes"]}
+    queried = {node.get("name") for node in status["nodes"]}
     leader = seen.get("leader")
-    if status["leader"] is None and leader not in asked and nodes.get(leader, {}).get("connected"):
+    if (
+        status["leader"] is None
+        and leader not in queried
+        and nodes.get(leader, {}).get("connected")
+    ):
         status = status | {"leader": leader}
     others = [
         node
         for name, node in nodes.items()
-        if name not in asked and (node["connected"] or not silent)
+        if name not in queried and (node["connected"] or not silent)
     ]
     return status | {"others": others, "alerts": seen.get("alerts", [])}

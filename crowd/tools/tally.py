@@ -90,19 +90,19 @@ class Tally:
         """Mark the end of sending. Idle time after it does not count as a pause."""
         self._end_s = now_s
 
-    def add(self, number: int, answer: Answer) -> None:
+    def add(self, number: int, outcome: Answer) -> None:
         """Record the outcome of a request to the target with index `number`."""
-        status = answer.status
+        status = outcome.status
         self._statuses[status] = self._statuses.get(status, 0) + 1
-        if answer.succeeded:
+        if outcome.succeeded:
             self._succeeded[number] += 1
-            self._latencies.record(int(answer.latency_s * 1e6))
-            self._pause_s = max(self._pause_s, answer.now_s - self._last_s)
-            self._last_s = answer.now_s
+            self._latencies.record(int(outcome.latency_s * 1e6))
+            self._pause_s = max(self._pause_s, outcome.now_s - self._last_s)
+            self._last_s = outcome.now_s
             return
         self._failed[number] += 1
-        if answer.error is not None:
-            self._errors[answer.error] = self._errors.get(answer.error, 0) + 1
+        if outcome.error is not None:
+            self._errors[outcome.error] = self._errors.get(outcome.error, 0) + 1
 
     def report(self, now_s: float) -> Report:
         """Return the results, excluding requests that are still in flight."""

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from typing import TextIO
 
 CLEAR_LINE: Final = "\r\x1b[K"
-_CODE: Final = re.compile(r"\x1b\[\d*m")
+_COLOR_CODE: Final = re.compile(r"\x1b\[\d*m")
 
 
 class Tone(Enum):
@@ -35,7 +35,7 @@ def say(line: str) -> None:
     print(line, flush=True)
 
 
-def complain(line: str) -> None:
+def print_error(line: str) -> None:
     """Print a line to standard error."""
     print(line, file=sys.stderr)
 
@@ -43,7 +43,7 @@ def complain(line: str) -> None:
 def confirmed(question: str) -> bool:
     """Prompt for "yes". Without a terminal, print a hint about `--yes` and return False."""
     if not sys.stdin.isatty():
-        complain("found no terminal to ask at; expected --yes")
+        print_error("found no terminal to ask at; expected --yes")
         return False
     try:
         return input(question).strip() == "yes"
@@ -62,13 +62,13 @@ def size_of(terminal: TextIO) -> tuple[int, int]:
     return columns or 80, lines or 24
 
 
-def painted(text: str, tone: Tone | None, stream: TextIO | None = None) -> str:
+def colored(text: str, tone: Tone | None, stream: TextIO | None = None) -> str:
     """Return `text` in color if `stream` (default: standard output) is a terminal.
 
     Honors ``NO_COLOR`` (https://no-color.org).
     """
-    wanted = tone is not None and text and not os.environ.get("NO_COLOR")
-    if not wanted or not can_redraw(stream or sys.stdout):
+    use_color = tone is not None and text and not os.environ.get("NO_COLOR")
+    if not use_color or not can_redraw(stream or sys.stdout):
         return text
     assert tone is not None
     return f"\x1b[{tone.value}m{text}\x1b[m"
@@ -82,7 +82,7 @@ class ProgressLine:
 
     def __init__(self) -> None:
         self.is_shown = can_redraw(sys.stderr)
-        self._is_there = False
+        self._is_drawn = False
 
     def __enter__(self) -> Self:
         """Return self; nothing is drawn until `tell`."""
@@ -92,21 +92,21 @@ class ProgressLine:
         """Erase the line."""
         self.clear()
 
-    def tell(self, words: str) -> None:
-        """Replace the line with `words`."""
+    def tell(self, text: str) -> None:
+        """Replace the line with `text`."""
         if self.is_shown:
-            self._is_there = True
+            self._is_drawn = True
             columns, _ = size_of(sys.stderr)
-            print(CLEAR_LINE + words[: columns - 1], end="", file=sys.stderr, flush=True)
+            print(CLEAR_LINE + text[: columns - 1], end="", file=sys.stderr, flush=True)
 
     def clear(self) -> None:
         """Erase the line, so that other output can be printed."""
-        if self._is_there:
-            self._is_there = False
+        if self._is_drawn:
+            self._is_drawn = False
             print(CLEAR_LINE, end="", file=sys.stderr, flush=True)
 
 
-def folded(line: str, columns: int) -> list[str]:
+def wrapped(line: str, columns: int) -> list[str]:
     """Word-wrap a line to `columns`, keeping its indentation and ignoring color codes."""
     indent = " " * (len(line) - len(line.lstrip()))
     lines = [""]
@@ -136,4 +136,4 @@ def table_lines(heads: Sequence[str], rows: Sequence[Sequence[object]]) -> list[
 
 
 def _width(text: str) -> int:
-    return len(_CODE.sub("", text))
+    return len(_COLOR_CODE.sub("", text))

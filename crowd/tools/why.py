@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from crowd.delivery.planning.outcome import printable
-from crowd.tools.admin_port import best_port, known_token, send
+from crowd.tools.admin_port import best_port, optional_token, send
 from crowd.tools.dead import moment
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ Found = dict[str, Any]
 def explain(ports: Sequence[AdminPort], name: str) -> Found:
     """Fetch a message's explanation, preferably from the leader. Raises CrowdError."""
     port = best_port(ports)
-    return send(port, "GET", f"/api/why/{quote(name.strip(), '')}", token=known_token(port))
+    return send(port, "GET", f"/api/why/{quote(name.strip(), '')}", token=optional_token(port))
 
 
 def why_lines(found: Found) -> list[str]:
@@ -41,8 +41,8 @@ def why_lines(found: Found) -> list[str]:
     return [*lines, "", f"attempts kept: {found['attempts_kept']}"]
 
 
-def _sentences(told: Found) -> list[str]:
-    return [f"  why: {printable(told['why'])}", f"  do:  {printable(told['do'])}"]
+def _sentences(explanation: Found) -> list[str]:
+    return [f"  why: {printable(explanation['why'])}", f"  do:  {printable(explanation['do'])}"]
 
 
 def _accepted(found: Found) -> str:
@@ -51,14 +51,14 @@ def _accepted(found: Found) -> str:
     if accepted is None:
         return f"on {route}; when it was accepted is not at hand"
     by = accepted["by"] or "a node that is no longer on record"
-    words = f"accepted {moment(accepted['at_us'])} by {by}, on {route}"
+    text = f"accepted {moment(accepted['at_us'])} by {by}, on {route}"
     if "target" not in accepted:
-        return words
+        return text
     request = printable(f"{accepted['method']} {accepted['target']}")
     client = printable(accepted["client"]) or "a UNIX socket"
-    return f"{words}: {request} from {client}, {accepted['body_bytes']} bytes"
+    return f"{text}: {request} from {client}, {accepted['body_bytes']} bytes"
 
 
 def _attempt(attempt: Found) -> str:
-    said = f": {printable(attempt['said'])}" if attempt["said"] else ""
-    return f"{moment(attempt['at_us'])} {printable(attempt['answer'])}{said}"
+    excerpt = f": {printable(attempt['said'])}" if attempt["said"] else ""
+    return f"{moment(attempt['at_us'])} {printable(attempt['answer'])}{excerpt}"

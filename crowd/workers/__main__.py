@@ -19,7 +19,7 @@ from twisted.logger import globalLogBeginner
 
 from crowd.logs import json_lines
 from crowd.node import garbage, polling
-from crowd.sockets.lookups import look_up_apart
+from crowd.sockets.lookups import install_threaded_resolver
 from crowd.workers.link import OneLink
 from crowd.workers.port import SharedEndpoint
 from crowd.workers.process import LINK_FD, LISTENING_FD
@@ -38,7 +38,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     reactor: Any = installed
     reactor.seconds = time.monotonic  # see crowd.service
-    look_up_apart(reactor)
+    install_threaded_resolver(reactor)
     endpoints = [
         SharedEndpoint(reactor, socket.socket(fileno=LISTENING_FD + place))
         for place in range(options.sockets)
@@ -51,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     signal.signal(signal.SIGTERM, lambda *_: reactor.callFromThread(station.drain))
     sys.setswitchinterval(polling.SWITCH_INTERVAL_S)
     garbage.settle()
-    polling.call_directly(reactor)
+    polling.patch_reactor_dispatch(reactor)
     reactor.run(installSignalHandlers=False)
     return 0
 

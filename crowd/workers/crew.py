@@ -19,7 +19,7 @@ from twisted.internet.protocol import Factory
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-from crowd.http.server.listener import narrow
+from crowd.http.server.listener import zero_backlog
 from crowd.producers.ingress import DRAIN_S, Behind, Routes
 from crowd.workers.wire import Drain, Renew, configure
 from crowd.workers.worker import Worker, counted, total
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from crowd.workers.wire import Configure, State
     from crowd.workers.worker import EngineSide
 
-STATE_S: Final = 0.1
+STATE_PUSH_S: Final = 0.1
 """Interval for pushing engine state changes to workers. Workers add up to this delay before a new
 route, or the end of a refusal, takes effect.
 """
@@ -55,7 +55,7 @@ SERVED_S: Final = 10.0
 """A worker that ran at least this long counts as healthy, and is restarted without delay."""
 
 DELAY_FIRST_S: Final = 0.1
-DELAY_MOST_S: Final = 5.0
+DELAY_MAX_S: Final = 5.0
 """Maximum restart delay. A start costs half a second of CPU, which is acceptable at this rate."""
 
 LEAVE_S: Final = 2.0
@@ -64,7 +64,7 @@ LEAVE_S: Final = 2.0
 
 _ACCEPTING: Final = "crowd_http_accepting"
 
-_NOBODY: Final[Any] = Behind(*[None] * 3)  # type: ignore[arg-type]
+_NO_DEPENDENCIES: Final[Any] = Behind(*[None] * 3)  # type: ignore[arg-type]
 """Placeholder dependencies: the engine process only validates routes, and the workers serve them.
 """
 
@@ -133,8 +133,8 @@ class Crew(Service):
         """
         self._name = name
         self._tls = tls
-        self._routes = Routes(clock, _NOBODY, 1, name)
-        self._told = self._telling(configuration)
+        self._routes = Routes(clock, _NO_DEPENDENCIES, 1, name)
+        self._configure_frame = self._build_configure_frame(configuration)
         self.listening: Deferred[Any] = Deferred()
         self.draining = False
         self.restarts = 0
@@ -144,15 +144,15 @@ class Crew(Service):
         self._spawn = spawn
         self._engine = engine
         self._state = state
-        self._posts = [
+        self._slots = [
             _Post(number + 1, Worker(clock, engine)) for number in range(configuration.node.workers)
         ]
         self._gone: dict[str, float] = {}  # accumulated counters of exited workers
         self._ports: list[Any] = []
         self._empty: Deferred[None] | None = None
-        self._pushing = LoopingCall(self._push)
-        self._looking = LoopingCall(self._look)
-        for loop in (self._pushing, self._looking):
+        self._push_timer = LoopingCall(self._push_state)
+        self._liveness_timer = LoopingCall(self._kill_unresponsive)
+        for loop in (self._push_timer, self._liveness_timer):
             loop.clock = clock  # type: ignore[assignment]  # of the interface's type
 
     # --- crowd.producers.ingress.Ingress ---
@@ -164,25 +164,25 @@ class Crew(Service):
 
     def counters(self) -> dict[str, float]:
         """Return the metrics summed over all workers, plus per-worker gauges."""
-        workers = [post.worker for post in self._posts]
+        workers = [slot.worker for slot in self._slots]
         sums = total([self._gone, *(worker.samples for worker in workers)])
         sums["crowd_workers"] = sum(worker.ready for worker in workers)
         # They share the ports: connections are accepted while any of them accepts.
         sums[_ACCEPTING] = any(worker.samples.get(_ACCEPTING) for worker in workers)
         sums["crowd_worker_restarts_total"] = self.restarts
-        for post in self._posts:
-            label = f'{{worker="{post.number}"}}'
-            sums["crowd_worker_in_flight" + label] = post.worker.in_flight
-            sums["crowd_worker_in_flight_bytes" + label] = post.worker.in_flight_bytes
+        for slot in self._slots:
+            label = f'{{worker="{slot.number}"}}'
+            sums["crowd_worker_in_flight" + label] = slot.worker.in_flight
+            sums["crowd_worker_in_flight_bytes" + label] = slot.worker.in_flight_bytes
         return sums
 
     def parts(self) -> list[tuple[str, bool, str]]:
         """Return the ``/readyz`` check, which passes if at least one worker is ready."""
         # A node with only pass-through routes has none in the log that a worker could be waiting for.
         stores = bool(self._configuration.routes)
-        workers = [post.worker for post in self._posts]
-        ready = sum(worker.takes_messages if stores else worker.ready for worker in workers)
-        return [("workers", ready > 0 or self.draining, f"{ready} of {len(self._posts)}")]
+        workers = [post.worker for post in self._slots]
+        ready = sum(worker.accepts_messages if stores else worker.ready for worker in workers)
+        return [("workers", ready > 0 or self.draining, f"{ready} of {len(self._slots)}")]
 
     def workers(self) -> list[dict[str, Any]]:
         """Return each worker's status for ``/api/status``."""
@@ -197,7 +197,7 @@ class Crew(Service):
                 "consumers": 0,
                 "attempts": 0,
             }
-            for post in self._posts
+            for post in self._slots
         ]
 
     def prepare(self, configuration: Configuration) -> Callable[[], None]:
@@ -205,14 +205,14 @@ class Crew(Service):
 
         May be called in any thread. Raises ConfigurationError.
         """
-        told = self._telling(configuration)
+        frame = self._build_configure_frame(configuration)
 
         def use() -> None:
-            self._told = told
+            self._configure_frame = frame
             self._configuration = configuration
-            for post in self._posts:
-                post.worker.tell(told)
-            self._push()
+            for post in self._slots:
+                post.worker.tell(frame)
+            self._push_state()
 
         return use
 
@@ -226,11 +226,11 @@ class Crew(Service):
         if tls.contents == before:
             return
         files = tuple(sorted(tls.contents.items()))
-        self._told = msgspec.structs.replace(self._told, files=files)
-        for post in self._posts:
-            post.worker.tell(Renew(files))
+        self._configure_frame = msgspec.structs.replace(self._configure_frame, files=files)
+        for slot in self._slots:
+            slot.worker.tell(Renew(files))
 
-    def _telling(self, configuration: Configuration) -> Configure:
+    def _build_configure_frame(self, configuration: Configuration) -> Configure:
         """Build the `Configure` frame; raise ConfigurationError if workers could not use it."""
         self._routes.router(configuration)
         self._routes.upstreams.keep(())
@@ -244,7 +244,7 @@ class Crew(Service):
         for each in opening:
             each.addCallback(self._opened)
         gathered = gatherResults(opening, consumeErrors=True)
-        gathered.addCallbacks(self._man, self._failed)
+        gathered.addCallbacks(self._start_workers, self._failed)
         gathered.addCallbacks(self.listening.callback, self.listening.errback)
 
     def stopService(self) -> Deferred[None]:  # noqa: N802  Twisted's name
@@ -254,24 +254,24 @@ class Crew(Service):
 
     async def _stop(self) -> None:
         self.draining = True
-        for post in self._posts:
-            if post.again is not None:
-                post.again.cancel()
-                post.again = None
-            post.worker.tell(Drain())
+        for slot in self._slots:
+            if slot.again is not None:
+                slot.again.cancel()
+                slot.again = None
+            slot.worker.tell(Drain())
         # The workers close their copies of the sockets after accepting the queued connections.
         ports, self._ports = self._ports, []
         for port in ports:
-            narrow(port)
+            zero_backlog(port)
             await port.stopListening()
         over = self._clock.callLater(DRAIN_S + LEAVE_S, self._kill)
         self._empty = Deferred()
         empty = self._empty
-        self._tell_if_empty()
+        self._notify_if_empty()
         await empty
         if over.active():
             over.cancel()
-        for loop in (self._pushing, self._looking):
+        for loop in (self._push_timer, self._liveness_timer):
             if loop.running:
                 loop.stop()
 
@@ -287,74 +287,74 @@ class Crew(Service):
         assert isinstance(error, FirstError), "gatherResults fails with nothing else"
         return error.subFailure
 
-    def _man(self, ports: Any) -> Any:
-        for post in self._posts:
-            self._start(post)
-        self._pushing.start(STATE_S, now=False)
-        self._looking.start(LOOK_S, now=False)
+    def _start_workers(self, ports: Any) -> Any:
+        for slot in self._slots:
+            self._start(slot)
+        self._push_timer.start(STATE_PUSH_S, now=False)
+        self._liveness_timer.start(LOOK_S, now=False)
         return ports
 
-    def _start(self, post: _Post) -> None:
-        post.again = None
-        worker = post.worker = Worker(self._clock, self._engine)
-        post.started_s = self._clock.seconds()
+    def _start(self, slot: _Post) -> None:
+        slot.again = None
+        worker = slot.worker = Worker(self._clock, self._engine)
+        slot.started_s = self._clock.seconds()
         listening = [port.fileno() for port in self._ports]
         try:
-            post.process = self._spawn(
-                worker, post.number, listening, lambda how: self._ended(post, how)
+            slot.process = self._spawn(
+                worker, slot.number, listening, lambda how: self._ended(slot, how)
             )
         except OSError as error:
-            self._ended(post, str(error))
+            self._ended(slot, str(error))
             return
-        worker.tell(self._told)
+        worker.tell(self._configure_frame)
         worker.push(self._state(self._configuration))
 
-    def _ended(self, post: _Post, how: str) -> None:
+    def _ended(self, slot: _Post, exit_reason: str) -> None:
         """Handle a worker's exit: schedule a restart, unless the node is stopping."""
-        worker, post.process = post.worker, None
+        worker, slot.process = slot.worker, None
         self._gone = total([self._gone, counted(worker.samples)])
         worker.samples = {}
         worker.ready = False
         if self.draining:
-            self._tell_if_empty()
+            self._notify_if_empty()
             return
-        lived_s = self._clock.seconds() - post.started_s
-        post.failures = 0 if lived_s >= SERVED_S else post.failures + 1
-        delay_s = delay(post.failures)
+        lived_s = self._clock.seconds() - slot.started_s
+        slot.failures = 0 if lived_s >= SERVED_S else slot.failures + 1
+        delay_s = delay(slot.failures)
         self.restarts += 1
         self._log.error(
             "worker {worker} ended ({how}), {in_flight} of its messages under way; "
             "it is started again in {delay_s:g} s",
-            worker=post.number, how=how, in_flight=worker.in_flight, delay_s=delay_s,
+            worker=slot.number, how=exit_reason, in_flight=worker.in_flight, delay_s=delay_s,
         )  # fmt: skip
-        post.again = self._clock.callLater(delay_s, self._start, post)
+        slot.again = self._clock.callLater(delay_s, self._start, slot)
 
     def _kill(self) -> None:
-        for post in self._posts:
-            if post.process is not None:
-                self._log.warn("worker {worker} did not end in time", worker=post.number)
-                post.process.kill()
+        for slot in self._slots:
+            if slot.process is not None:
+                self._log.warn("worker {worker} did not end in time", worker=slot.number)
+                slot.process.kill()
 
-    def _tell_if_empty(self) -> None:
-        if self._empty is not None and not any(post.process for post in self._posts):
+    def _notify_if_empty(self) -> None:
+        if self._empty is not None and not any(post.process for post in self._slots):
             empty, self._empty = self._empty, None
             empty.callback(None)
 
     # --- Periodic tasks ---
 
-    def _push(self) -> None:
+    def _push_state(self) -> None:
         state = self._state(self._configuration)
-        for post in self._posts:
-            post.worker.push(state)
+        for slot in self._slots:
+            slot.worker.push(state)
 
-    def _look(self) -> None:
+    def _kill_unresponsive(self) -> None:
         """Kill unresponsive workers."""
-        for post in self._posts:
-            worker, process = post.worker, post.process
+        for slot in self._slots:
+            worker, process = slot.worker, slot.process
             worker.silent_ticks += 1
             patience = SILENT_TICKS_MAX if worker.samples else STARTING_TICKS_MAX
             if process is not None and worker.silent_ticks > patience:
-                self._log.error("worker {worker} says nothing: killed", worker=post.number)
+                self._log.error("worker {worker} says nothing: killed", worker=slot.number)
                 process.kill()
 
 
@@ -362,4 +362,4 @@ def delay(failures: int) -> float:
     """Return the restart delay in seconds after `failures` consecutive short-lived workers."""
     if not failures:
         return 0.0
-    return min(DELAY_MOST_S, DELAY_FIRST_S * 2.0 ** min(failures - 1, 10))
+    return min(DELAY_MAX_S, DELAY_FIRST_S * 2.0 ** min(failures - 1, 10))

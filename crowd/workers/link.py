@@ -20,7 +20,7 @@ from zope.interface import implementer
 
 from crowd.model.errors import MalformedFrameError
 from crowd.raft.frames import FrameDecoder, encode_frame
-from crowd.sockets.words import reason_words
+from crowd.sockets.words import describe_failure
 from crowd.workers.wire import encode
 
 if TYPE_CHECKING:
@@ -52,10 +52,10 @@ class WorkerLink(TwistedProtocol):
     _log = Logger()
     transport: Any
 
-    def __init__(self, keeper: WorkerLinkKeeper) -> None:
+    def __init__(self, listener: WorkerLinkKeeper) -> None:
         self.writable = True
         self.open = True
-        self._keeper = keeper
+        self._listener = listener
         self._decoder = FrameDecoder()
         self._why = ""
         self._reading = True
@@ -68,11 +68,11 @@ class WorkerLink(TwistedProtocol):
         if self.open:
             self.transport.write(b"".join([encode_frame(encode(frame)) for frame in frames]))
 
-    def read(self, wanted: bool) -> None:  # noqa: FBT001 - it sets a state
+    def read(self, enabled: bool) -> None:  # noqa: FBT001 - it sets a state
         """Resume or pause reading."""
-        if self.open and wanted is not self._reading:
-            self._reading = wanted
-            if wanted:
+        if self.open and enabled is not self._reading:
+            self._reading = enabled
+            if enabled:
                 self.transport.resumeProducing()
             else:
                 self.transport.pauseProducing()
@@ -106,7 +106,7 @@ class WorkerLink(TwistedProtocol):
             for frame in self._decoder.feed(data):
                 if not self.open:
                     return
-                self._keeper.link_frame(frame)
+                self._listener.link_frame(frame)
         except MalformedFrameError as error:
             # Log it here: the other end only sees the connection close, which also stops the
             # worker.
@@ -116,7 +116,7 @@ class WorkerLink(TwistedProtocol):
     def connectionLost(self, reason: Failure = connectionDone) -> None:  # noqa: N802 - Twisted's
         """Notify the listener."""
         self.open = self.writable = False
-        self._keeper.link_lost(self._why or reason_words(reason))
+        self._listener.link_lost(self._why or describe_failure(reason))
 
     def pauseProducing(self) -> None:  # noqa: N802 - Twisted's
         """Record that the write buffer is full (64 KiB)."""
@@ -126,7 +126,7 @@ class WorkerLink(TwistedProtocol):
         """Record that the write buffer is empty, and notify the listener."""
         self.writable = self.open
         if self.open:
-            self._keeper.link_writable()
+            self._listener.link_writable()
 
     def stopProducing(self) -> None:  # noqa: N802 - Twisted's
         """Do nothing; `connectionLost` follows."""

@@ -26,7 +26,7 @@ from crowd.model.errors import (
 )
 from crowd.model.idempotency import NO_KEY, Grouped, Replayed
 from crowd.model.message import MessageIds, Position
-from crowd.raft.drain import in_turn
+from crowd.raft.drain import with_jitter
 from crowd.raft.proposal import MESSAGE_OVERHEAD_BYTES, group_bytes
 from crowd.raft.proposer import (
     BATCH_BYTES_MAX,
@@ -65,7 +65,7 @@ turn can add about 100 ms.
 """
 
 _Waiter = Deferred[Any]
-_Gathered = tuple["RouteId", "bytes | Sequence[bytes]", bytes, _Waiter, float, int, int]
+_Queued = tuple["RouteId", "bytes | Sequence[bytes]", bytes, _Waiter, float, int, int]
 """A queued message or group: route, stored message(s), digests or keys, Deferred, deadline in
 seconds, size in bytes, and the group's message count (0 for a single message).
 """
@@ -115,7 +115,7 @@ class LinkMessageLog:
         self.refused_count = 0
         """Number of requests refused locally, without contacting the engine."""
         self._ended: DrainingError | None = None
-        self._open: deque[_Gathered] = deque()
+        self._open: deque[_Queued] = deque()
         self._sent: dict[int, _Batch] = {}
         self._sent_bytes = 0
         self._batch = 0
@@ -140,7 +140,7 @@ class LinkMessageLog:
         refusal = self._refusal_of(route, digests)
         if refusal is not None:
             return fail(refusal)
-        return self._gather(
+        return self._enqueue(
             route, stored, digests, len(stored) + len(digests) + MESSAGE_OVERHEAD_BYTES, 0
         )
 
@@ -156,7 +156,7 @@ class LinkMessageLog:
         if refusal is not None:
             return fail(refusal)
         self._groups_bytes += size_bytes
-        return self._gather(route, stored, keys, size_bytes, len(stored))
+        return self._enqueue(route, stored, keys, size_bytes, len(stored))
 
     def _refusal_of(self, route: RouteId, keys: bytes) -> Exception | None:
         """Return the error with which to refuse a request locally, if any, and count it.
@@ -171,10 +171,10 @@ class LinkMessageLog:
             return None
         self.refused_count += 1
         if isinstance(refusal, BacklogFullError):
-            return refusal.at(in_turn(refusal.retry_after_s, self.refused_count))
+            return refusal.at(with_jitter(refusal.retry_after_s, self.refused_count))
         return refusal
 
-    def _gather(
+    def _enqueue(
         self, route: RouteId, stored: bytes | Sequence[bytes], keys: bytes, size_bytes: int,
         count: int,
     ) -> _Waiter:  # fmt: skip
@@ -182,7 +182,7 @@ class LinkMessageLog:
         deadline_s = self._clock.seconds() + self._within_s
         self._open.append((route, stored, keys, accepted, deadline_s, size_bytes, count))
         if self._checking is None:
-            self._checking = self._clock.callLater(CHECK_S, self._check)
+            self._checking = self._clock.callLater(CHECK_S, self._check_deadlines)
         if self._sending is None:
             self._sending = self._clock.callLater(0, self._turn)
         return accepted
@@ -238,18 +238,18 @@ class LinkMessageLog:
     def resume(self) -> None:
         """Send queued messages while the link is writable and the window has capacity."""
         while self._open and self._link.writable and self._sent_bytes < WINDOW_BYTES:
-            self._link.write([self._seal()])
+            self._link.write([self._build_offer()])
 
-    def end(self, words: str) -> None:
+    def end(self, reason: str) -> None:
         """Fail all pending and future requests, because the engine process has exited."""
-        self._ended = DrainingError(words)
+        self._ended = DrainingError(reason)
         for timer in (self._sending, self._checking):
             if timer is not None and timer.active():
                 timer.cancel()
         while self._open:
-            self._next()[3].errback(NoQuorumError(f"{words}; the message was not stored"))
+            self._next()[3].errback(NoQuorumError(f"{reason}; the message was not stored"))
         for batch in list(self._sent):
-            self._give_up(batch, f"{words}; the message may be stored")
+            self._fail_offer(batch, f"{reason}; the message may be stored")
 
     # --- Internals ---
 
@@ -257,14 +257,14 @@ class LinkMessageLog:
         self._sending = None
         self.resume()
 
-    def _next(self) -> _Gathered:
+    def _next(self) -> _Queued:
         """Dequeue the oldest message or group."""
         gathered = self._open.popleft()
         if gathered[6]:
             self._groups_bytes -= gathered[5]
         return gathered
 
-    def _seal(self) -> OfferMessages:
+    def _build_offer(self) -> OfferMessages:
         """Build an offer from the oldest queued messages, and record it as in flight."""
         first_s = self._open[0][4]
         routes: list[RouteId] = []
@@ -315,21 +315,21 @@ class LinkMessageLog:
                 self._sending = self._clock.callLater(0, self._turn)
         return waiters
 
-    def _check(self) -> None:
+    def _check_deadlines(self) -> None:
         """Fail the requests whose deadlines have passed."""
         self._checking = None
         now_s = self._clock.seconds()
         while self._open and self._open[0][4] <= now_s:
-            words = f"no quorum within {self._within_s:g} s; the message was not stored"
-            self._next()[3].errback(NoQuorumError(words, retry_after_s=LATE_S))
+            reason = f"no quorum within {self._within_s:g} s; the message was not stored"
+            self._next()[3].errback(NoQuorumError(reason, retry_after_s=LATE_S))
         for number in [n for n, batch in self._sent.items() if batch.deadline_s <= now_s]:
-            self._give_up(
+            self._fail_offer(
                 number, f"no answer within {self._within_s:g} s; the message may be stored"
             )
         if self.waiting:
-            self._checking = self._clock.callLater(CHECK_S, self._check)
+            self._checking = self._clock.callLater(CHECK_S, self._check_deadlines)
 
-    def _give_up(self, number: int, words: str) -> None:
+    def _fail_offer(self, number: int, reason: str) -> None:
         for waiter in self._answered(number, 0, len(self._sent[number].waiters)):
             if waiter is not None:
-                waiter.errback(OutcomeUnknownError(words, retry_after_s=LATE_S))
+                waiter.errback(OutcomeUnknownError(reason, retry_after_s=LATE_S))

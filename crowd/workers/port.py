@@ -48,7 +48,7 @@ class SharedPort(FileDescriptor):
         self._socket = listening
         self._factory = factory
         self._closed = False
-        self._resting = False
+        self._backoff_timer = False
         self._paused = False
 
     def fileno(self) -> int:
@@ -57,21 +57,21 @@ class SharedPort(FileDescriptor):
 
     def start(self) -> None:
         """Start accepting connections."""
-        self._read_or_not()
+        self._update_reading()
 
     def stopReading(self) -> None:  # noqa: N802 - Twisted's
         """Pause accepting; other workers accept new connections, or the kernel queues them."""
         self._paused = True
-        self._read_or_not()
+        self._update_reading()
 
     def startReading(self) -> None:  # noqa: N802 - Twisted's
         """Accept again."""
         self._paused = False
-        self._read_or_not()
+        self._update_reading()
 
-    def _read_or_not(self) -> None:
+    def _update_reading(self) -> None:
         reader: Any = super()  # untyped in Twisted
-        if self._closed or self._paused or self._resting:
+        if self._closed or self._paused or self._backoff_timer:
             reader.stopReading()
         else:
             reader.startReading()
@@ -85,9 +85,9 @@ class SharedPort(FileDescriptor):
                 return  # another worker was faster
             except OSError as error:
                 if error.errno in _EXHAUSTED:
-                    self._resting = True
-                    self._read_or_not()
-                    cast("Any", self.reactor).callLater(REST_S, self._rested)
+                    self._backoff_timer = True
+                    self._update_reading()
+                    cast("Any", self.reactor).callLater(REST_S, self._end_backoff)
                 return  # any other error affects only this connection
             with accepted:
                 accepted.setblocking(False)
@@ -98,15 +98,15 @@ class SharedPort(FileDescriptor):
                 except OSError:
                     continue  # it was reset already
 
-    def _rested(self) -> None:
-        self._resting = False
+    def _end_backoff(self) -> None:
+        self._backoff_timer = False
         if not self._closed:
-            self._read_or_not()
+            self._update_reading()
 
     def stopListening(self) -> Deferred[None]:  # noqa: N802 - Twisted's
         """Close this process's descriptor of the socket."""
         if not self._closed:
             self._closed = True
-            self._read_or_not()
+            self._update_reading()
             self._socket.close()
         return succeed(None)

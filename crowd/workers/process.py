@@ -57,7 +57,7 @@ class Spawner:
                 given: dict[int, int | str] = {0: nothing, 1: "r", 2: "r", LINK_FD: theirs.fileno()}
                 given |= {LISTENING_FD + place: fd for place, fd in enumerate(listening)}
                 self._reactor.spawnProcess(
-                    process, sys.executable, self._words(number, len(listening)),
+                    process, sys.executable, self._command_line(number, len(listening)),
                     env=environment(), childFDs=given,
                 )  # fmt: skip
             finally:
@@ -66,7 +66,7 @@ class Spawner:
             self._reactor.adoptStreamConnection(ours.fileno(), socket.AF_UNIX, OneLink(worker.link))
         return process
 
-    def _words(self, number: int, sockets: int) -> list[str]:
+    def _command_line(self, number: int, sockets: int) -> list[str]:
         # -P prevents imports from the node's working directory.
         return [
             sys.executable, "-P", "-m", "crowd.workers",
@@ -102,12 +102,12 @@ class WorkerProcess(ProcessProtocol):
         """Report the exit status or signal."""
         error = reason.value
         if isinstance(error, ProcessTerminated) and error.signal is not None:
-            how = f"signal {error.signal}"
+            exit_reason = f"signal {error.signal}"
         elif isinstance(error, ProcessDone | ProcessTerminated):
-            how = f"exit status {error.exitCode or 0}"
+            exit_reason = f"exit status {error.exitCode or 0}"
         else:
-            how = reason.getErrorMessage()
-        self._ended(how)
+            exit_reason = reason.getErrorMessage()
+        self._ended(exit_reason)
 
 
 class _Line(msgspec.Struct):

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from crowd.model.message import Position, RouteId
     from crowd.workers.wire import State
 
-QUESTIONS_MAX: Final = 4_096
+QUERIES_MAX: Final = 4_096
 """Maximum outstanding status queries and waits together: four times a node's wait limit
 (`crowd.node.waits.WAITS_MAX`). The engine process responds to all others within one turn.
 """
@@ -45,7 +45,7 @@ class LinkQuestions:
         self._link = link
         self._number = 0
         self._consumers: dict[RouteId, ConsumerId] = {}
-        self._looks: dict[int, tuple[Position, Deferred[Standing | Absence]]] = {}
+        self._lookups: dict[int, tuple[Position, Deferred[Standing | Absence]]] = {}
         self._waits: dict[int, Deferred[Ending | None]] = {}
         self._numbers: dict[Deferred[Ending | None], int] = {}  # inverse of `_waits`
         self._ended: DrainingError | None = None
@@ -66,7 +66,7 @@ class LinkQuestions:
             return fail(RefusedError("too many ask for messages", retry_after_s=1))
         found: Deferred[Standing | Absence] = Deferred()
         self._number += 1
-        self._looks[self._number] = (position, found)
+        self._lookups[self._number] = (position, found)
         self._link.write([Look(self._number, position)])
         return found
 
@@ -102,7 +102,7 @@ class LinkQuestions:
 
     @property
     def _is_full(self) -> bool:
-        return len(self._looks) + len(self._waits) >= QUESTIONS_MAX
+        return len(self._lookups) + len(self._waits) >= QUERIES_MAX
 
     # --- Frames from the engine process ---
 
@@ -115,7 +115,7 @@ class LinkQuestions:
 
     def found(self, answer: MessageFound) -> None:
         """Complete a status query. Raises MalformedFrameError."""
-        asked = self._looks.pop(answer.number, None)
+        asked = self._lookups.pop(answer.number, None)
         if asked is None:
             return
         position, found = asked
@@ -134,10 +134,10 @@ class LinkQuestions:
             known = Ending(answer.state, answer.status, answer.headers, answer.body)
             ended.callback(None if known == UNKNOWN else known)
 
-    def end(self, words: str) -> None:
+    def end(self, reason: str) -> None:
         """End all pending and future queries, because the engine process has exited."""
-        self._ended = DrainingError(words)
-        looks, self._looks = self._looks, {}
+        self._ended = DrainingError(reason)
+        looks, self._lookups = self._lookups, {}
         waits, self._waits = self._waits, {}
         self._numbers.clear()
         for _, found in looks.values():

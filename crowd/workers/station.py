@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from crowd.config.file import Configuration
     from crowd.model.clock import Clock
 
-TALLY_S: Final = 1.0
+METRICS_EVERY_S: Final = 1.0
 
 LEAVE_S: Final = 1.0
 """Time allowed for sending the last responses after the engine process exits."""
@@ -68,15 +68,15 @@ class Station:
         self._clock = clock
         self._endpoints = endpoints
         self._ended = ended
-        self._questions = LinkQuestions(self.link)
+        self._queries = LinkQuestions(self.link)
         self._message_log: LinkMessageLog | None = None
         self._ingress: OwnIngress | None = None
         self._files: dict[str, bytes] = {}
         self._is_open = False
         self._leaving = False
         self._drained = False
-        self._counting = LoopingCall(self._count)
-        self._counting.clock = clock  # type: ignore[assignment]  # of the interface's type
+        self._metrics_timer = LoopingCall(self._send_metrics)
+        self._metrics_timer.clock = clock  # type: ignore[assignment]  # of the interface's type
 
     def drain(self) -> None:
         """Stop accepting requests, finish those in flight, and exit. Idempotent."""
@@ -94,7 +94,7 @@ class Station:
         elif self._message_log is None:
             raise MalformedFrameError(f"found {type(frame).__name__}; expected Configure first")
         elif isinstance(frame, Renew):
-            self._renew(frame)
+            self._renew_tls_files(frame)
         elif isinstance(frame, Accepted):
             self._message_log.accepted(frame)
         elif isinstance(frame, KeyKnown):
@@ -104,11 +104,11 @@ class Station:
         elif isinstance(frame, MessagesRefused):
             self._message_log.refused(frame)
         elif isinstance(frame, MessageFound):
-            self._questions.found(frame)
+            self._queries.found(frame)
         elif isinstance(frame, Ended):
-            self._questions.ended(frame)
+            self._queries.ended(frame)
         elif isinstance(frame, State):
-            self._questions.state(frame)
+            self._queries.state(frame)
             self._message_log.state(frame)
             self._open()
         elif isinstance(frame, Drain):
@@ -123,7 +123,7 @@ class Station:
         """Fail the pending requests and shut down."""
         if self._message_log is not None:
             self._message_log.end("the node's engine is gone")
-        self._questions.end("the node's engine is gone")
+        self._queries.end("the node's engine is gone")
         if self._drained:
             self._ended()
         elif not self._leaving:
@@ -140,15 +140,19 @@ class Station:
                 self._files = dict(frame.files)
                 self._begin(configuration, frame)
             else:
-                self._renewing.run(self._use, self._ingress, configuration).addErrback(self._failed)
+                self._renewing.run(
+                    self._apply_configuration, self._ingress, configuration
+                ).addErrback(self._failed)
         except ConfigurationError as error:  # the engine process has already validated it
             raise MalformedFrameError(str(error)) from None
 
-    def _use(self, ingress: OwnIngress, configuration: Configuration) -> Deferred[None]:
+    def _apply_configuration(
+        self, ingress: OwnIngress, configuration: Configuration
+    ) -> Deferred[None]:
         """Apply a new configuration. The caller's lock keeps changes in arrival order."""
         return self._away(ingress.prepare, configuration).addCallback(lambda use: use())
 
-    def _renew(self, frame: Renew) -> None:
+    def _renew_tls_files(self, frame: Renew) -> None:
         self._files = dict(frame.files)
         if self._ingress is not None:
             self._ingress.again()
@@ -168,7 +172,7 @@ class Station:
         self._ingress = OwnIngress(
             self._clock,
             configuration,
-            Behind(self._message_log, self._questions, self._questions),
+            Behind(self._message_log, self._queries, self._queries),
             self._endpoints,
             frame.through,
             tls,
@@ -180,9 +184,9 @@ class Station:
             return
         self._is_open = True
         self._ingress.startService()
-        self._counting.start(TALLY_S)
+        self._metrics_timer.start(METRICS_EVERY_S)
 
-    def _count(self) -> None:
+    def _send_metrics(self) -> None:
         if self._ingress is not None and self.link.writable:
             counters = self._ingress.counters()
             if self._message_log is not None:
@@ -193,8 +197,8 @@ class Station:
     async def _drain(self) -> None:
         if self._ingress is not None and self._is_open:
             await self._ingress.stopService()
-            self._counting.stop()
-            self._count()
+            self._metrics_timer.stop()
+            self._send_metrics()
         if self.link.open:
             self._drained = True
             self.link.finish()  # and `link_lost` follows
@@ -203,7 +207,7 @@ class Station:
 
     async def _leave(self) -> None:
         if self._ingress is not None and self._is_open:
-            self._counting.stop()
+            self._metrics_timer.stop()
             await self._ingress.leave(LEAVE_S)
         self._ended()
 

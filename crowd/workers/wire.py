@@ -25,7 +25,7 @@ from crowd.model.errors import (
     OutcomeUnknownError,
     RefusedError,
 )
-from crowd.model.idempotency import DIGESTS_BYTES, is_keyed
+from crowd.model.idempotency import DIGESTS_BYTES, are_valid_key_records
 from crowd.model.message import ConsumerId, MessageIds, Position, RouteId
 from crowd.model.value import (
     INTEGER_MAX,
@@ -33,7 +33,7 @@ from crowd.model.value import (
     Counted,
     Value,
     by_kind,
-    complaint,
+    decode_error_text,
     decode_value,
     encode_value,
 )
@@ -301,7 +301,7 @@ def _check(offer: OfferMessages) -> None:
         if not packed:
             continue
         count = counts[place] if counts else 0
-        is_sound = is_keyed(packed, count) if count else len(packed) == DIGESTS_BYTES
+        is_sound = are_valid_key_records(packed, count) if count else len(packed) == DIGESTS_BYTES
         if not is_sound:
             raise MalformedFrameError("keys that are none")
 
@@ -347,8 +347,8 @@ def configure(
     )
     size_bytes = len(frame.configuration) + sum(map(len, files.values()))
     if size_bytes > CONFIGURATION_BYTES_MAX:
-        words = f"found {size_bytes} bytes of it, schemas included; expected"
-        bound = f"{words} {CONFIGURATION_BYTES_MAX} at most, as workers are told all of it"
+        reason = f"found {size_bytes} bytes of it, schemas included; expected"
+        bound = f"{reason} {CONFIGURATION_BYTES_MAX} at most, as workers are told all of it"
         raise ConfigurationError((f"node.workers: {bound}",))
     return frame
 
@@ -362,4 +362,4 @@ def configuration_of(frame: Configure) -> Configuration:
     try:
         return msgspec.json.decode(frame.configuration, type=Configuration)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise MalformedFrameError(f"no configuration: {complaint(error)}") from error
+        raise MalformedFrameError(f"no configuration: {decode_error_text(error)}") from error

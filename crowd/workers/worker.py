@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from crowd.model.message import ConsumerId, Position
     from crowd.producers.messages import MessageStanding, Standings
     from crowd.producers.waiting import Waits
-    from crowd.raft.proposal import Outcome, Wanted
+    from crowd.raft.proposal import Outcome, Submission
     from crowd.workers.link import WorkerLink
     from crowd.workers.wire import MetricSamples, State, ToWorker
 
@@ -56,7 +56,7 @@ never reaches it.
 class TakesMany(Protocol):
     """The signature of `Proposer.accept_many`."""
 
-    def __call__(self, wanted: Iterable[Wanted], waited_s: float = 0.0) -> None:
+    def __call__(self, submissions: Iterable[Submission], waited_s: float = 0.0) -> None:
         """Propose messages and groups. Every waiter is notified, immediately or later."""
 
 
@@ -85,15 +85,15 @@ class _Message:
 
     __slots__ = ("offering", "place")
 
-    def __init__(self, offering: _Offering, place: int) -> None:
-        self.offering = offering
+    def __init__(self, pending_offer: _Offering, place: int) -> None:
+        self.offering = pending_offer
         self.place = place
 
     def callback(self, outcome: Outcome, /) -> None:
-        self.offering.worker.decided(self.offering, self.place, outcome, None)
+        self.offering.worker.record_result(self.offering, self.place, outcome, None)
 
     def errback(self, error: Exception, /) -> None:
-        self.offering.worker.decided(self.offering, self.place, None, error)
+        self.offering.worker.record_result(self.offering, self.place, None, error)
 
 
 class _Run:
@@ -105,15 +105,15 @@ class _Run:
     __slots__ = ("count", "error", "offering", "outcome", "place")
 
     def __init__(
-        self, offering: _Offering, place: int, outcome: Outcome | None, error: Exception | None
+        self, pending_offer: _Offering, place: int, outcome: Outcome | None, error: Exception | None
     ) -> None:
-        self.offering = offering
+        self.offering = pending_offer
         self.place = place
         self.outcome = outcome
         self.error = error
         self.count = 1
 
-    def goes_on_with(self, outcome: Outcome | None, error: Exception | None) -> bool:
+    def is_extended_by(self, outcome: Outcome | None, error: Exception | None) -> bool:
         """Return whether the next slot's result extends this run."""
         if outcome is None:
             return self.error is not None and self.error is error
@@ -155,7 +155,7 @@ class Worker:
         self._waits: dict[int, tuple[Position, ConsumerId, Deferred[Any]]] = {}
 
     @property
-    def takes_messages(self) -> bool:
+    def accepts_messages(self) -> bool:
         """Whether the worker is ready and has routes. Until then it refuses all messages."""
         return self.ready and self._state is not None and bool(self._state.routes)
 
@@ -181,13 +181,13 @@ class Worker:
         if isinstance(frame, OfferMessages):
             self._offered(frame)
         elif isinstance(frame, Look):
-            self._look(frame)
+            self._on_find(frame)
         elif isinstance(frame, AwaitConsumer):
-            self._wait(frame)
+            self._on_wait(frame)
         elif isinstance(frame, Leave):
-            self._leave(frame.number)
+            self._cancel_wait(frame.number)
         else:
-            self._counted(frame)
+            self._on_metrics(frame)
 
     def link_writable(self) -> None:
         """Do nothing: the next periodic push sends the state."""
@@ -199,7 +199,7 @@ class Worker:
         self.link = None
         self._runs.clear()
         for number in list(self._waits):
-            self._leave(number)
+            self._cancel_wait(number)
 
     # --- Messages --------------------------------------------------------------------------------
 
@@ -207,8 +207,8 @@ class Worker:
         messages = offer.messages
         size_bytes = sum(map(len, messages))
         places = len(offer.routes)
-        offering = _Offering(self, offer.batch, places, size_bytes)
-        waiters = [_Message(offering, place) for place in range(places)]
+        pending_offer = _Offering(self, offer.batch, places, size_bytes)
+        waiters = [_Message(pending_offer, place) for place in range(places)]
         if offer.counts or offer.keys:
             wanted = list(_places(offer, waiters))
         else:
@@ -222,30 +222,30 @@ class Worker:
             self.link.read(False)
         self._engine.accept_many(wanted, offer.waited_us / 1e6)
 
-    def decided(
-        self, offering: _Offering, place: int, outcome: Outcome | None, error: Exception | None
+    def record_result(
+        self, pending_offer: _Offering, place: int, outcome: Outcome | None, error: Exception | None
     ) -> None:
         """Record a slot's result, to be sent at the end of this reactor turn."""
-        offering.left -= 1
+        pending_offer.left -= 1
         self.in_flight -= 1
-        if not offering.left:
-            self.in_flight_bytes -= offering.size_bytes
+        if not pending_offer.left:
+            self.in_flight_bytes -= pending_offer.size_bytes
         if self.link is None:
             return
         runs = self._runs
         if runs:
             run = runs[-1]
             if (
-                run.offering is offering
+                run.offering is pending_offer
                 and run.place + run.count == place
-                and run.goes_on_with(outcome, error)
+                and run.is_extended_by(outcome, error)
             ):
                 run.count += 1
                 return
         elif not self._answering:
             self._answering = True
             self._clock.callLater(0, self._answer)
-        runs.append(_Run(offering, place, outcome, error))
+        runs.append(_Run(pending_offer, place, outcome, error))
 
     def _answer(self) -> None:
         self._answering = False
@@ -257,19 +257,19 @@ class Worker:
 
     # --- Queries ---
 
-    def _look(self, look: Look) -> None:
+    def _on_find(self, query: Look) -> None:
         """Respond to a status query. The local ledger lookup cannot fail."""
 
         def found(found: MessageStanding | Absence) -> None:
             if isinstance(found, Absence):
-                self.tell(MessageFound(look.number, None, found.value, ()))
+                self.tell(MessageFound(query.number, None, found.value, ()))
                 return
             consumers = tuple((each.name, each.state, each.attempts) for each in found.consumers)
-            self.tell(MessageFound(look.number, found.route, found.state, consumers))
+            self.tell(MessageFound(query.number, found.route, found.state, consumers))
 
-        self._engine.standings.find(look.position).addCallback(found)
+        self._engine.standings.find(query.position).addCallback(found)
 
-    def _wait(self, wait: AwaitConsumer) -> None:
+    def _on_wait(self, wait: AwaitConsumer) -> None:
         """Wait for a consumer's result and send it to the worker. A wait never fails."""
 
         def ended(ending: Ending | None) -> None:
@@ -281,7 +281,7 @@ class Worker:
         self._waits[wait.number] = (wait.position, wait.consumer, waited)
         waited.addCallback(ended)
 
-    def _leave(self, number: int) -> None:
+    def _cancel_wait(self, number: int) -> None:
         """Cancel a wait, unless it has already finished."""
         wait = self._waits.pop(number, None)
         if wait is not None:
@@ -289,8 +289,8 @@ class Worker:
 
     # --- Metrics ---
 
-    def _counted(self, tally: MetricSamples) -> None:
-        samples = dict(tally.samples)
+    def _on_metrics(self, metrics: MetricSamples) -> None:
+        samples = dict(metrics.samples)
         for sample in samples:
             try:
                 parse_sample(sample)
@@ -300,7 +300,7 @@ class Worker:
         self.ready = True
 
 
-def _places(offer: OfferMessages, waiters: list[_Message]) -> Iterator[Wanted]:
+def _places(offer: OfferMessages, waiters: list[_Message]) -> Iterator[Submission]:
     """Yield the proposer's input for each slot of an offer that has groups or keys.
 
     Raises MalformedFrameError if a group does not fit in one entry. Nothing is proposed in that

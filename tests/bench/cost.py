@@ -26,7 +26,7 @@ from twisted.internet.interfaces import ITCPTransport
 from zope.interface import implementer
 
 from crowd.config.file import definitions, from_text
-from crowd.delivery.courier import make_courier
+from crowd.delivery.courier import make_sender
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.http.server.listener import Producers
 from crowd.node.messages import EngineMessageLog, EngineStandings
@@ -150,13 +150,13 @@ class Workload:
         clock = self._clock
 
         def sender(definition):
-            return make_courier(clock, definition, engine.may_attempt, dispatcher.spent)
+            return make_sender(clock, definition, engine.may_attempt, dispatcher.spent)
 
         dispatcher = Dispatcher(
             clock, self.stage.cluster.chance, engine.ledger, engine, sender,
             lambda: engine.producers_wait, sys.exit,
         )  # fmt: skip
-        engine.applied_hooks.append(dispatcher.advanced)
+        engine.applied_hooks.append(dispatcher.on_entries_applied)
         if engine is self.leader and self._scenario.reaches_api:
             dispatcher.lead()
         waits = EngineWaits(clock, engine, dispatcher.awaited)

@@ -36,11 +36,11 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
-from crowd.delivery.courier import make_courier
+from crowd.delivery.courier import make_sender
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.planning.outcome import Answered
 from crowd.http.client.delivery import Delivery
-from crowd.http.client.endpoint import endpoint_to
+from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.pool import Pool
 from crowd.http.client.request import Naming, parse_destination, request_head
 from crowd.ledger import Ledger
@@ -109,7 +109,7 @@ def stock_treq(url, concurrency):
 
 def agent_alone(url, concurrency):
     destination = parse_destination(url, None)
-    endpoint = endpoint_to(reactor, destination, definition(url, concurrency))
+    endpoint = make_endpoint(reactor, destination, definition(url, concurrency))
     agent = Pool(reactor, endpoint, 15.0, secure=False, at_once_max=concurrency)
 
     def once():
@@ -119,8 +119,8 @@ def agent_alone(url, concurrency):
     return once
 
 
-def courier(url, concurrency):
-    made = make_courier(reactor, definition(url, concurrency), lambda: True, lambda _: None)
+def sender(url, concurrency):
+    made = make_sender(reactor, definition(url, concurrency), lambda: True, lambda _: None)
 
     def once():
         return made.attempt(MESSAGE, NAMING).addCallback(check)
@@ -192,9 +192,9 @@ class Log:
 
     def commit(self, command):
         self.append(command)
-        self.dispatcher.advanced()
+        self.dispatcher.on_entries_applied()
         if self.ledger.watermark(ConsumerId(1)) >= self.deliveries // ENTRY * ENTRY:
-            self.dispatcher.unlead()
+            self.dispatcher.step_down()
             self.done.callback(None)
 
 
@@ -205,7 +205,7 @@ async def dispatched(log):
         random.Random(1),
         log.ledger,
         log,
-        lambda known: make_courier(reactor, known, lambda: True, dispatcher.spent),
+        lambda known: make_sender(reactor, known, lambda: True, dispatcher.spent),
         lambda: False,
         print,
     )
@@ -234,10 +234,10 @@ async def measure(url, options):
 
 async def profile(url, options):
     """Print a profile of treq on crowd's agent."""
-    await closed_loop(courier(url, options.concurrency), ENTRY, options.concurrency)
+    await closed_loop(sender(url, options.concurrency), ENTRY, options.concurrency)
     profiler = cProfile.Profile()
     profiler.enable()
-    await closed_loop(courier(url, options.concurrency), options.deliveries, options.concurrency)
+    await closed_loop(sender(url, options.concurrency), options.deliveries, options.concurrency)
     profiler.disable()
     pstats.Stats(profiler).sort_stats("tottime").print_stats(30)
 
@@ -275,7 +275,7 @@ async def one_round(url, n, concurrency):
     senders = {
         "stock treq and Agent": lambda: closed_loop(stock_treq(url, concurrency), n, concurrency),
         "crowd's agent alone": lambda: closed_loop(agent_alone(url, concurrency), n, concurrency),
-        "treq on crowd's agent": lambda: closed_loop(courier(url, concurrency), n, concurrency),
+        "treq on crowd's agent": lambda: closed_loop(sender(url, concurrency), n, concurrency),
         "the whole dispatcher": lambda: dispatched(log),
     }
     figures = {}

@@ -24,7 +24,7 @@ from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.epollreactor import EPollReactor
 
 from crowd.config.file import read_consumer
-from crowd.delivery.couriers import courier_to
+from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED
 from crowd.http.client.request import Naming
 from crowd.model.message import Message, Position
@@ -34,20 +34,20 @@ BODY = b'{"message":"this is a lead message", "shop": "a23m07b23", "pad":"%s"}' 
 HEADERS = ((b"Content-Type", b"application/json"),)
 ROUNDS = 3
 BATCH = 100
-WAYS = {  # (messages, attempts in flight, messages per attempt)
+MODES = {  # (messages, attempts in flight, messages per attempt)
     "32 under way": (3_000, 32, 1),
     'one (order = "all")': (500, 1, 1),
     f"batches of {BATCH}": (20_000, 4, BATCH),
 }
 
 
-def through_courier(table: dict[str, Any], count: int, under_way: int, size: int) -> float:
+def through_sender(table: dict[str, Any], count: int, in_flight: int, size: int) -> float:
     """Return the seconds that crowd's sender takes for `count` messages."""
     reactor = EPollReactor()  # type: ignore[no-untyped-call]  # Twisted's
-    order = "all" if under_way == 1 else "none"
+    order = "all" if in_flight == 1 else "none"
     table = {**table, "name": "bench", "order": order, "timeout": "1 min"}
     definition = read_consumer(table, "bench", None)
-    courier = courier_to(reactor, definition, lambda: True, lambda _: None)
+    sender = create_sender(reactor, definition, lambda: True, lambda _: None)
     message = Message(b"POST", b"/leads", HEADERS, BODY, 1, b"192.0.2.1", b"https")
 
     def items() -> Iterator[list[tuple[Message, Naming]]]:
@@ -60,7 +60,7 @@ def through_courier(table: dict[str, Any], count: int, under_way: int, size: int
     def go_on(_: Any, left: Iterator[list[tuple[Message, Naming]]]) -> Any:
         for each in left:
             asked: Deferred[Any]
-            asked = courier.attempt(*each[0]) if size == 1 else courier.attempt_batch(each)
+            asked = sender.attempt(*each[0]) if size == 1 else sender.attempt_batch(each)
             return asked.addCallback(checked).addCallback(go_on, left)
         return None
 
@@ -79,8 +79,8 @@ def through_courier(table: dict[str, Any], count: int, under_way: int, size: int
         return time.perf_counter() - began_s
 
     run(iter([next(items())]), 1)  # connects
-    taken_s = run(items(), under_way)
-    courier.close()
+    taken_s = run(items(), in_flight)
+    sender.close()
     return taken_s
 
 
@@ -94,13 +94,13 @@ def main(kind: str) -> None:
         server = made(Path(directory))
         server.start()
         try:
-            for number, (way, (most, under_way, size)) in enumerate(WAYS.items()):
+            for number, (way, (most, in_flight, size)) in enumerate(MODES.items()):
                 count = most // made.slowness
                 server.make(f"bench{number}")
                 table = server.consumer(f"bench{number}")
                 senders = {
-                    "courier": partial(through_courier, table, count, under_way, size),
-                    "client": partial(direct, table, BODY, count, under_way * size),
+                    "courier": partial(through_sender, table, count, in_flight, size),
+                    "client": partial(direct, table, BODY, count, in_flight * size),
                 }
                 per_s: dict[str, list[float]] = {name: [] for name in senders}
                 for _ in range(ROUNDS):

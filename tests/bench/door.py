@@ -29,7 +29,7 @@ SCHEMA = """{"type": "object", "required": ["message", "shop"], "properties":
     {"message": {"type": "string", "maxLength": 10000}, "shop": {"pattern": "^[a-z0-9]{9}$"}}}"""
 ROUTE = '[[route]]\npath = "/leads"\n'
 KEYED = f'[[route.key]]\nname = "shop"\nsha256 = ["{sha256(KEY).hexdigest()}"]\n'
-DOORS = {
+POLICIES = {
     "a key": KEYED,
     "pages": '[route.cors]\norigins = ["https://shop.example"]\n',
     "a type": '[route.content]\ntypes = ["application/json"]\n',
@@ -59,7 +59,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory:
         schema = Path(directory) / "schema.json"
         schema.write_text(SCHEMA)
-        for name, policy in DOORS.items():
+        for name, policy in POLICIES.items():
             text = ROUTE + policy.replace("{schema}", str(schema))
             (read,) = from_text(text, "bench").policies
             door = Door(read)
@@ -73,7 +73,7 @@ def decoded() -> None:
     """Print the worst cases: hostile JSON with the default limits."""
     garbage.settle()  # as in a node
     print(f"{DECODED_BYTES} bytes of JSON, decoded; processor time, the median of 9")
-    (read,) = from_text(ROUTE + DOORS["JSON"], "bench").policies
+    (read,) = from_text(ROUTE + POLICIES["JSON"], "bench").policies
     door = Door(read)
     for name, (frame, part) in DOCUMENTS.items():
         document = frame % (part * ((DECODED_BYTES - len(frame)) // len(part)))

@@ -22,7 +22,7 @@ from pathlib import Path
 import msgspec
 from twisted.internet.defer import Deferred, DeferredList
 
-from crowd.delivery.courier import make_courier
+from crowd.delivery.courier import make_sender
 from crowd.delivery.forms.form import Form
 from crowd.delivery.forms.signing import Secret, parse_key
 from crowd.delivery.planning.outcome import Answered
@@ -71,15 +71,15 @@ async def send(url, stored, namings, batches):
 
     for form in ("ndjson", "json", "cloudevents"):
         known = msgspec.structs.replace(definition(form, batch=True), url=url)
-        courier = make_courier(reactor, known, lambda: True, lambda _: None)
+        sender = make_sender(reactor, known, lambda: True, lambda _: None)
         left = batches
 
-        async def worker(courier=courier):
+        async def worker(sender=sender):
             nonlocal left
             while left > 0:
                 left -= 1
                 items = list(zip(map(decode_message, stored), namings, strict=True))
-                answers = await courier.attempt_batch(items)
+                answers = await sender.attempt_batch(items)
                 assert answers == [Answered(200)] * len(items), answers[0]
 
         await worker()  # warm-up
@@ -90,7 +90,7 @@ async def send(url, stored, namings, batches):
         )
         rate = batches * len(stored) / (time.perf_counter() - started)
         print(f"sent {form:29} {1e6 / rate:7.2f} us a message {rate:12,.0f} messages/s", flush=True)
-        courier.abort()
+        sender.abort()
 
 
 def send_all(stored, namings, batches):

@@ -37,7 +37,7 @@ class Connection:
         self.socket = socket.create_connection(address)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._body, self._keyed, self._number, self._sent = body, keyed, number, 0
-        self._came = b""
+        self._buffer = b""
         self.since_s = 0.0
 
     def post(self):
@@ -55,16 +55,16 @@ class Connection:
 
     def read(self):
         """Return whether the response is complete. Raise RuntimeError unless it is a 200."""
-        self._came += self.socket.recv(1 << 18)
-        head, mark, body = self._came.partition(b"\r\n\r\n")
+        self._buffer += self.socket.recv(1 << 18)
+        head, mark, body = self._buffer.partition(b"\r\n\r\n")
         if not mark:
             return False
         if not head.startswith(b"HTTP/1.1 200 "):
-            raise RuntimeError(self._came[:400].decode("utf-8", "replace"))
+            raise RuntimeError(self._buffer[:400].decode("utf-8", "replace"))
         length = int(head.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0])
         if len(body) < length:
             return False
-        self._came = b""
+        self._buffer = b""
         return True
 
 
@@ -91,17 +91,17 @@ def load(connections, seconds):
     return len(took), time.monotonic() - began_s, sorted(took)
 
 
-def print_rooms(directory, pid, spent_us, *, functions):
+def print_components(directory, pid, spent_us, *, functions):
     """Print a node's sampled CPU time by component, and optionally by function."""
     lines = (Path(directory) / str(pid)).read_text().splitlines()
     stacks = [(stack, int(count)) for stack, _, count in (line.rpartition(" ") for line in lines)]
     total = sum(count for _, count in stacks) or 1
-    rooms: Counter[str] = Counter()
+    components: Counter[str] = Counter()
     places: Counter[str] = Counter()
     for stack, count in stacks:
-        rooms[room(stack)] += count
+        components[room(stack)] += count
         places[stack.rpartition(";")[2]] += count
-    for counted in (rooms, places) if functions else (rooms,):
+    for counted in (components, places) if functions else (components,):
         for name, count in counted.most_common(30):
             print(f"    {count / total * spent_us:8.2f}  {count / total:4.0%}  {name}")
 
@@ -150,7 +150,7 @@ def main():
                 own_us = spent[name] / messages * 1e6
                 print(f"  {name} {role}: {own_us:.2f} ms of CPU for 1 000 messages")
                 if options.profile:
-                    print_rooms(directory, pid, own_us, functions=name == leader)
+                    print_components(directory, pid, own_us, functions=name == leader)
         finally:
             nodes.close()
 

@@ -29,7 +29,7 @@ from tests.bench.backlog_memory import BODY
 from tests.bench.sustained import processor_s
 from tests.integration.cluster import Nodes, eventually, free_ports
 
-ROOMS = (
+COMPONENTS = (
     (r"crowd/delivery/|crowd/http/client/|/treq/", "delivery: plan, treq, connections"),
     (
         r"crowd/http/|crowd/producers/|klein/|werkzeug/|crowd/model/message\.py",
@@ -48,7 +48,7 @@ SAMPLING = Path(__file__).parent / "sampling"
 def room(stack):
     """Return the component of the innermost frame that belongs to one."""
     for frame in reversed(stack.split(";")):
-        for pattern, name in ROOMS:
+        for pattern, name in COMPONENTS:
             if re.search(pattern, frame):
                 return name
     return "reactor, and threads"
@@ -92,13 +92,13 @@ class Profile:
         )  # fmt: skip
         time.sleep(2)
         pids = {name: node.pid for name, node in nodes.nodes.items()}
-        before = self._look(leader, pids)
+        before = self._read_counters(leader, pids)
         for pid in pids.values():
             os.kill(pid, signal.SIGUSR1)
         time.sleep(options.seconds)
         for pid in pids.values():
             os.kill(pid, signal.SIGUSR2)
-        after = self._look(leader, pids)
+        after = self._read_counters(leader, pids)
         nodes.finish(load)
         took_s, accepted, delivered = (max(1e-9, after[n] - before[n]) for n in range(3))
         print(
@@ -111,9 +111,9 @@ class Profile:
             print(
                 f"\n{name}: {spent_s / accepted * 1e6:.1f}, switched to {switched:.0f} times a second"
             )
-            self._print_rooms(pid, spent_s / accepted * 1e6, functions=name == leader)
+            self._print_components(pid, spent_s / accepted * 1e6, functions=name == leader)
 
-    def _look(self, leader, pids):
+    def _read_counters(self, leader, pids):
         """Return (time, accepted, delivered, CPU time by node, context switches by node)."""
         (status,) = gather([self.nodes.nodes[leader].admin])["nodes"]
         return (
@@ -124,21 +124,21 @@ class Profile:
             {name: switches(pid) for name, pid in pids.items()},
         )
 
-    def _print_rooms(self, pid, spent_us, *, functions):
+    def _print_components(self, pid, spent_us, *, functions):
         samples = self.directory / str(pid)
         eventually("the samples", samples.exists)
-        rooms, within = Counter(), Counter()
+        components, within = Counter(), Counter()
         for line in samples.read_text().splitlines():
             stack, _, count = line.rpartition(" ")
-            rooms[room(stack)] += int(count)
+            components[room(stack)] += int(count)
             for frame in set(stack.split(";")):
                 within[frame] += int(count)
-        for what, count in rooms.most_common():
-            print(f"  {spent_us * count / rooms.total():6.1f}  {what}")
+        for what, count in components.most_common():
+            print(f"  {spent_us * count / components.total():6.1f}  {what}")
         for frame, count in within.most_common(self.options.functions) if functions else ():
             path, _, function = frame.rpartition(":")
             where = "/".join(path.split("/")[-2:])
-            print(f"    {spent_us * count / rooms.total():6.1f}  in {function} ({where})")
+            print(f"    {spent_us * count / components.total():6.1f}  in {function} ({where})")
 
 
 def main():

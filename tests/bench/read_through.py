@@ -31,7 +31,7 @@ from urllib.parse import urlsplit
 
 from tests.integration.cluster import Nodes
 
-PIECE = bytes(range(256)) * 256  # 64 KiB
+CHUNK = bytes(range(256)) * 256  # 64 KiB
 MIB = 2**20
 SMALL = b"HTTP/1.1 200 OK\r\nContent-Length: 300\r\n\r\n" + b"x" * 300
 
@@ -62,10 +62,10 @@ class Upstream:
                     continue
                 connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size)
                 while size:
-                    piece = PIECE[:size]
-                    connection.sendall(piece)
-                    size -= len(piece)
-                    self.sent += len(piece)
+                    chunk = CHUNK[:size]
+                    connection.sendall(chunk)
+                    size -= len(chunk)
+                    self.sent += len(chunk)
 
     def close(self):
         self._listening.shutdown(socket.SHUT_RDWR)
@@ -100,9 +100,9 @@ class Memory:
 def checksum(size):
     """Return the expected CRC-32 of a body of `size` bytes."""
     found = 0
-    for _ in range(size // len(PIECE)):
-        found = zlib.crc32(PIECE, found)
-    return zlib.crc32(PIECE[: size % len(PIECE)], found)
+    for _ in range(size // len(CHUNK)):
+        found = zlib.crc32(CHUNK, found)
+    return zlib.crc32(CHUNK[: size % len(CHUNK)], found)
 
 
 def connect(port, target, receive_bytes=None):
@@ -124,11 +124,11 @@ def download(port, size, rate=None, told=lambda _: None):
         assert head.startswith(b"HTTP/1.1 200 "), head
         taken, found = len(body), zlib.crc32(body)
         while taken < size:
-            piece = reader.recv(262_144)
-            if not piece:
+            chunk = reader.recv(262_144)
+            if not chunk:
                 break
-            taken += len(piece)
-            found = zlib.crc32(piece, found)
+            taken += len(chunk)
+            found = zlib.crc32(chunk, found)
             told(taken)
             if rate is not None:
                 time.sleep(max(0.0, begun_s + taken / MIB / rate - time.monotonic()))

@@ -105,16 +105,16 @@ def serve(candidate, seconds):
     doors = {}
     if candidate in ("key", "both"):
         doors["/leads"] = Door(Policy("/leads", ("POST",), keys=KEYS, key_from=("bearer",)))
-    route_doors = RouteDoors(doors, lambda: time.time_ns() // 1000, time.monotonic)
+    admissions = RouteDoors(doors, lambda: time.time_ns() // 1000, time.monotonic)
     producer_api = ProducerAPI(
-        message_log, routes, lambda: time.time_ns() // 1000, route_doors=route_doors
+        message_log, routes, lambda: time.time_ns() // 1000, admissions=admissions
     )
     endpoint = TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
-    router = Router(producer_api.app, route_doors=route_doors)
+    router = Router(producer_api.app, admissions=admissions)
     producers = Producers(reactor, router, WebLimits(), time.time)
     listener = ProducerListener(reactor, [endpoint], producers, drain_s=1.0)
     listener.startService()
-    polling.call_directly(reactor)
+    polling.patch_reactor_dispatch(reactor)
     garbage.settle()
 
     def start(ports):

@@ -22,7 +22,7 @@ import tempfile
 import time
 
 from tests.bench.peers import peers
-from tests.checker import Outage, failures_on_the_living, lines
+from tests.checker import Outage, lines, unexpected_failures
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 KILLED_FOR_S = 3.0
@@ -64,7 +64,7 @@ def play(nodes, port, options):
         return ids - {one["id"] for one in lines(nodes.sinks)}
 
     eventually("all that was acknowledged at the consumer", lambda: not missing(), 120)
-    failed = len(failures_on_the_living([nodes.loads[-1]], [outage]))
+    failed = len(unexpected_failures([nodes.loads[-1]], [outage]))
     return {
         "requests": report["requests"],
         "succeeded": report["succeeded"],

@@ -29,7 +29,7 @@ LARGE_BODY_BYTES = 200_000
 LARGE_RATE = 60.0
 ENDS_WITHIN_S = 20.0
 SCRUBBED_SOON_BYTES = 8 << 20
-MENDED_WITHIN_S = 60.0
+REPAIRED_WITHIN_S = 60.0
 
 
 def command_exists(name: str) -> bool:
@@ -52,7 +52,7 @@ def repair_rounds(stage: Stage, rounds: int) -> None:
             stage.cluster.kill(name)
             segment = segments(node.directory)[-1]
             flip(segment, max(used_bytes(segment) - BEHIND_BYTES, 4096))
-            said = node.said()
+            log_offset = node.said()
             stage.cluster.start(name)
             eventually(
                 f"{name} ends or is ready",
@@ -62,7 +62,7 @@ def repair_rounds(stage: Stage, rounds: int) -> None:
             if node.runs:
                 stage.note("mended_at_start")
             else:
-                if segment.name not in node.words(said):
+                if segment.name not in node.words(log_offset):
                     raise FaultError(f"{name} does not name the damage: {last_words(node)}")
                 done = _crowd("repair", str(node.directory), "--yes")
                 if done.returncode:
@@ -99,10 +99,10 @@ def rot_rounds(stage: Stage, rounds: int) -> None:
             good = flip(segment, place)
             stage.traffic.end_loads(large)
             if not full:
-                _wait_mended(name, segment, place, good)
+                _wait_repaired(name, segment, place, good)
                 stage.note("mended_by_the_scrub")
         if full:
-            _wait_mended(name, segment, place, good)
+            _wait_repaired(name, segment, place, good)
             stage.note("mended_by_reading" if segment.exists() else "mended_and_compacted_away")
         stage.cluster.wait_ready()
         stage.traffic.wait_acknowledged(20)
@@ -118,11 +118,11 @@ def _wait_segments(directory: Path, last: Path, full: int) -> None:
     eventually(f"{full} full segments", lambda: len(_from(directory, last)) > full, 60, every_s=0.1)
 
 
-def _wait_mended(name: str, segment: Path, place: int, good: bytes) -> None:
+def _wait_repaired(name: str, segment: Path, place: int, good: bytes) -> None:
     eventually(
         f"{name} mends {segment.name} at offset {place}",
         lambda: not segment.exists() or read(segment, place) == good,
-        MENDED_WITHIN_S,
+        REPAIRED_WITHIN_S,
         every_s=0.2,
     )
 

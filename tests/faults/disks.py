@@ -26,14 +26,14 @@ BALLAST = "ballast"
 SHIM = Path(__file__).with_name("shim.c")
 
 
-def lack_of_mounts() -> str | None:
+def mount_skip_reason() -> str | None:
     """Return why file systems cannot be mounted, or None."""
     if os.geteuid():
         return "needs root, to mount file systems"
     return None
 
 
-def lack_of_compiler() -> str | None:
+def compiler_skip_reason() -> str | None:
     """Return why the shim cannot be built, or None."""
     if shutil.which("cc") is None:
         return "needs a C compiler as cc; on Debian: apt-get install gcc libc6-dev"

@@ -103,7 +103,7 @@ class Fuse:
             if self._due:
                 wait_ms = max(0.0, (self._due[0][0] - time.monotonic()) * 1e3)
             ready = dict(poll.poll(wait_ms))
-            self._answer_due()
+            self._send_due_replies()
             if 0 in ready and not self._command():
                 return
             if ready.get(self._device) and not self._request():
@@ -111,9 +111,9 @@ class Fuse:
 
     def _command(self) -> bool:
         words = os.read(0, 4096).decode().split()
-        said: dict[str, Any] = {}
+        response: dict[str, Any] = {}
         if words[:1] == ["off"]:
-            said = asdict(self._disk.lose(random.Random(words[1])))
+            response = asdict(self._disk.lose(random.Random(words[1])))
             self._off = True
             for _, _, unique, _ in self._due:
                 self._reply(unique, errno.EIO, b"")
@@ -124,7 +124,7 @@ class Fuse:
             self._disk.lies = True
         else:
             return False
-        sys.stdout.write(json.dumps(said) + "\n")
+        sys.stdout.write(json.dumps(response) + "\n")
         sys.stdout.flush()
         return True
 
@@ -157,7 +157,7 @@ class Fuse:
         self._reply(unique, number, answer)
         return opcode != DESTROY
 
-    def _answer_due(self) -> None:
+    def _send_due_replies(self) -> None:
         while self._due and self._due[0][0] <= time.monotonic():
             _, _, unique, done = heapq.heappop(self._due)
             done()

@@ -28,7 +28,7 @@ STARVED_S = 0.09
 STARVED_TURNS = 25
 """Gives a process a tenth of a CPU for 2.5 seconds."""
 
-IN_THE_MAKING_MAX = 1
+RACING_DELIVERIES_MAX = 1
 """A leader may be paused between its lease check and writing the request. That race is unavoidable,
 and affects one message because messages are sent one at a time.
 """
@@ -45,7 +45,7 @@ def kill_rounds(stage: Stage, rounds: int) -> None:
         victims = stage.chance.sample(stage.names, many)
         if many == 1 and number % 2 == 0:
             victims = [stage.cluster.leader()]
-        with stage.held_every_other(number):
+        with stage.blocked_in_odd_rounds(number):
             stage.pause(0.3, 1.0)
             with stage.down(*victims):
                 stage.cluster.kill(*victims)
@@ -62,7 +62,7 @@ def pause_rounds(stage: Stage, rounds: int) -> None:
     Requests wait in its sockets meanwhile. Each one that gets a 200 must be delivered with that id
     and body: a response from the stale leader would name another message's position. It must also
     deliver nothing, since the others have already delivered all messages that it knows. One
-    duplicate per round is allowed (see `IN_THE_MAKING_MAX`).
+    duplicate per round is allowed (see `RACING_DELIVERIES_MAX`).
     """
     for _ in range(rounds):
         leader = stage.cluster.leader()
@@ -95,7 +95,7 @@ def pause_rounds(stage: Stage, rounds: int) -> None:
         again = stage.traffic.second_deliveries(woken, leads_again or now())
         if again and stage.cluster.leader() == successor:
             stage.note("sent_in_the_making", len(again))
-            if len(again) > IN_THE_MAKING_MAX:
+            if len(again) > RACING_DELIVERIES_MAX:
                 raise FaultError(f"{leader} delivered {again} after it woke in {successor}'s term")
         stage.traffic.wait_acknowledged(20)
         stage.rounds += 1

@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 
-from tests.checker import Outage, check_deliveries, failures_on_the_living, verdict
+from tests.checker import Outage, check_deliveries, unexpected_failures, verdict
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 DOWN_S = 2.0
@@ -52,7 +52,7 @@ def run(options, directory):
         except AssertionError:
             figures = check_deliveries(nodes.loads, nodes.sinks)
         index, digest = nodes.same_ledgers()
-        failed = len(failures_on_the_living(nodes.loads, outages))
+        failed = len(unexpected_failures(nodes.loads, outages))
     finally:
         nodes.close()
     wrong = verdict(figures, None)

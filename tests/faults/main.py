@@ -108,20 +108,20 @@ def main(arguments: list[str] | None = None) -> int:
         ended = "interrupted"
     finally:
         signal.alarm(0)
-    well = bool(rows) and ended is None and not any(row.wrong for row in rows)
+    passed = bool(rows) and ended is None and not any(row.wrong for row in rows)
     if options.json:
         print(json.dumps({
-            "well": well, "ended": ended, "seconds": round(time.monotonic() - begun_s, 1),
+            "well": passed, "ended": ended, "seconds": round(time.monotonic() - begun_s, 1),
             "seed": options.seed, "rows": [dataclasses.asdict(row) for row in rows],
         }, indent=1))  # fmt: skip
     else:
         print(table(rows))
-        print(ended or ("all is well" if well else "not all is well"))
-    if well and not options.keep:
+        print(ended or ("all is well" if passed else "not all is well"))
+    if passed and not options.keep:
         shutil.rmtree(directory)
     else:
         print(f"logs and data: {directory}", file=sys.stderr)
-    return 0 if well else 1
+    return 0 if passed else 1
 
 
 def _play(fault: Fault, rounds: int, directory: Path, seed: int, rate: float) -> Row:
@@ -171,16 +171,16 @@ def _rounds(text: str) -> dict[str, int]:
 
 
 def _leave(number: int, frame: FrameType | None) -> NoReturn:
-    _only_once()
+    _ignore_signals()
     raise KeyboardInterrupt
 
 
 def _out_of_time(number: int, frame: FrameType | None) -> NoReturn:
-    _only_once()
+    _ignore_signals()
     raise TimeoutError
 
 
-def _only_once() -> None:
+def _ignore_signals() -> None:
     """Ignore further signals, so that they cannot interrupt the cleanup."""
     signal.alarm(0)
     for number in (signal.SIGINT, signal.SIGTERM):

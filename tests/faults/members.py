@@ -31,7 +31,7 @@ def member_rounds(stage: Stage, rounds: int) -> None:
     """Add a fourth node, remove one (sometimes the leader), and replace a dead one."""
     for number in range(rounds):
         if number % 3 == 0:
-            _add(stage, _spare(stage))
+            _add(stage, _unused_name(stage))
         elif number % 3 == 1:
             leader = stage.cluster.leader()
             gone = leader if number % 2 else stage.chance.choice(stage.others(leader))
@@ -46,12 +46,12 @@ def member_rounds(stage: Stage, rounds: int) -> None:
             stage.cluster.leader(*stage.others(dead))
             _remove(stage, dead)
             _forget(stage, dead)
-            _add(stage, _spare(stage, dead))
+            _add(stage, _unused_name(stage, dead))
         stage.traffic.wait_acknowledged(20)
         stage.rounds += 1
 
 
-def _spare(stage: Stage, *but: str) -> str:
+def _unused_name(stage: Stage, *but: str) -> str:
     """Return an unused node name."""
     return next(name for name in ALL if name not in stage.names and name not in but)
 

@@ -86,7 +86,7 @@ class MemoryDisk:
         self.inodes = {ROOT: Inode(ROOT, DIRECTORY_MODE | 0o750)}
         self._next = ROOT + 1
         self._number = 0
-        self._namings: list[Naming] = []
+        self._name_changes: list[Naming] = []
         self.lies = False
         """If set, flushes succeed but make nothing durable. Used to test the loss check."""
 
@@ -180,11 +180,11 @@ class MemoryDisk:
             if self.lies:
                 return
             if inode.is_directory:
-                self._namings = [
-                    one for one in self._namings
+                self._name_changes = [
+                    one for one in self._name_changes
                     if one.number > covered or all(number != each[0] for each in one.sets)
                 ]  # fmt: skip
-                self._forget()
+                self._free_unreachable()
             else:
                 inode.changes = [one for one in inode.changes if one.number > covered]
 
@@ -193,17 +193,19 @@ class MemoryDisk:
     def lose(self, chance: Random) -> Lost:
         """Simulate a power loss by discarding a random part of the unflushed changes."""
         lost = Lost()
-        survive = chance.choice([0, len(self._namings), chance.randint(0, len(self._namings))])
-        for naming in reversed(self._namings[survive:]):
+        survive = chance.choice(
+            [0, len(self._name_changes), chance.randint(0, len(self._name_changes))]
+        )
+        for naming in reversed(self._name_changes[survive:]):
             for directory, name, before, _ in reversed(naming.sets):
                 self._set(directory, name, before)
             lost.names += 1
-        self._namings = []
+        self._name_changes = []
         for inode in self.inodes.values():
             if inode.changes:
                 _lose_bytes(inode, chance, lost)
             inode.opened = 0
-        self._forget()
+        self._free_unreachable()
         return lost
 
     # --- Helpers ----------------------------------------------------------------------------------
@@ -218,7 +220,7 @@ class MemoryDisk:
             before = self.inode(directory).names.get(name)
             self._set(directory, name, after)
             done.append((directory, name, before, after))
-        self._namings.append(Naming(self._count(), done))
+        self._name_changes.append(Naming(self._count(), done))
 
     def _set(self, directory: int, name: str, number: int | None) -> None:
         names = self.inodes[directory].names
@@ -227,12 +229,12 @@ class MemoryDisk:
         else:
             names[name] = number
 
-    def _forget(self) -> None:
+    def _free_unreachable(self) -> None:
         """Free inodes that are unlinked, closed, and not restorable by a power loss."""
         named = {number for inode in self.inodes.values() for number in inode.names.values()}
         named |= {
             number
-            for naming in self._namings
+            for naming in self._name_changes
             for each in naming.sets
             for number in each[2:]
             if number is not None

@@ -98,12 +98,12 @@ def renew_rounds(stage: Stage, rounds: int) -> None:
         stage.crowd("init", str(new))
         both = (new / "authority.pem").read_bytes() + (files / "authority.pem").read_bytes()
         (files / "authority.pem").write_bytes(both)
-        _read_again(stage)
+        _reload_certificates(stage)
         shutil.copy(new / "authority.key", files)
         stage.crowd("init", str(files), "--renew")
-        _read_again(stage)
+        _reload_certificates(stage)
         shutil.copy(new / "authority.pem", files)
-        _read_again(stage)
+        _reload_certificates(stage)
         stage.traffic.wait_acknowledged(20)
         stage.rounds += 1
 
@@ -128,7 +128,7 @@ def _edit(stage: Stage, name: str, change: Callable[[dict], object]) -> None:
     path.write_text(toml_text(content), "utf-8")
 
 
-def _read_again(stage: Stage) -> None:
+def _reload_certificates(stage: Stage) -> None:
     """Send SIGHUP to all nodes, and wait until each has reloaded its certificates."""
     nodes = list(stage.cluster.nodes.values())
     before = {node.name: node.words().count(READ) for node in nodes}

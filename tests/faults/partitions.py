@@ -31,7 +31,7 @@ def alone_rounds(stage: Stage, rounds: int) -> None:
             stage.cluster.leader(*others)
             stage.traffic.wait_acknowledged(20)
             _heal(stage, leader)
-        _go_on(stage)
+        _finish_round(stage)
 
 
 def one_way_rounds(stage: Stage, rounds: int) -> None:
@@ -49,7 +49,7 @@ def one_way_rounds(stage: Stage, rounds: int) -> None:
             stage.cluster.leader(*others)
             stage.traffic.wait_acknowledged(20)
             _heal(stage, leader)
-        _go_on(stage)
+        _finish_round(stage)
 
 
 def bridge_rounds(stage: Stage, rounds: int) -> None:
@@ -66,7 +66,7 @@ def bridge_rounds(stage: Stage, rounds: int) -> None:
         stage.pause(*CUT_S)
         stage.traffic.wait_acknowledged(20)
         _heal(stage, *pair)
-        _go_on(stage)
+        _finish_round(stage)
 
 
 def _network(stage: Stage) -> Network:
@@ -79,7 +79,7 @@ def _heal(stage: Stage, *names: str) -> None:
     stage.cluster.wait_ready(*names)
 
 
-def _go_on(stage: Stage) -> None:
+def _finish_round(stage: Stage) -> None:
     stage.cluster.leader()
     stage.traffic.wait_acknowledged(20)
     stage.rounds += 1

@@ -77,8 +77,8 @@ class ForgetfulDisks(Ground):
         assert stdout is not None
         if not select.select([stdout], [], [], ANSWER_WITHIN_S)[0]:
             raise FaultError(f"{name}'s disk does not answer")
-        said: dict[str, Any] = json.loads(stdout.readline())
-        return said
+        response: dict[str, Any] = json.loads(stdout.readline())
+        return response
 
     def close(self) -> None:
         # Stop the servers first, so that the kernel releases processes blocked on them.
@@ -98,7 +98,7 @@ def power_loss_rounds(stage: Stage, rounds: int) -> None:
     delivered from the data that survived.
     """
     for number in range(rounds):
-        with stage.held_every_other(number):
+        with stage.blocked_in_odd_rounds(number):
             stage.pause(0.7, 1.5)
             with stage.down(*stage.names):
                 _lose_power(stage, f"{stage.chance.random()}")

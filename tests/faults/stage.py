@@ -114,7 +114,7 @@ class Stage:
         time.sleep(self.chance.uniform(least_s, most_s))
 
     @contextmanager
-    def held_every_other(self, number: int) -> Iterator[None]:
+    def blocked_in_odd_rounds(self, number: int) -> Iterator[None]:
         """Block the consumer in odd rounds, so that delivery depends on stored messages."""
         with self.traffic.held() if number % 2 else nullcontext():
             yield
@@ -144,10 +144,10 @@ class Stage:
         self.cluster.start()
         self.traffic.sink()
         self.cluster.wait_ready()
-        self.post_again()
+        self.start_load()
         self.traffic.wait_acknowledged(20)
 
-    def post_again(self) -> None:
+    def start_load(self) -> None:
         """Start a load on all nodes."""
         self._load([node.http for node in self.cluster.nodes.values()])
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from tests.faults.disks import FailingSyncs, SmallDisks, lack_of_compiler, lack_of_mounts
+from tests.faults.disks import FailingSyncs, SmallDisks, compiler_skip_reason, mount_skip_reason
 from tests.faults.nodes import READY_WITHIN_S, last_words
 from tests.faults.stage import Fault
 from tests.faults.waiting import FaultError, eventually
@@ -63,7 +63,7 @@ def full_disk_rounds(stage: Stage, rounds: int) -> None:
             for name in full:
                 ground.free(name)
             for name in full:
-                _wait_taken(stage, name)
+                _wait_accepting(stage, name)
         stage.traffic.wait_acknowledged(30)
         stage.rounds += 1
 
@@ -86,7 +86,7 @@ def _wait_refused(stage: Stage, name: str) -> None:
     eventually(f"{name} refuses on its full disk", refused, CLOSED_WITHIN_S, every_s=0.1)
 
 
-def _wait_taken(stage: Stage, name: str) -> None:
+def _wait_accepting(stage: Stage, name: str) -> None:
     eventually(
         f"{name} accepts again", lambda: stage.post(name)[0] == 200, OPEN_WITHIN_S, every_s=0.1
     )
@@ -136,16 +136,16 @@ def hanging_sync_rounds(stage: Stage, rounds: int) -> None:
     assert isinstance(ground, FailingSyncs)
     for number in range(rounds):
         leader = stage.cluster.leader()
-        ill = stage.chance.choice(stage.others(leader)) if number % 2 else leader
-        node = stage.cluster.nodes[ill]
-        with stage.down(ill):
-            ground.hang(ill)
+        stalled = stage.chance.choice(stage.others(leader)) if number % 2 else leader
+        node = stage.cluster.nodes[stalled]
+        with stage.down(stalled):
+            ground.hang(stalled)
             eventually(
-                f"{ill} says that it hangs", lambda node=node: not node.ready(), HANGS_WITHIN_S
+                f"{stalled} says that it hangs", lambda node=node: not node.ready(), HANGS_WITHIN_S
             )
-            stage.cluster.leader(*stage.others(ill))
+            stage.cluster.leader(*stage.others(stalled))
             stage.traffic.wait_acknowledged(50)
-            ground.mend(ill)
+            ground.mend(stalled)
         stage.rounds += 1
 
 
@@ -153,9 +153,9 @@ def _wait_ended(stage: Stage, name: str) -> None:
     node = stage.cluster.nodes[name]
     eventually(f"{name} ends itself", lambda: not node.runs, FAILED_SYNC_WITHIN_S)
     assert node.process is not None
-    words = last_words(node)
-    if node.process.returncode != 1 or "Input/output error" not in words:
-        raise FaultError(f"{name} ended with {node.process.returncode} and said {words!r}")
+    last_line = last_words(node)
+    if node.process.returncode != 1 or "Input/output error" not in last_line:
+        raise FaultError(f"{name} ended with {node.process.returncode} and said {last_line!r}")
 
 
 def wiped_rounds(stage: Stage, rounds: int) -> None:
@@ -176,7 +176,7 @@ def wiped_rounds(stage: Stage, rounds: int) -> None:
             stage.cluster.wipe(wiped)
             stage.cluster.start(wiped)
             if away:
-                _see_no_majority(stage, wiped, leader)
+                _check_no_majority(stage, wiped, leader)
                 stage.cluster.start(*away)
         if stage.cluster.status(wiped)[wiped]["journal_id"] == before:
             raise FaultError(f"{wiped} has its old journal id after its directory was deleted")
@@ -200,7 +200,7 @@ def _wait_vote(stage: Stage, name: str) -> None:
     eventually(f"{name} votes again", votes, READMITTED_WITHIN_S, every_s=0.1)
 
 
-def _see_no_majority(stage: Stage, wiped: str, other: str) -> None:
+def _check_no_majority(stage: Stage, wiped: str, other: str) -> None:
     """Check that an intact member and a wiped one acknowledge nothing together."""
     eventually(f"{wiped} answers", lambda: stage.cluster.status(wiped), 20)
     time.sleep(1.0)  # let the requests that were in flight at the kill finish
@@ -215,7 +215,7 @@ def _see_no_majority(stage: Stage, wiped: str, other: str) -> None:
         raise FaultError(f"{other} acknowledged on the vote of {wiped}, which forgot everything")
 
 
-FULL_DISK = Fault("full-disk", 6, full_disk_rounds, SmallDisks, lack_of_mounts)
-FAILED_SYNC = Fault("failed-sync", 3, failed_sync_rounds, FailingSyncs, lack_of_compiler)
-HANGING_SYNC = Fault("hanging-sync", 4, hanging_sync_rounds, FailingSyncs, lack_of_compiler)
+FULL_DISK = Fault("full-disk", 6, full_disk_rounds, SmallDisks, mount_skip_reason)
+FAILED_SYNC = Fault("failed-sync", 3, failed_sync_rounds, FailingSyncs, compiler_skip_reason)
+HANGING_SYNC = Fault("hanging-sync", 4, hanging_sync_rounds, FailingSyncs, compiler_skip_reason)
 WIPED = Fault("wiped", 3, wiped_rounds)

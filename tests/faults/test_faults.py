@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.long]
 @pytest.mark.parametrize(
     ("fault", "rounds"), [(KILL, 3), (PAUSE, 1), (WORKERS, 3), (FAILED_SYNC, 2)]
 )
-def test_what_was_acknowledged_survives(fault, rounds, tmp_path):
+def test_acknowledged_messages_survive_faults(fault, rounds, tmp_path):
     """I1, I2 and I8 hold under load with kills, pauses and failed fsyncs."""
     row = play(fault, rounds, tmp_path / fault.name, seed=1)
     if row.skipped is not None:

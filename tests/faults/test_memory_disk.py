@@ -31,7 +31,7 @@ def outcomes(change):
     return found
 
 
-def test_what_was_flushed_is_never_lost():
+def test_flushed_data_survives_power_loss():
     assert outcomes(lambda disk, number: None) == {b"durable " * 1024}
 
 
@@ -48,7 +48,7 @@ def test_an_unflushed_write_is_lost_or_kept_by_sectors():
             assert data[start : start + 512] in (old[:512], new[:512])
 
 
-def test_a_flush_keeps_what_was_written_before_it_was_asked_for_and_nothing_later():
+def test_flush_covers_only_writes_before_it_started():
     old, first = b"durable " * 1024, b"1" * 512
 
     def change(disk, number):
@@ -62,7 +62,7 @@ def test_a_flush_keeps_what_was_written_before_it_was_asked_for_and_nothing_late
     assert {data[512:1024] for data in found} == {old[:512], b"2" * 512}
 
 
-def test_a_flush_that_was_not_answered_keeps_nothing():
+def test_incomplete_flush_does_not_make_data_durable():
     def change(disk, number):
         disk.write(number, 0, b"1" * 512)
         disk.flush(number)
@@ -70,7 +70,7 @@ def test_a_flush_that_was_not_answered_keeps_nothing():
     assert b"durable " * 1024 in outcomes(change)
 
 
-def test_lengths_survive_or_not_whatever_became_of_the_bytes():
+def test_length_change_survives_independently_of_data():
     """A file that grew has its old length, or ends in zeros or the new data."""
     old = b"durable " * 1024
     found = outcomes(lambda disk, number: disk.write(number, len(old), b"x" * 512))
@@ -78,7 +78,7 @@ def test_lengths_survive_or_not_whatever_became_of_the_bytes():
     assert outcomes(lambda disk, number: disk.resize(number, 512)) == {old, old[:512]}
 
 
-def test_names_survive_in_the_order_in_which_they_were_made():
+def test_directory_entries_survive_in_creation_order():
     def change(disk, number):
         disk.make(ROOT, "one", FILE_MODE)
         disk.make(ROOT, "two", FILE_MODE)
@@ -92,7 +92,7 @@ def test_names_survive_in_the_order_in_which_they_were_made():
     assert found == {("log",), ("log", "one"), ("log", "one", "two")}
 
 
-def test_a_rename_that_is_lost_brings_the_replaced_file_back():
+def test_lost_rename_restores_replaced_file():
     def change(disk, number):
         new = disk.make(ROOT, "log.new", FILE_MODE).number
         disk.write(new, 0, b"new")
@@ -102,7 +102,7 @@ def test_a_rename_that_is_lost_brings_the_replaced_file_back():
     assert outcomes(change) == {b"durable " * 1024, b"new"}
 
 
-def test_a_removed_file_comes_back_until_its_directory_is_flushed():
+def test_unlink_is_durable_only_after_directory_flush():
     found = outcomes(lambda disk, number: disk.remove(ROOT, "log", directory=False))
     assert found == {None, b"durable " * 1024}
 
@@ -113,7 +113,7 @@ def test_a_removed_file_comes_back_until_its_directory_is_flushed():
     assert outcomes(removed) == {None}
 
 
-def test_a_lying_disk_keeps_nothing():
+def test_disk_that_ignores_flush_can_lose_flushed_data():
     def change(disk, number):
         disk.lies = True
         disk.write(number, 0, b"1" * 512)
@@ -122,6 +122,6 @@ def test_a_lying_disk_keeps_nothing():
     assert b"durable " * 1024 in outcomes(change)
 
 
-def test_there_is_no_such_name():
+def test_lookup_of_missing_name_raises_file_not_found():
     with pytest.raises(FileNotFoundError):
         MemoryDisk().lookup(ROOT, "log")

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from crowd.tools.load import BODY_DEFAULT
-from tests.checker import Outage, check_deliveries, failures_on_the_living, lines, longest_pause_s
+from tests.checker import Outage, check_deliveries, lines, longest_pause_s, unexpected_failures
 from tests.faults.nodes import end, spawn
 from tests.faults.waiting import FaultError, eventually
 
@@ -208,7 +208,7 @@ class Traffic:
 
     def failed_on_the_living(self) -> list[dict[str, Any]]:
         """Return the failed requests that no outage explains."""
-        return failures_on_the_living(self.load_logs, self.outages)
+        return unexpected_failures(self.load_logs, self.outages)
 
     def longest_pause_s(self) -> float:
         """Return the longest time without an acknowledgement."""

@@ -53,7 +53,7 @@ def _go_on(stage: Stage) -> None:
     """Start all nodes, and post to them again."""
     stage.cluster.start()
     stage.cluster.wait_ready()
-    stage.post_again()
+    stage.start_load()
     stage.traffic.wait_acknowledged(100)
     stage.rounds += 1
 

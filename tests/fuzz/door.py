@@ -20,7 +20,7 @@ import atheris  # type: ignore[import-not-found, unused-ignore]  # optional
 
 with atheris.instrument_imports(include=["crowd.http.server", "crowd.producers", "h11"]):
     from tests.unit.http.server.hostile.table import THEMES
-    from tests.unit.http.server.opinions import crowds, h11s, is_comparable
+    from tests.unit.http.server.opinions import is_comparable, parse_with_crowd, parse_with_h11
 
 SEED_BYTES_MAX = 2_000
 
@@ -29,12 +29,12 @@ def one(data: bytes) -> None:
     """Check one input."""
     size, data = (data[0] % 64) + 1 if data else 1, data[1:]
     pieces = [data[at : at + size] for at in range(0, len(data), size)]
-    (ours, refusal), (others, another) = crowds([data]), crowds(pieces)
+    (ours, refusal), (others, another) = parse_with_crowd([data]), parse_with_crowd(pieces)
     # If there are two reasons to refuse, the reported one may depend on chunking.
     assert (ours, bool(refusal)) == (others, bool(another)), "the outcome depends on the cuts"
     if not is_comparable(data):
         return
-    theirs = h11s(data)[0]
+    theirs = parse_with_h11(data)[0]
     assert len(ours) <= len(theirs), "crowd accepts what h11 rejects"
     for own, other in zip(ours, theirs, strict=False):
         assert own.method == other.method

@@ -27,7 +27,7 @@ class Recorder:
     """TCP relay in front of a server that records the bytes each client connection sends."""
 
     def __init__(self, port):
-        self._behind = port
+        self._upstream_port = port
         self._listening = socket.create_server(("127.0.0.1", 0))
         self.port = self._listening.getsockname()[1]
         self.accepted, self.requests = 0, []
@@ -43,24 +43,24 @@ class Recorder:
             threading.Thread(target=self._relay, args=(connection,), daemon=True).start()
 
     def _relay(self, connection):
-        came = bytearray()
-        with connection, socket.create_connection(("127.0.0.1", self._behind)) as server:
+        received = bytearray()
+        with connection, socket.create_connection(("127.0.0.1", self._upstream_port)) as server:
 
-            def forth():
+            def forward_to_server():
                 with suppress(OSError):  # the client may reset once it has its response
                     while data := connection.recv(65_536):
-                        came.extend(data)
+                        received.extend(data)
                         server.sendall(data)
                     server.shutdown(socket.SHUT_WR)
 
-            reading = threading.Thread(target=forth, daemon=True)
+            reading = threading.Thread(target=forward_to_server, daemon=True)
             reading.start()
             with suppress(OSError):
                 while data := server.recv(65_536):
                     connection.sendall(data)
                 connection.shutdown(socket.SHUT_RDWR)
             reading.join(60)
-            self.requests.append(bytes(came))
+            self.requests.append(bytes(received))
 
     def close(self):
         self._listening.shutdown(socket.SHUT_RDWR)

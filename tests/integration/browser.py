@@ -30,19 +30,21 @@ class Browser:
             started = next(line for line in self._driver.stdout if "successfully" in line)
             self._port = int(re.search(r"port (\d+)", started)[1])
             options = {"binary": CHROMIUM, "args": flags(directory)}
-            asked = {
+            capabilities = {
                 "alwaysMatch": {
                     "goog:chromeOptions": options,
                     "goog:loggingPrefs": {"browser": "ALL"},
                 }
             }
             self._session = ""
-            self._session = "/" + self._ask("POST", "", {"capabilities": asked})["sessionId"]
+            self._session = (
+                "/" + self._request("POST", "", {"capabilities": capabilities})["sessionId"]
+            )
         except BaseException:
             self.close()
             raise
 
-    def _ask(self, method, path, body=None):
+    def _request(self, method, path, body=None):
         connection = HTTPConnection("127.0.0.1", self._port, timeout=60)
         text = None if method == "GET" else json.dumps(body or {})
         connection.request(method, f"/session{self._session}{path}", text)
@@ -53,38 +55,38 @@ class Browser:
         return value
 
     def open(self, url):
-        self._ask("POST", "/url", {"url": url})
+        self._request("POST", "/url", {"url": url})
 
     def run(self, script, *arguments):
         """Run a JavaScript function body in the page and return its awaited result."""
-        return self._ask("POST", "/execute/sync", {"script": script, "args": arguments})
+        return self._request("POST", "/execute/sync", {"script": script, "args": arguments})
 
     def command(self, name, **parameters):
         """Send a command of the DevTools protocol."""
-        return self._ask("POST", "/goog/cdp/execute", {"cmd": name, "params": parameters})
+        return self._request("POST", "/goog/cdp/execute", {"cmd": name, "params": parameters})
 
-    def _do(self, css, what, body=None):
+    def _element_command(self, css, what, body=None):
         """Send a WebDriver command to an element, retrying until it exists and is visible."""
         deadline_s = time.monotonic() + WITHIN_S
         while True:
             try:
-                found = self._ask("POST", "/element", {"using": "css selector", "value": css})
-                return self._ask("POST", f"/element/{found[ELEMENT]}/{what}", body)
+                found = self._request("POST", "/element", {"using": "css selector", "value": css})
+                return self._request("POST", f"/element/{found[ELEMENT]}/{what}", body)
             except AssertionError:
                 if time.monotonic() > deadline_s:
                     raise
                 time.sleep(0.05)
 
     def click(self, css):
-        self._do(css, "click")
+        self._element_command(css, "click")
 
     def type(self, css, text):
-        self._do(css, "value", {"text": text})
+        self._element_command(css, "value", {"text": text})
 
     def press(self, keys):
         """Press the keys in sequence on the focused element."""
         actions = [{"type": kind, "value": key} for key in keys for kind in ("keyDown", "keyUp")]
-        self._ask(
+        self._request(
             "POST", "/actions", {"actions": [{"type": "key", "id": "keys", "actions": actions}]}
         )
 
@@ -93,7 +95,7 @@ class Browser:
 
     def complaints(self):
         """Return the console messages since the last call, including CSP violations."""
-        return [each["message"] for each in self._ask("POST", "/se/log", {"type": "browser"})]
+        return [each["message"] for each in self._request("POST", "/se/log", {"type": "browser"})]
 
     def look(self, *, width=1280, height=800, dark=False):
         """Emulate a screen of this size with the light or dark colour scheme."""
@@ -105,13 +107,13 @@ class Browser:
         self.command("Emulation.setEmulatedMedia", features=[scheme])
 
     def screenshot(self, path):
-        path.write_bytes(base64.b64decode(self._ask("GET", "/screenshot")))
+        path.write_bytes(base64.b64decode(self._request("GET", "/screenshot")))
 
     def close(self):
         """Close the browser, then stop its driver."""
         try:
             if self._session:
-                self._ask("DELETE", "")
+                self._request("DELETE", "")
         finally:
             self._driver.terminate()
             self._driver.wait(60)

@@ -16,12 +16,12 @@ FOUND_WITHIN_S = 60.0
 
 def flags(directory):
     """Return the Chromium flags for a headless run without background network traffic."""
-    asked = [
+    common = [
         "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-dev-shm-usage",
         "--disable-background-networking", "--disable-component-update", "--disable-sync",
         f"--user-data-dir={directory}",
     ]  # fmt: skip
-    return asked if os.geteuid() else [*asked, "--no-sandbox"]
+    return common if os.geteuid() else [*common, "--no-sandbox"]
 
 
 class _Answers(BaseHTTPRequestHandler):

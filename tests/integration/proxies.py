@@ -81,10 +81,10 @@ class Api:
     def _serve(self, connection):
         data = b""
         while b"\r\n\r\n" not in data:
-            piece = connection.recv(65_536)
-            if not piece:
+            chunk = connection.recv(65_536)
+            if not chunk:
                 return
-            data += piece
+            data += chunk
         head, _, body = data.partition(b"\r\n\r\n")
         found = re.search(rb"(?i)\r\ncontent-length: *([0-9]+)", head)
         while len(body) < (int(found[1]) if found else 0):
@@ -160,15 +160,15 @@ class Proxy:
         with socket.create_connection(("127.0.0.1", self.port), 20) as client:
             client.settimeout(3)
             client.sendall(data)
-            came = b""
+            received = b""
             try:
-                while piece := client.recv(65_536):
-                    came += piece
-                    if b"\r\n\r\n" in came and b" 100 " not in came[:13]:
+                while chunk := client.recv(65_536):
+                    received += chunk
+                    if b"\r\n\r\n" in received and b" 100 " not in received[:13]:
                         break
             except OSError:
                 pass
-        found = re.match(rb"(?:HTTP/1.1 100 [^\r]*\r\n\r\n)?HTTP/1\.. ([0-9]{3})", came)
+        found = re.match(rb"(?:HTTP/1.1 100 [^\r]*\r\n\r\n)?HTTP/1\.. ([0-9]{3})", received)
         status = int(found[1]) if found else 0
         if status == 200:  # crowd delivers shortly after it responds
             eventually("delivery", lambda: len(self.api.seen) > before, 20)

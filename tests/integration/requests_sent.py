@@ -13,22 +13,22 @@ class Sent(NamedTuple):
     why: str = ""
 
 
-def _ask(line, *fields, host=b"api.example", body=b"{}"):
+def _request(line, *fields, host=b"api.example", body=b"{}"):
     hosts = [] if host is None else [b"Host: " + host]
     lines = [line, *hosts, *fields, b"Content-Length: %d" % len(body)]
     return b"\r\n".join(lines) + b"\r\n\r\n" + body
 
 
 def _to(target, method=b"POST"):
-    return _ask(b"%s %s HTTP/1.1" % (method, target))
+    return _request(b"%s %s HTTP/1.1" % (method, target))
 
 
 def _with(*fields):
-    return _ask(b"POST /a HTTP/1.1", *fields)
+    return _request(b"POST /a HTTP/1.1", *fields)
 
 
 def _from(host):
-    return _ask(b"POST /a HTTP/1.1", host=host)
+    return _request(b"POST /a HTTP/1.1", host=host)
 
 
 def _chunked(body, version=b"1.1"):
@@ -93,9 +93,9 @@ CASES = (
     Sent("a method in small letters", _to(b"/a", b"patch")),
     Sent("HEAD in small letters", _to(b"/a", b"head"), "some servers answer it with a body, others without"),
     Sent("a method that the route has not", _to(b"/a", b"BAR"), "a route takes the methods that it lists"),
-    Sent("several blanks in the first line", _ask(b"POST  /a   HTTP/1.1")),
-    Sent("HTTP/1.2", _ask(b"POST /a HTTP/1.2")),
-    Sent("HTTP/2.0 in words", _ask(b"POST /a HTTP/2.0"), "what follows may be framed otherwise"),
+    Sent("several blanks in the first line", _request(b"POST  /a   HTTP/1.1")),
+    Sent("HTTP/1.2", _request(b"POST /a HTTP/1.2")),
+    Sent("HTTP/2.0 in words", _request(b"POST /a HTTP/2.0"), "what follows may be framed otherwise"),
     Sent("lines that end with LF", _to(b"/a").replace(b"\r\n", b"\n"), _LINE),
     Sent("a field in two lines", _with(b"X-A: b\r\n c"), "the second line is a field of its own to some servers"),
     Sent("a line without a colon", _with(b"X-A"), _NAME),
@@ -105,13 +105,13 @@ CASES = (
     Sent("a NUL in a value", _with(b"X-A: a\x00b"), "the value ends there for some servers"),
     Sent("`Content_Length`", _with(b"Content_Length: 3"), _LENGTH),
     Sent("`Content-Length` twice", _with(b"Content-Length: 2"), _LENGTH),
-    Sent("`Content-Length` and chunks", _ask(b"POST /a HTTP/1.1", b"Transfer-Encoding: chunked", body=b"0\r\n\r\n"), _LENGTH),
+    Sent("`Content-Length` and chunks", _request(b"POST /a HTTP/1.1", b"Transfer-Encoding: chunked", body=b"0\r\n\r\n"), _LENGTH),
     Sent("chunks", _chunked(b"2\r\n{}\r\n0\r\n\r\n")),
     Sent("a chunk's size with blanks", _chunked(b"2   \r\n{}\r\n0\r\n\r\n")),
     Sent("chunks that end with LF", _chunked(b"2\n{}\n0\n\n"), _LINE),
     Sent("chunks in HTTP/1.0", _chunked(b"2\r\n{}\r\n0\r\n\r\n", b"1.0"), _LENGTH),
     Sent("a trailer", _chunked(b"2\r\n{}\r\n0\r\nX-Sum: 1\r\n\r\n")),
     Sent("a trailer of `Host`", _chunked(b"2\r\n{}\r\n0\r\nHost: b\r\n\r\n"), _WHICH),
-    Sent("JSON with a byte order mark", _ask(b"POST /json HTTP/1.1", b"Content-Type: application/json", body=b"\xef\xbb\xbf{}")),
+    Sent("JSON with a byte order mark", _request(b"POST /json HTTP/1.1", b"Content-Type: application/json", body=b"\xef\xbb\xbf{}")),
     Sent("an offer of HTTP/2", _with(b"Connection: Upgrade, HTTP2-Settings", b"Upgrade: h2c", b"HTTP2-Settings: AAMAAABk")),
 )  # fmt: skip

@@ -101,7 +101,7 @@ def ask(node, method, path, body=None, host="crowd.example"):
     return found
 
 
-def test_a_search_engine_with_a_login(api, tmp_path):
+def test_bulk_delivery_and_reads_use_configured_basic_auth(api, tmp_path):
     """The bulk endpoint receives the messages, and proxied reads need no password."""
     url, got = api
     secret = tmp_path / "password"
@@ -133,7 +133,7 @@ def test_a_search_engine_with_a_login(api, tmp_path):
         node.close()
 
 
-def test_an_api_that_tells_its_tenants_by_host(api, tmp_path, monkeypatch):
+def test_keep_host_preserves_tenant_host_for_writes_and_reads(api, tmp_path, monkeypatch):
     """Both stored writes and proxied reads keep the client's Host header."""
     url, got = api
     monkeypatch.setenv("SHOPS", "Basic ZWxhc3RpYzpjaGFuZ2VtZQ==")
@@ -162,7 +162,7 @@ def test_an_api_that_tells_its_tenants_by_host(api, tmp_path, monkeypatch):
         node.close()
 
 
-def test_an_api_that_has_it_already(api, tmp_path, monkeypatch):
+def test_409_configured_as_done_counts_as_delivered(api, tmp_path, monkeypatch):
     """A 409 counts as delivered and does not block the next order."""
     url, got = api
     monkeypatch.setenv("SHOPS", "Basic ZWxhc3RpYzpjaGFuZ2VtZQ==")
@@ -197,7 +197,7 @@ def test_an_api_that_has_it_already(api, tmp_path, monkeypatch):
         node.close()
 
 
-def test_an_api_that_was_closed_gets_its_orders_changes_in_order(api, tmp_path, monkeypatch):
+def test_dead_letters_are_replayed_in_key_order(api, tmp_path, monkeypatch):
     """Letters of one key are replayed one at a time, even after an earlier replay failed."""
     url, got = api
     monkeypatch.setenv("SHOPS", "Basic ZWxhc3RpYzpjaGFuZ2VtZQ==")
@@ -215,7 +215,7 @@ def test_an_api_that_was_closed_gets_its_orders_changes_in_order(api, tmp_path, 
         answers.dead = ["422"]
         """,
     )  # fmt: skip
-    asks = (
+    admin_flags = (
         "--admin",
         f"http://127.0.0.1:{node.port + 2}",
         "--token-file",
@@ -233,10 +233,10 @@ def test_an_api_that_was_closed_gets_its_orders_changes_in_order(api, tmp_path, 
                 body = json.dumps({"step": step})
                 assert ask(node, "PATCH", f"/orders/{number}", body)[0] == 200
         eventually("letters", lambda: dead(10))
-        assert main(["dead", "replay", "1", *asks]) == 0
+        assert main(["dead", "replay", "1", *admin_flags]) == 0
         eventually("the first one to be dead again", lambda: dead(10))
         got.append("open")
-        assert main(["dead", "replay", "--consumer", "shop", "--all", *asks]) == 0
+        assert main(["dead", "replay", "--consumer", "shop", "--all", *admin_flags]) == 0
         eventually("no letters", lambda: dead(0))
     finally:
         node.close()

@@ -33,7 +33,7 @@ def heard(log):
     return {line["id"] for line in lines}
 
 
-def test_all_machines_are_lost_and_a_backup_brings_their_messages_back(tmp_path, capsys):
+def test_restore_recovers_messages_after_losing_all_nodes(tmp_path, capsys):
     """What was backed up is delivered under the ids that it had; no id is used twice; the others join by themselves."""
     port = free_ports(3) + 35
     extra = {"consumer": [{"name": "crm", "url": f"http://127.0.0.1:{port}"}]}
@@ -77,7 +77,7 @@ def test_all_machines_are_lost_and_a_backup_brings_their_messages_back(tmp_path,
         nodes.close()
 
 
-def test_one_node_of_three_survives_and_goes_on(tmp_path, capsys):
+def test_recover_rebuilds_cluster_from_one_surviving_node(tmp_path, capsys):
     """It is made the first of a new cluster; what the old data of another one says is refused."""
     port = free_ports(3) + 35
     extra = {"consumer": [{"name": "crm", "url": f"http://127.0.0.1:{port}"}]}
@@ -113,7 +113,7 @@ def test_one_node_of_three_survives_and_goes_on(tmp_path, capsys):
         nodes.close()
 
 
-def test_what_new_machines_accepted_before_a_restore_is_not_thrown_away(tmp_path):
+def test_restore_does_not_discard_messages_accepted_by_new_nodes(tmp_path):
     """A node that was just restored takes up none of them, though it has yet to read its log."""
     nodes = Nodes(tmp_path)
     where = ("--directory", str(tmp_path / "nodes"))

@@ -44,7 +44,7 @@ def node_text(directory, name="single"):
     """
 
 
-def test_six_mistakes_are_six_lines_and_no_traceback(tmp_path):
+def test_invalid_config_reports_each_error_without_traceback(tmp_path):
     text = """
         [node]
         name = "A b"
@@ -92,7 +92,7 @@ def test_a_directory_in_use_or_of_another_node_is_refused(tmp_path):
         nodes.close()
 
 
-def test_strangers_on_the_peer_port_change_nothing(cluster):
+def test_unauthenticated_peer_connections_are_rejected_and_logged(cluster):
     """Garbage, TLS without a certificate and a 4 GiB frame length are rejected and logged."""
     assert cluster.post("a")[0] == 200
     host, _, port = cluster.nodes["a"].peer.rpartition(":")

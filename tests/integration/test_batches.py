@@ -55,7 +55,7 @@ def consumer():
 
 
 @pytest.mark.long
-def test_i4_batches_bring_everything_through_a_leaders_death(consumer, tmp_path):
+def test_i4_batches_deliver_every_element_when_leader_is_killed(consumer, tmp_path):
     """Every element arrives, most only once, and most requests carry many elements."""
     definition = {
         "name": "index", "url": f"http://127.0.0.1:{consumer.server_port}/bulk", "gzip": True,

@@ -72,7 +72,7 @@ def listens(port):
     return True
 
 
-def test_what_a_trusted_nginx_says_and_nobody_else(tmp_path, application):
+def test_forwarded_headers_are_trusted_only_from_trusted_proxy(tmp_path, application):
     """Links use the scheme that nginx reports, or the connection's scheme if nginx is bypassed."""
     program = shutil.which("nginx", path="/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin")
     if program is None:

@@ -51,17 +51,17 @@ def post(port, body):
 
 
 @pytest.mark.parametrize("arguments", [caddy, traefik])
-def test_a_node_behind_it(tmp_path, arguments):
+def test_documented_balancer_config_forwards_requests_to_node(tmp_path, arguments):
     """The balancer probes the node, forwards the client address and recovers after a restart."""
     program = shutil.which(arguments.__name__)
     if program is None:
         pytest.skip(f"{arguments.__name__} is not installed")
-    came = []
+    received = []
 
     def api(environ, start_response):
         body = environ["wsgi.input"].read(int(environ["CONTENT_LENGTH"]))
         who = environ["HTTP_X_FORWARDED_FOR"], environ["HTTP_X_FORWARDED_HOST"]
-        came.append((body, who))
+        received.append((body, who))
         start_response("200 OK", [("Content-Length", "0")])
         return []
 
@@ -72,21 +72,21 @@ def test_a_node_behind_it(tmp_path, arguments):
         port = free_ports(1)
         running = subprocess.Popen([program, *arguments(tmp_path, node, port)], cwd=tmp_path)
         try:
-            eventually("a request that passes", lambda: _taken(port, b"first"))
+            eventually("a request that passes", lambda: _is_accepted(port, b"first"))
             node.kill()
             node.start()
-            eventually("one after a restart", lambda: _taken(port, b"second"))
+            eventually("one after a restart", lambda: _is_accepted(port, b"second"))
             eventually(
-                "both delivered", lambda: {body for body, _ in came} == {b"first", b"second"}
+                "both delivered", lambda: {body for body, _ in received} == {b"first", b"second"}
             )
-            assert {who for _, who in came} == {("127.0.0.1, 127.0.0.1", "crowd.example")}
+            assert {who for _, who in received} == {("127.0.0.1, 127.0.0.1", "crowd.example")}
         finally:
             running.terminate()
             running.wait()
             node.close()
 
 
-def _taken(port, body):
+def _is_accepted(port, body):
     try:
         return post(port, body) == 200
     except OSError:  # not listening yet

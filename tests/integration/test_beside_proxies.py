@@ -14,7 +14,7 @@ def found(tmp_path_factory):
     return compare(tmp_path_factory.mktemp("proxies"))
 
 
-def test_what_either_passes_crowd_passes_as_it_came(found):
+def test_requests_are_forwarded_unchanged_or_rejected_with_a_reason(found):
     """Also prints the table. A proxy that is not installed has an empty column."""
     print(table(found))
     assert len(found) >= 60
@@ -30,7 +30,7 @@ def test_what_either_passes_crowd_passes_as_it_came(found):
             assert all(other.body == own.body for other in by.values() if other.status == 200)
 
 
-def test_the_page_has_what_was_found(found):
+def test_documented_proxy_comparison_matches_results(found):
     """The crowd column in docs/internals/requests.md matches the observed behaviour."""
     text = PAGE.read_text(encoding="utf-8")
     documented = [line.split(" | ")[:2] for line in text[text.index(HEAD) :].splitlines()]

@@ -76,7 +76,9 @@ def command_of(program, directory):
         ("net_http.rb", "ruby", 1, True),
     ],
 )
-def test_a_client_notices_nothing(tmp_path, port, program, name, connections, expects):
+def test_unmodified_client_works_through_stored_route(
+    tmp_path, port, program, name, connections, expects
+):
     """The client creates and reads products, one of them large, and uses cookies and redirects."""
     command = command_of(program, tmp_path)
     before = Recorder(port)

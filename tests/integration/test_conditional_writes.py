@@ -33,7 +33,7 @@ def put(port, path, condition):
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_a_lost_update_is_told(tmp_path, workers):
+def test_conditional_write_returns_upstream_status(tmp_path, workers):
     """The client gets the application's own 412 and 204, and never a 200 while it is down."""
     app, versions = Flask("shop"), ["v1"]
 

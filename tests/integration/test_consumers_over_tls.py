@@ -64,7 +64,7 @@ def server(tmp_path):
     made.close()
 
 
-def test_who_gets_a_message_and_who_does_not(tmp_path, server):
+def test_tls_delivery_succeeds_or_reports_egress_and_ca_file_errors(tmp_path, server):
     """One consumer uses mutual TLS, one is blocked by the egress filter, one lacks its CA file."""
     url = f"https://localhost:{server.port}"
     ours = {"certificate": "client.pem", "private_key": "client.key"}

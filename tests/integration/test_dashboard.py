@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.disks import SmallDisks, lack_of_mounts
+from tests.faults.disks import SmallDisks, mount_skip_reason
 from tests.integration.applications import serving
 from tests.integration.browser import ENTER, ESCAPE, LACK, Browser
 from tests.integration.cluster import Nodes, eventually, free_ports
@@ -52,7 +52,7 @@ class Stage:
 
     def __init__(self, directory):
         self.directory, self.over = directory, threading.Event()
-        self.mails_say, self.orders_port = "200 OK", free_ports(1) + 5
+        self.mails_status, self.orders_port = "200 OK", free_ports(1) + 5
         self.mails, self.orders = serving(self._mails), None
         self.disks = self.nodes = self.browser = None
         self.judged = 0
@@ -61,9 +61,9 @@ class Stage:
         quick = {"breaker": {"failures": 3, "first": "500 ms", "most": "1 s"}}
         orders = {"name": "orders", "url": f"http://127.0.0.1:{self.orders_port}", **quick}
         mails = {"name": "mails", "url": self.mails.__enter__(), **quick}
-        self.orders_begin()
+        self.start_orders()
         (self.directory / "nodes").mkdir()
-        if lack_of_mounts() is None:
+        if mount_skip_reason() is None:
             self.disks = SmallDisks(self.directory, DISK_MIB)
             self.disks.prepare("c", self.directory / "nodes" / "c")
         consumers = [orders | {"backlog_messages": FULL}, mails | {"answers": {"dead": ["422"]}}]
@@ -75,7 +75,7 @@ class Stage:
 
     def _mails(self, environ, start_response):
         body = environ["wsgi.input"].read(int(environ["CONTENT_LENGTH"]))
-        status = "422 No such address" if b"nobody" in body else self.mails_say
+        status = "422 No such address" if b"nobody" in body else self.mails_status
         said = b"" if status == "200 OK" else b"there is no mailbox <b>nobody</b>"
         start_response(status, [("Content-Length", str(len(said)))])
         return [said]
@@ -86,11 +86,11 @@ class Stage:
         start_response("200 OK", [("Content-Length", "0")])
         return []
 
-    def orders_begin(self):
+    def start_orders(self):
         self.orders = serving(self._orders, self.orders_port)
         self.orders.__enter__()
 
-    def orders_end(self):
+    def stop_orders(self):
         orders, self.orders = self.orders, None
         orders.__exit__(None, None, None)
 
@@ -107,7 +107,7 @@ class Stage:
         except AssertionError:
             pytest.fail(f"the page says: {self.browser.text('#top')}\n{self.browser.complaints()}")
 
-    def shoot(self, name):
+    def take_screenshots(self, name):
         """Take screenshots, and run the axe-core accessibility check in both colour schemes."""
         SHOTS.mkdir(parents=True, exist_ok=True)
         for screen, width, height in (("phone", 390, 844), ("desk", 1280, 800)):
@@ -150,10 +150,10 @@ def stage(tmp_path_factory):
         made.close()
 
 
-def test_all_is_well(stage):
+def test_healthy_cluster_is_shown(stage):
     stage.says("All is well")
     eventually("plots", lambda: stage.browser.text(".plot"))
-    stage.shoot("1-well")
+    stage.take_screenshots("1-well")
     assert "commit index" not in stage.browser.text("#nodes"), "it is folded away"
     stage.browser.click("#figures summary")
     eventually("the indices", lambda: "commit index" in stage.browser.text("#figures"))
@@ -161,7 +161,7 @@ def test_all_is_well(stage):
     stage.browser.click("#figures summary")
 
 
-def test_a_list_is_renewed_in_place_whatever_changes(stage):
+def test_list_update_keeps_focus_with_duplicate_ids(stage):
     """Ids may repeat: a node has two certificates, so two alerts can share a name."""
     script = """return import("/page/dom.js").then(({el, show}) => {
         const place = document.body.appendChild(el("div"));
@@ -180,7 +180,7 @@ def test_a_list_is_renewed_in_place_whatever_changes(stage):
     assert stage.browser.run(script) == [[ids, True] for ids in shown]
 
 
-def test_a_message_is_found_and_followed(stage):
+def test_search_finds_message_and_shows_its_history(stage):
     browser = stage.browser
     message = stage.nodes.post("c", b'{"to": "<i>Zoe</i>"}', headers={"Cookie": "id=s3cret"})[1][
         "Crowd-Message-Id"
@@ -213,7 +213,7 @@ def test_a_message_is_found_and_followed(stage):
     assert not browser.run("return document.querySelector('#sheet').open")
 
 
-def test_with_an_old_token_it_is_said_what_is_not_shown(stage):
+def test_stale_token_shows_notice_about_hidden_details(stage):
     browser = stage.browser
     message = stage.nodes.post("c")[1]["Crowd-Message-Id"]
     token = browser.run("return sessionStorage.getItem('crowd-token')")
@@ -230,7 +230,7 @@ def test_dead_letters_are_shown_and_purged_without_another_token(stage):
     for _ in range(203):  # more letters than are sampled for reasons
         stage.nodes.post("b", b'{"to": "nobody"}')
     stage.says("mails refused 203 messages for good")
-    stage.shoot("2-dead-letters")
+    stage.take_screenshots("2-dead-letters")
     browser.click("#top button[data-do=letters]")
     eventually("the answer", lambda: "mailbox <b>nobody</b>" in browser.text("#sheet-content"))
     browser.screenshot(SHOTS / "letters.png")
@@ -244,7 +244,7 @@ def test_dead_letters_are_shown_and_purged_without_another_token(stage):
     stage.says("All is well")
 
 
-def test_a_period_is_counted_and_replayed(stage):
+def test_time_range_replay_is_previewed_started_and_cancelled(stage):
     browser = stage.browser
     browser.click("#consumer-orders button[data-do=period]")
     browser.type("#route", "/none")
@@ -272,22 +272,22 @@ def test_a_period_is_counted_and_replayed(stage):
     stage.says("All is well")
 
 
-def test_a_consumer_that_wants_other_credentials(stage):
+def test_consumer_rejecting_credentials_is_shown_first(stage):
     focused = "return document.activeElement.getAttribute('aria-label')"
     stage.browser.run("document.querySelector('#consumer-orders button[data-do=pause]').focus()")
-    stage.mails_say = "401 Unauthorized"
+    stage.mails_status = "401 Unauthorized"
     stage.says("mails refuses crowd's credentials")
     assert stage.browser.text("#consumers h3") == "mails", "what is in trouble comes first"
     assert stage.browser.run(focused) == "Pause: orders"
-    stage.shoot("3-held-by-401")
-    stage.mails_say = "200 OK"
+    stage.take_screenshots("3-held-by-401")
+    stage.mails_status = "200 OK"
     stage.says("All is well")
 
 
-def test_a_consumer_that_is_down(stage):
-    stage.orders_end()
+def test_unreachable_consumer_is_shown_with_reason(stage):
+    stage.stop_orders()
     stage.says("orders is down")
-    stage.shoot("4-down")
+    stage.take_screenshots("4-down")
     stage.browser.click("#top button")
     eventually("why", lambda: "Connection refused" in stage.browser.text("#sheet-content"))
     stage.browser.screenshot(SHOTS / "consumer.png")
@@ -295,20 +295,20 @@ def test_a_consumer_that_is_down(stage):
     stage.browser.press(ESCAPE)
 
 
-def test_a_backlog_that_is_full(stage):
+def test_full_backlog_is_shown(stage):
     while stage.nodes.post("b")[0] == 200:
         pass
     stage.says("the backlog of orders is full")
-    stage.shoot("5-backlog-full")
-    stage.orders_begin()
+    stage.take_screenshots("5-backlog-full")
+    stage.start_orders()
     stage.says("All is well")
 
 
-@pytest.mark.skipif(lack_of_mounts() is not None, reason=str(lack_of_mounts()))
-def test_a_disk_that_is_full(stage):
+@pytest.mark.skipif(mount_skip_reason() is not None, reason=str(mount_skip_reason()))
+def test_full_disk_is_shown(stage):
     stage.disks.fill("c", 200 << 20)
     stage.says("The disk of node c is full")
-    stage.shoot("6-disk-full")
+    stage.take_screenshots("6-disk-full")
     forbidden = {"permission": {"name": "clipboard-write"}, "setting": "denied"}
     stage.browser.command("Browser.setPermission", **forbidden)
     stage.browser.click("#top button[data-do=copy]")
@@ -316,33 +316,33 @@ def test_a_disk_that_is_full(stage):
     assert stage.browser.run("return getSelection().toString()") == "df -h"
 
 
-def test_a_node_that_is_away(stage):
+def test_down_node_is_shown(stage):
     stage.nodes.kill("c")
     stage.says("Node c is away")
     assert "Away for " in stage.browser.text("#nodes")
-    stage.shoot("7-node-away")
+    stage.take_screenshots("7-node-away")
 
 
-def test_no_majority(stage):
+def test_lost_quorum_is_shown(stage):
     stage.nodes.kill("b")
     stage.says("No message is accepted: 2 of 3 nodes are away")
     assert "Ready" not in stage.browser.text("#nodes")
     stage.browser.click("#consumer-mails button[data-do=pause]")
     eventually("no promise", lambda: "if a node leads" in stage.browser.text("#news"))
-    stage.shoot("8-no-majority")
+    stage.take_screenshots("8-no-majority")
 
 
-def test_a_node_that_answers_no_more(stage):
+def test_last_known_state_is_shown_when_own_node_is_down(stage):
     assert stage.browser.complaints() == [], "no script failed, and the policy refused nothing"
     stage.nodes.kill("a")
     stage.says("Node a does not answer")
     assert "as it was at" in stage.browser.text("#top")
-    stage.shoot("9-no-answer")
+    stage.take_screenshots("9-no-answer")
     stage.browser.click("#consumer-mails button[data-do=pause]")
     eventually("why", lambda: "the node does not answer" in stage.browser.text("#news"))
 
 
-def test_axe_core_judged_every_situation(stage):
+def test_axe_core_checked_every_situation(stage):
     """The preceding tests run axe-core on each situation, if it is available."""
     if not axe():
         pytest.skip("needs npm, and the network once, to fetch axe-core")

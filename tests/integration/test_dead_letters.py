@@ -98,9 +98,7 @@ class Operator:
 
 
 @pytest.mark.long
-def test_dead_letters_outlive_nodes_and_are_delivered_when_the_consumer_is_repaired(
-    cluster, shop, capsys
-):
+def test_dead_letters_survive_node_failures_and_are_replayed(cluster, shop, capsys):
     """I3: every node keeps the payloads, despite a killed leader and a wiped disk."""
     operator = Operator(cluster, capsys)
     names = list(cluster.nodes)

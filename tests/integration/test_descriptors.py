@@ -24,9 +24,9 @@ def node(tmp_path):
 
 def posted(connection, body):
     connection.request("POST", "/leads", body)
-    heard = connection.getresponse()
-    heard.read()
-    return heard.status
+    response = connection.getresponse()
+    response.read()
+    return response.status
 
 
 def test_the_soft_limit_is_raised(node):
@@ -38,7 +38,7 @@ def test_the_soft_limit_is_raised(node):
     assert found[0] == found[1]
 
 
-def test_idle_producers_do_not_end_the_node(node):
+def test_idle_connections_do_not_exhaust_file_descriptors(node):
     """Open connections and the admin port are served, files can be opened, new clients wait."""
     node.kill()
     node.start(before=HARD)

@@ -49,7 +49,7 @@ def acknowledged(nodes):
     return {answer["id"] for answer in lines(nodes.loads) if answer["status"] == 200}
 
 
-def all_had(server, queue, ids):
+def wait_for_messages(server, queue, ids):
     """Wait until the queue contains all `ids`, and return its messages."""
 
     def there():
@@ -63,7 +63,7 @@ def twice(had):
     return sum(count - 1 for count in Counter(one.id for one in had).values())
 
 
-def test_messages_arrive_as_they_were_sent_one_by_one_and_in_batches(server, tmp_path):
+def test_messages_arrive_unchanged_singly_and_in_batches(server, tmp_path):
     for queue in ("single", "many"):
         server.make(queue)
     batch = {"batch": {"count": 10, "linger": "50 ms"}}
@@ -78,14 +78,14 @@ def test_messages_arrive_as_they_were_sent_one_by_one_and_in_batches(server, tmp
             assert status == 200
             bodies[headers["Crowd-Message-Id"]] = body
         for queue in ("single", "many"):
-            had = all_had(server, queue, set(bodies))
+            had = wait_for_messages(server, queue, set(bodies))
             assert {one.id: one.body for one in had} == bodies
             assert len({one.position for one in had}) == len(bodies)
     finally:
         nodes.close()
 
 
-def test_a_queue_that_is_not_there_holds_the_consumer_until_it_is(server, tmp_path, capsys):
+def test_missing_queue_opens_breaker_until_it_is_created(server, tmp_path, capsys):
     nodes = nodes_to(tmp_path, server, "later", size=1)
     try:
         _, headers, _ = nodes.post("a")
@@ -95,17 +95,17 @@ def test_a_queue_that_is_not_there_holds_the_consumer_until_it_is(server, tmp_pa
         def held():
             capsys.readouterr()
             assert main(["why", found, *where]) in {0, 1}
-            said = capsys.readouterr().out
-            return said if "held" in said or "misplaced" in said else None
+            output = capsys.readouterr().out
+            return output if "held" in output or "misplaced" in output else None
 
         eventually("why says that it is held", held)
         server.make("later")
-        all_had(server, "later", {found})
+        wait_for_messages(server, "later", {found})
     finally:
         nodes.close()
 
 
-def test_what_can_never_be_taken_is_a_dead_letter_and_holds_up_nothing(server, tmp_path, capsys):
+def test_permanently_rejected_message_is_dead_lettered_without_blocking(server, tmp_path, capsys):
     if server.too_large is None:
         pytest.skip(f"{server.name} takes all that crowd does")
     server.make("leads")
@@ -113,7 +113,7 @@ def test_what_can_never_be_taken_is_a_dead_letter_and_holds_up_nothing(server, t
     try:
         refused = nodes.post("a", server.too_large)[1]["Crowd-Message-Id"]
         taken = nodes.post("a")[1]["Crowd-Message-Id"]
-        had = all_had(server, "leads", {taken})
+        had = wait_for_messages(server, "leads", {taken})
         assert refused not in {one.id for one in had}
 
         def listed():
@@ -126,7 +126,7 @@ def test_what_can_never_be_taken_is_a_dead_letter_and_holds_up_nothing(server, t
         nodes.close()
 
 
-def test_a_server_that_goes_away_under_load_misses_nothing(server, tmp_path):
+def test_destination_outage_under_load_loses_no_message(server, tmp_path):
     server.make("away")
     rate = RATE // server.slowness
     nodes = nodes_to(tmp_path, server, "away")
@@ -138,7 +138,7 @@ def test_a_server_that_goes_away_under_load_misses_nothing(server, tmp_path):
         server.resume()
         report = nodes.finish(load)
         ids = acknowledged(nodes)
-        had = all_had(server, "away", ids)
+        had = wait_for_messages(server, "away", ids)
         print(f"{server.name}, away under load: {len(ids)} accepted, 0 missing, {twice(had)} twice")
         assert len(ids) == rate * SECONDS, report
         if server.drops_known_ids:
@@ -147,7 +147,7 @@ def test_a_server_that_goes_away_under_load_misses_nothing(server, tmp_path):
         nodes.close()
 
 
-def test_a_leader_that_dies_under_load_misses_nothing_and_keeps_the_order(server, tmp_path):
+def test_leader_kill_under_load_loses_no_message_and_keeps_order(server, tmp_path):
     server.make("ordered")
     rate = RATE // server.slowness
     nodes = nodes_to(tmp_path, server, ("ordered", {"order": "all"}))
@@ -158,7 +158,7 @@ def test_a_leader_that_dies_under_load_misses_nothing_and_keeps_the_order(server
         nodes.start()
         nodes.finish(load)
         ids = acknowledged(nodes)
-        had = all_had(server, "ordered", ids)
+        had = wait_for_messages(server, "ordered", ids)
         first = {}
         for place, one in enumerate(had):
             first.setdefault(one.position, place)

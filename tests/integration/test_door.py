@@ -98,7 +98,7 @@ async def with_aiohttp(url, headers):
         return answer.status
 
 
-def test_keys_from_real_clients(open_node):
+def test_api_keys_are_checked_for_real_clients(open_node):
     """Every client is accepted with a valid key and rejected otherwise. Keys are not forwarded."""
     nodes = open_node(
         route(key=keys(shop=KEY, other=OTHER), key_from=["bearer", "basic", "header:X-Api-Key"])
@@ -135,7 +135,7 @@ def test_keys_from_real_clients(open_node):
     assert KEY not in nodes.log("a")
 
 
-def test_a_key_that_is_taken_away_opens_nothing_a_signal_later(open_node):
+def test_revoked_key_is_rejected_after_sighup(open_node):
     """Also checks that `crowd check` prints the configured keys."""
     nodes = open_node(route(key=keys(shop=KEY, other=OTHER)))
     node = nodes.nodes["a"]
@@ -152,7 +152,7 @@ def test_a_key_that_is_taken_away_opens_nothing_a_signal_later(open_node):
     assert 'route[/leads].key[shop].name = "shop"' in done.stdout
 
 
-def test_requests_signed_by_a_provider(open_node, tmp_path):
+def test_webhook_signature_is_verified_across_secret_rotation(open_node, tmp_path):
     """The secret comes from a file that is replaced while the node runs."""
     secret = tmp_path / "github"
     secret.write_text("It's a Secret to Everybody\n")
@@ -191,7 +191,7 @@ def test_requests_signed_by_a_provider(open_node, tmp_path):
     assert all("X-Hub-Signature-256" in each for each in names)
 
 
-def test_what_is_no_lead_is_refused_before_it_is_stored(open_node, tmp_path):
+def test_invalid_requests_are_rejected_before_storage(open_node, tmp_path):
     """Covers the media type, JSON syntax, schema, body size and rate limit."""
     schema = tmp_path / "lead.json"
     schema.write_text('{"required": ["message"], "properties": {"message": {"type": "string"}}}')
@@ -252,7 +252,7 @@ async function found() {
 
 
 @needs_browser
-def test_a_page_posts_from_a_browser(open_node, pages):
+def test_cors_allows_only_configured_origin_in_browser(open_node, pages):
     """A page on an allowed origin can post and read responses and errors; other origins cannot."""
     cors = {"origins": [f"http://127.0.0.1:{pages.port}"], "headers": ["*"]}
     nodes = open_node(
@@ -277,7 +277,7 @@ def test_a_page_posts_from_a_browser(open_node, pages):
 
 
 @pytest.mark.skipif(LACK is not None, reason=str(LACK))
-def test_a_form_without_a_script_leads_to_a_page_of_thanks(open_node, tmp_path):
+def test_html_form_post_redirects_to_thanks_page(open_node, tmp_path):
     """A real browser submits the form in docs/post.md from another host."""
     form = re.search(
         r"^<form.*?</form>", (ROOT / "docs/post.md").read_text(), re.MULTILINE | re.DOTALL
@@ -304,7 +304,7 @@ def test_a_form_without_a_script_leads_to_a_page_of_thanks(open_node, tmp_path):
     assert got["sha256"] == sha256(b"email=ada%40example.org").hexdigest()
 
 
-def test_a_body_that_takes_long_to_check_is_its_producers_alone(open_node):
+def test_slow_body_validation_does_not_block_other_producers(open_node):
     """While the validation process is suspended, only the request with a large body waits."""
     nodes = open_node(route(content={"json": True}))
     node = nodes.nodes["a"]
@@ -329,7 +329,7 @@ def test_a_body_that_takes_long_to_check_is_its_producers_alone(open_node):
     eventually("another one", lambda: post(large) == 200)
 
 
-def test_webhooks_by_name_and_under_names_of_their_own(open_node, tmp_path):
+def test_standard_webhooks_signature_verifies_with_renamed_headers(open_node, tmp_path):
     """Signs with the Standard Webhooks library. Svix and others only rename its headers."""
     text = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
     secret = tmp_path / "secret"

@@ -21,7 +21,7 @@ def files_with(nodes, text):
     }
 
 
-def test_what_is_found_is_erased_everywhere_and_nobody_gets_it(tmp_path, capsys, monkeypatch):
+def test_erased_message_is_removed_from_all_nodes_and_not_delivered(tmp_path, capsys, monkeypatch):
     """The message is posted twice with one key, dead for one consumer and pending for another."""
     port = free_ports(3) + 35
     extra = {

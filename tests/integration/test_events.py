@@ -20,7 +20,7 @@ from tests.integration.door import Single
 FORMS = ("request", "cloudevents-binary", "cloudevents-structured")
 
 
-def test_an_event_arrives_as_itself_in_every_form(tmp_path):
+def test_cloudevent_attributes_are_preserved_in_every_format(tmp_path):
     """Posts in binary and structured mode, to a consumer of each format and a batch consumer."""
     seen = set()
     app = Flask("events")

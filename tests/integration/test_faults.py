@@ -16,13 +16,13 @@ def delivered(cluster, within_s=60):
     return eventually("every acknowledged message at the consumer", all_there, within_s)
 
 
-def errors_on_the_living(report, killed_url):
+def errors_on_live_nodes(report, killed_url):
     return {
         url: counts["failed"] for url, counts in report["urls"].items() if killed_url not in url
     }
 
 
-def test_every_node_accepts_and_the_consumer_gets_it_once(cluster):
+def test_every_node_accepts_and_each_message_is_delivered_once(cluster):
     cluster.sink(cluster.consumer_port)
     ids = set()
     for name in cluster.nodes:
@@ -34,7 +34,7 @@ def test_every_node_accepts_and_the_consumer_gets_it_once(cluster):
     cluster.same_ledgers()
 
 
-def test_i2_killing_the_leader_under_load_loses_nothing_and_fails_nobody_alive(cluster):
+def test_i2_leader_kill_loses_nothing_and_other_nodes_fail_no_request(cluster):
     """I1, I2: acknowledged messages arrive; producers on other nodes see a pause but no error."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
@@ -45,14 +45,14 @@ def test_i2_killing_the_leader_under_load_loses_nothing_and_fails_nobody_alive(c
     cluster.answered(900)
     cluster.start()
     report = cluster.finish(load)
-    assert set(errors_on_the_living(report, killed).values()) == {0}
+    assert set(errors_on_live_nodes(report, killed).values()) == {0}
     figures = delivered(cluster)
     assert figures["acknowledged"] >= 300
     assert figures["same_id_other_body"] == figures["ids_given_twice"] == 0
     cluster.up().same_ledgers()
 
 
-def test_i1_all_nodes_killed_at_once_keep_what_they_acknowledged(cluster):
+def test_i1_acknowledged_messages_survive_killing_all_nodes(cluster):
     """I1: all three nodes get SIGKILL under load; every acknowledged message arrives afterwards."""
     load = cluster.load(rate=0, seconds=600)
     cluster.answered(100)
@@ -70,9 +70,9 @@ def test_i1_all_nodes_killed_at_once_keep_what_they_acknowledged(cluster):
 def test_a_follower_that_missed_ten_thousand_messages_catches_up(cluster):
     cluster.sink(cluster.consumer_port)
     follower = next(name for name in cluster.nodes if name != cluster.leader())
-    living = [name for name in cluster.nodes if name != follower]
+    survivors = [name for name in cluster.nodes if name != follower]
     cluster.kill(follower)
-    load = cluster.load("--requests", "10000", names=living, rate=0, seconds=60)
+    load = cluster.load("--requests", "10000", names=survivors, rate=0, seconds=60)
     report = cluster.finish(load)
     assert report["succeeded"] == 10_000
     assert report["failed"] == 0
@@ -84,8 +84,8 @@ def test_sigterm_hands_over_and_fails_no_request(cluster):
     """The stopping leader responds to the requests it accepted and transfers leadership."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
-    living = [name for name in cluster.nodes if name != leader]
-    load = cluster.load(names=living, rate=200, seconds=4)
+    survivors = [name for name in cluster.nodes if name != leader]
+    load = cluster.load(names=survivors, rate=200, seconds=4)
     cluster.answered(200)
     cluster.term(leader)
     report = cluster.finish(load)
@@ -94,7 +94,7 @@ def test_sigterm_hands_over_and_fails_no_request(cluster):
     delivered(cluster)
 
 
-def test_a_wiped_node_comes_back_as_a_learner_and_votes_again_when_it_has_everything(cluster):
+def test_wiped_node_rejoins_as_learner_and_votes_after_catching_up(cluster):
     """D8: the node lost its term and vote with its directory; a committed entry readmits it."""
     import shutil
 

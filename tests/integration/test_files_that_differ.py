@@ -14,7 +14,7 @@ import pytest
 from crowd.cli import main
 from tests.integration.cluster import Nodes, eventually, free_ports
 
-LOOKS_EVERY_S = 1.0
+CONFIG_POLL_WAIT_S = 1.0
 """Twice a second a node checks whether the log has its configuration, then stops proposing it."""
 
 
@@ -34,7 +34,7 @@ def change(cluster, name, old, new):
     os.kill(cluster.nodes[name].pid, signal.SIGHUP)
 
 
-def test_a_member_that_was_removed_and_added_again_is_compared_with_the_others(cluster, capsys):
+def test_config_drift_is_detected_for_readded_member(cluster, capsys):
     names = sorted(cluster.nodes)
     leader = cluster.leader()
     back = next(name for name in names if name != leader)
@@ -46,7 +46,7 @@ def test_a_member_that_was_removed_and_added_again_is_compared_with_the_others(c
         return others in words and f"{back}" in words and "files differ" in words
 
     eventually("the files differ", differs)
-    time.sleep(LOOKS_EVERY_S)
+    time.sleep(CONFIG_POLL_WAIT_S)
     where = ["--directory", str(cluster.directory / "nodes")]
     assert main(["member", "remove", back, *where]) == 0, capsys.readouterr()
     assert ready(cluster, leader, "configuration").startswith("the nodes' files agree")
@@ -65,7 +65,7 @@ def shop(tmp_path):
     nodes.close()
 
 
-def test_what_came_on_a_renamed_routes_older_path_is_told_of_and_can_be_had(shop, capsys):
+def test_messages_on_renamed_route_are_reported_and_replayable(shop, capsys):
     """One node loads the new file while the others keep serving the old path for a while."""
     newer, *older = sorted(shop.nodes)
     where = ["--directory", str(shop.directory / "nodes")]
@@ -76,8 +76,8 @@ def test_what_came_on_a_renamed_routes_older_path_is_told_of_and_can_be_had(shop
         return capsys.readouterr().out
 
     def status(*words):
-        said = crowd("status")
-        return all(each in said for each in words)
+        output = crowd("status")
+        return all(each in output for each in words)
 
     def got():
         lines = Path(shop.sinks[0]).read_text("utf-8").splitlines()
@@ -92,17 +92,17 @@ def test_what_came_on_a_renamed_routes_older_path_is_told_of_and_can_be_had(shop
     for name in older:
         eventually(words, lambda name=name: words in ready(shop, name, "consumers"))
         change(shop, name, "/old", "/new")
-    told = "`crowd replay CONSUMER --route /old`"
+    hint = "`crowd replay CONSUMER --route /old`"
     for name in shop.nodes:
-        eventually(told, lambda name=name: told in ready(shop, name, "consumers"))
-    assert status(told)
+        eventually(hint, lambda name=name: hint in ready(shop, name, "consumers"))
+    assert status(hint)
     assert not missed & got()
     crowd("replay", "crm", "--route", "/old", "--yes")
     eventually("what it missed", lambda: missed <= got())
     eventually("an end of it", lambda: not status("/old"))
 
 
-def test_a_consumer_of_a_route_that_no_file_has_any_more_is_taken_and_told_of(shop, capsys):
+def test_consumer_of_unknown_route_is_accepted_with_warning(shop, capsys):
     for name in shop.nodes:
         change(shop, name, "/old", "/new")
     for name in shop.nodes:
@@ -120,7 +120,7 @@ def test_a_consumer_of_a_route_that_no_file_has_any_more_is_taken_and_told_of(sh
     assert words in capsys.readouterr().out
 
 
-def test_a_changed_file_that_is_wrong_is_told_of_until_it_is_mended(shop, capsys):
+def test_invalid_config_file_is_reported_until_fixed(shop, capsys):
     """The node keeps running, but would fail to restart."""
     leader = shop.leader()
     name = next(name for name in shop.nodes if name != leader)

@@ -46,7 +46,7 @@ def cluster(tmp_path_factory):
 def posted(cluster):
     """Post the sample messages and return their ids by label."""
     form = {"Content-Type": "application/x-www-form-urlencoded"}
-    told = {
+    responses = {
         "json": cluster.post("a", json.dumps({"name": "Müller"}).encode(), "/leads/7?q=1", JSON),
         "form": cluster.post("b", b"name=M%C3%BCller", headers=form),
         "gzip": cluster.post(
@@ -58,8 +58,8 @@ def posted(cluster):
         "odd": cluster.post("c", b"\x1b[2J\x9b2J\r\nodd"),
         "bad": cluster.post("a", b'{"bad": 1}', "/bad", JSON),
     }
-    assert {status for status, _, _ in told.values()} == {200}
-    ids = {name: fields["Crowd-Message-Id"] for name, (_, fields, _) in told.items()}
+    assert {status for status, _, _ in responses.values()} == {200}
+    ids = {name: fields["Crowd-Message-Id"] for name, (_, fields, _) in responses.items()}
     assert ids["key"] == ids["again"]
     cluster.same_ledgers()
     return ids
@@ -97,7 +97,7 @@ def test_any_node_finds_by_text_header_path_and_key(cluster, posted, capsys, nod
     assert found("nobody") == []
 
 
-def test_states_are_told_for_each_consumer_and_looked_for(cluster, posted, capsys):
+def test_per_consumer_states_are_reported_and_searchable(cluster, posted, capsys):
     def states():
         (one,) = find(cluster, capsys, "--path", "/bad", node="b")
         return {each["name"]: each["state"] for each in one["consumers"]}
@@ -115,22 +115,22 @@ def test_states_are_told_for_each_consumer_and_looked_for(cluster, posted, capsy
     assert ids(find(cluster, capsys, "--state", "waiting", node="c")) == everything
 
 
-def test_what_waits_is_listed_and_goes_on_where_it_ended(cluster, posted, capsys):
+def test_pending_messages_are_listed_with_pagination(cluster, posted, capsys):
     waiting = ("consumer", "waiting", "down")
-    whole = ids(find(cluster, capsys, command=waiting))
-    assert whole == sorted(set(posted.values()))
+    all_ids = ids(find(cluster, capsys, command=waiting))
+    assert all_ids == sorted(set(posted.values()))
     seen = []
-    for _ in whole:
+    for _ in all_ids:
         more = ("--after", seen[-1]) if seen else ()
         seen += ids(find(cluster, capsys, "--limit", "2", *more, command=waiting))
-    assert seen == whole
+    assert seen == all_ids
     _, err = crowd(cluster, capsys, *waiting, "--limit", "2")
-    assert f"more: --after {whole[1]}" in err
+    assert f"more: --after {all_ids[1]}" in err
     _, err = crowd(cluster, capsys, "consumer", "waiting", "nobody", status=1)
     assert "found no consumer 'nobody'; expected one of good, down, strict" in err
 
 
-def test_times_bound_a_search(cluster, posted, capsys):
+def test_since_and_until_limit_the_search(cluster, posted, capsys):
     found = find(cluster, capsys)
     middle_us = found[3]["accepted_us"]
     second = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(middle_us // 1_000_000))
@@ -142,7 +142,7 @@ def test_times_bound_a_search(cluster, posted, capsys):
     assert "nothing found; the log goes back to 2" in err
 
 
-def test_a_message_is_shown_whole_and_its_text_stays_text(cluster, posted, capsys):
+def test_message_is_shown_in_full_with_control_characters_escaped(cluster, posted, capsys):
     out, _ = crowd(cluster, capsys, "find", "--id", posted["header"], node="c")
     assert "good: delivered" in out
     assert "X-Source: Web Shop" in out
@@ -153,7 +153,7 @@ def test_a_message_is_shown_whole_and_its_text_stays_text(cluster, posted, capsy
     assert "found no copy" in err
 
 
-def test_who_asks_too_much_or_without_the_token_is_told(cluster, posted, capsys):
+def test_find_api_rejects_missing_token_and_invalid_queries(cluster, posted, capsys):
     parts = urlsplit(cluster.nodes["a"].admin)
     token = (cluster.directory / "nodes" / "a" / "token").read_text("ascii").strip()
 

@@ -31,7 +31,7 @@ def page(node, path):
     return answer.status, answer.read().decode()
 
 
-def test_messages_that_nobody_gets_are_told_of_and_can_be_had(node, tmp_path, capsys):
+def test_messages_without_consumer_are_reported_and_deliverable_later(node, tmp_path, capsys):
     directory = str(tmp_path / "nodes")
 
     def crowd(*arguments):
@@ -51,8 +51,8 @@ def test_messages_that_nobody_gets_are_told_of_and_can_be_had(node, tmp_path, ca
     file = tmp_path / "api.toml"
     table = f'[[consumer]]\nname = "api"\nurl = "http://127.0.0.1:{node.plan.port + 5}"\n'
     file.write_text(table)
-    said = crowd("consumer", "apply", str(file))
-    assert "3 messages came before api, and no consumer has had them" in said
+    output = crowd("consumer", "apply", str(file))
+    assert "3 messages came before api, and no consumer has had them" in output
     assert "WARNING" not in page(node, "/readyz")[1]
     crowd("consumer", "remove", "api")
     file.write_text(table + 'from = "beginning"\n')
@@ -65,11 +65,11 @@ def test_messages_that_nobody_gets_are_told_of_and_can_be_had(node, tmp_path, ca
     eventually("all three", lambda: got() == ids)
 
 
-def test_init_says_that_nobody_gets_the_messages(tmp_path, capsys):
+def test_init_without_upstream_warns_about_missing_consumer(tmp_path, capsys):
     assert main(["init", str(tmp_path / "alone")]) == 0
-    said = capsys.readouterr()
-    assert SENTENCE in said.err
-    assert said.out.count("\n") == 3, "a path for each node, for scripts"
+    output = capsys.readouterr()
+    assert SENTENCE in output.err
+    assert output.out.count("\n") == 3, "a path for each node, for scripts"
     assert main(["init", str(tmp_path / "more"), "--upstream", "http://127.0.0.1:1"]) == 0
     assert not capsys.readouterr().err
     assert main(["init", str(tmp_path / "more"), "--add", "d"]) == 0

@@ -170,7 +170,7 @@ FORM = (
     ],
     ids=lambda sent: sent.split(b"?")[0].split()[1].decode(),
 )  # fmt: skip
-def test_i9_flask_gets_what_it_would_have_got_directly(stage, sent):
+def test_i9_delivered_request_equals_direct_request(stage, sent):
     """I9: the bytes are equal except for Host and added headers, and the views see the same."""
     (direct, saw_directly), (delivered, saw_delivered) = stage.both_ways(sent)
     assert without_what_is_added(delivered, stage.recorder.port) == without_what_is_added(
@@ -179,7 +179,7 @@ def test_i9_flask_gets_what_it_would_have_got_directly(stage, sent):
     assert saw_delivered == saw_directly
 
 
-def test_i9_a_body_in_chunks_is_the_same_body(stage):
+def test_i9_chunked_body_is_delivered_unchanged(stage):
     """Framing is hop-by-hop: the same body is delivered with a Content-Length."""
     chunked = b"5\r\nhello\r\n6\r\n world\r\n0\r\n\r\n"
     headers = (b"Content-Type: text/plain", b"Transfer-Encoding: chunked")
@@ -191,7 +191,7 @@ def test_i9_a_body_in_chunks_is_the_same_body(stage):
     assert b"\r\nContent-Length: 11\r\n" in delivered
 
 
-def test_what_is_added(stage):
+def test_only_documented_headers_are_added(stage):
     """The added headers follow the producer's own."""
     _, (delivered, _) = stage.both_ways(raw(b"POST /x", (b"X-A: b", b"Content-Length: 0")))
     lines = delivered.partition(b"\r\n\r\n")[0].split(b"\r\n")
@@ -217,7 +217,7 @@ def test_a_producers_own_signature_still_verifies(stage):
     )
 
 
-def test_a_stranger_does_not_choose_where_links_lead(stage):
+def test_forged_forwarded_headers_do_not_reach_application(stage):
     """The API trusts crowd, so host, scheme, port, prefix and address must be the real ones."""
     forged = (
         b"X-Forwarded-For: 9.9.9.9", b"X_Forwarded_For: 9.9.9.9", b"X-Forwarded-Proto: https",

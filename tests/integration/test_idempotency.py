@@ -54,7 +54,7 @@ def deliveries(cluster):
     return seen
 
 
-def test_a_key_raced_on_two_nodes_through_a_leaders_death_is_stored_once(cluster):
+def test_concurrent_requests_with_one_key_are_stored_once_across_failover(cluster):
     """All responses for a key carry the same id, and the consumer receives no other id."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
@@ -68,11 +68,11 @@ def test_a_key_raced_on_two_nodes_through_a_leaders_death_is_stored_once(cluster
             names = [*living, leader] if n < RACES // 2 else living
             answers = race(cluster, pool, names, key)
             answers += race(cluster, pool, living[:1], key)  # one later retry
-            heard = [answer for answer in answers if answer is not None]
-            assert {status for status, _, _ in heard} == {200}
-            (ids[key],) = {headers["Crowd-Message-Id"] for _, headers, _ in heard}
-            replayed[sum(h.get("Idempotent-Replayed") == "true" for _, h, _ in heard)] += 1
-            assert len(heard) == len(names) + 1
+            responses = [answer for answer in answers if answer is not None]
+            assert {status for status, _, _ in responses} == {200}
+            (ids[key],) = {headers["Crowd-Message-Id"] for _, headers, _ in responses}
+            replayed[sum(h.get("Idempotent-Replayed") == "true" for _, h, _ in responses)] += 1
+            assert len(responses) == len(names) + 1
     assert len(set(ids.values())) == RACES
     assert replayed == {3: RACES // 2, 2: RACES // 2}  # all but one are replays
     seen = eventually(
@@ -87,7 +87,7 @@ def test_a_key_raced_on_two_nodes_through_a_leaders_death_is_stored_once(cluster
     assert {node["idempotency"]["held"] for node in nodes} == {RACES}
 
 
-def test_a_key_of_another_request_is_refused_on_every_node(cluster):
+def test_key_reused_with_different_body_is_rejected_on_every_node(cluster):
     headers = {"Content-Type": "application/json", "Idempotency-Key": "k"}
     first, *others = cluster.nodes
     assert cluster.post(first, b"1", headers=headers)[0] == 200
@@ -102,7 +102,7 @@ def test_a_key_of_another_request_is_refused_on_every_node(cluster):
     assert (status, again["Crowd-Message-Id"]) == (200, answer["Crowd-Message-Id"])
 
 
-def test_a_node_without_room_answers_what_is_stored_already(small):
+def test_duplicate_is_acknowledged_when_backlog_is_full(small):
     """Only new messages are rejected."""
     (name,) = small.nodes
 
@@ -139,7 +139,7 @@ KEYS = [
 
 
 @pytest.mark.parametrize("remembered", [500_000, 0])
-def test_the_keys_of_existing_clients(tmp_path, remembered):
+def test_key_formats_of_existing_clients_are_accepted(tmp_path, remembered):
     """Any text is a valid key, quoted or not. With a limit of 0, keys are ignored."""
     extra = {"limits": {"idempotency_keys": remembered}}
     nodes = Nodes(tmp_path, size=1, upstream=f"http://127.0.0.1:{free_ports(1) + 5}", extra=extra)
@@ -158,7 +158,7 @@ def test_the_keys_of_existing_clients(tmp_path, remembered):
         nodes.close()
 
 
-def test_one_producers_many_keys_do_not_push_out_anothers(tmp_path):
+def test_one_producers_keys_do_not_evict_another_producers(tmp_path):
     """A retry on another node is deduplicated, although the other producer far exceeds its share."""
     nodes = Nodes(tmp_path, extra={"limits": {"idempotency_keys": 160}})
     try:

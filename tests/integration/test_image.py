@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 STEPS = (ROOT / "cluster/containers/Dockerfile").read_text()
 
 
-def copied(into):
+def copy_build_context(into):
     """Copy only the files in the image's build context."""
     kept = (ROOT / "cluster/containers/Dockerfile.dockerignore").read_text()
     for name in re.findall(r"^!(\S+)", kept, re.MULTILINE):
@@ -33,8 +33,8 @@ def words_of(step):
 
 
 @pytest.mark.long
-def test_the_steps_of_the_image_make_a_node_that_is_healthy_and_ends_gracefully(tmp_path):
-    copied(tmp_path / "src")
+def test_dockerfile_steps_build_healthy_node_that_stops_gracefully(tmp_path):
+    copy_build_context(tmp_path / "src")
     install = re.search(r"^RUN (/src/\S+) (/opt/\S+)$", STEPS, re.MULTILINE)
     subprocess.run([f"{tmp_path}{part}" for part in install.groups()], check=True)
 
@@ -61,6 +61,6 @@ def test_the_steps_of_the_image_make_a_node_that_is_healthy_and_ends_gracefully(
     finally:
         node.terminate()
         assert node.wait(60) in {0, -signal.SIGTERM}
-    said = (tmp_path / "log").read_text()
-    assert "stopped" in said
-    assert "Traceback" not in said
+    output = (tmp_path / "log").read_text()
+    assert "stopped" in output
+    assert "Traceback" not in output

@@ -20,7 +20,7 @@ def node(tmp_path):
     single.close()
 
 
-def test_a_number_that_is_in_use_keeps_no_node_down(tmp_path, node):
+def test_stale_pid_file_with_reused_pid_does_not_prevent_start(tmp_path, node):
     """In a container every run has PID 1. The test's own PID simulates that reuse."""
     node.kill()
     pid_file, lock = tmp_path / "twistd.pid", tmp_path / "crowd.sock.lock"
@@ -44,7 +44,7 @@ def test_a_number_that_is_in_use_keeps_no_node_down(tmp_path, node):
     assert not pid_file.exists()
 
 
-def test_a_node_starts_where_nothing_can_be_written(node):
+def test_node_starts_in_unwritable_working_directory(node):
     """No user can create a file in /proc."""
     node.kill()
     node.start(options=(), cwd="/proc")

@@ -35,7 +35,7 @@ def posted(connection, **headers):
     return answer.getheader("Crowd-Message-Id")
 
 
-def test_a_quiet_weekend_costs_no_key_its_window(tmp_path, node):
+def test_new_key_keeps_full_window_after_days_of_downtime(tmp_path, node):
     connection = HTTPConnection("127.0.0.1", node.port, timeout=60)
     key = {"Idempotency-Key": '"order-4711"'}
     before = posted(connection, **key)

@@ -57,7 +57,7 @@ def read(connection):
     return answer.status, answer.read()
 
 
-def test_a_login_is_for_whoever_made_it(tmp_path, intranet):
+def test_ntlm_login_is_not_shared_with_other_clients(tmp_path, intranet):
     """The login works as it would directly. Other clients stay anonymous before and after."""
     program = shutil.which("curl")
     if program is None or " NTLM" not in subprocess.check_output([program, "-V"], text=True):

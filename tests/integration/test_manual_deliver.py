@@ -196,7 +196,7 @@ def consumers(tmp_path_factory):
         yield SimpleNamespace(**found, directory=directory, node=node)
 
 
-def test_what_arrives_is_what_the_page_shows(consumers):
+def test_delivered_request_matches_documented_example(consumers):
     """Compares line by line, ignoring ports, curl's version and the message id."""
     request = consumers.shop.got[0]
     lines = [request.line, *(f"{name}: {value}" for name, value in request.headers.items())]
@@ -209,7 +209,7 @@ def test_what_arrives_is_what_the_page_shows(consumers):
 
 
 @pytest.mark.parametrize(("name", "table"), [("shop", "orders"), ("store", "store_order")])
-def test_what_comes_twice_is_done_once(consumers, name, table):
+def test_example_applications_deduplicate_redelivery(consumers, name, table):
     """The first responses of the Flask and Django applications were dropped."""
     first, second = (request.headers for request in getattr(consumers, name).got)
     assert first["Crowd-Message-Id"] == second["Crowd-Message-Id"]
@@ -241,12 +241,12 @@ def test_batches_and_logins_arrive_as_the_page_says(consumers):
     assert login.headers["X-Api-Key"] == "k"
 
 
-def test_all_configurations_are_good():
+def test_all_example_configurations_are_valid():
     """Parses all of them together, including those with TLS."""
     assert len(from_text("\n".join(examples("toml")), "the page").consumers) >= 12
 
 
-def test_the_transaction_in_sql():
+def test_example_sql_transaction_is_idempotent():
     """The second attempt fails at its first statement and changes nothing."""
     (transaction,) = examples("sql")
     begin, remember, work, commit = transaction.strip().splitlines()

@@ -62,7 +62,7 @@ class Operator:
             "PYTHONPATH": str(ROOT),
         }
 
-    def have_orders(self):
+    def post_orders(self):
         """Post three orders, one of which `shop` rejects."""
         for order in ORDERS:
             found = eventually("it is accepted", lambda order=order: accepted(self.nodes, order))
@@ -94,11 +94,11 @@ class Operator:
         """Run and check one block of commands. Read-only commands are retried until they match."""
         _, *parts = COMMAND.split(text)
         for command, expected in zip(parts[::2], parts[1::2], strict=True):
-            is_so, found = self.prints(command, expected)
-            if not is_so and READS.match(command):
+            matches, found = self.prints(command, expected)
+            if not matches and READS.match(command):
                 what = f"{command}\n{found}"
-                is_so = eventually(what, lambda c=command, e=expected: self.prints(c, e)[0], 20)
-            assert is_so, f"{command}\n{found}"
+                matches = eventually(what, lambda c=command, e=expected: self.prints(c, e)[0], 20)
+            assert matches, f"{command}\n{found}"
 
     def reload(self):
         """Send SIGHUP to all nodes and wait until each logs the reload."""
@@ -139,10 +139,10 @@ def operator(tmp_path, monkeypatch, capsys):
             nodes.close()
 
 
-def test_the_commands_do_what_the_page_says(operator):
+def test_documented_commands_print_documented_output(operator):
     (_, all_is_well), *others = BLOCK.findall(PAGE)
     operator.follow(all_is_well)
-    operator.have_orders()
+    operator.post_orders()
     for language, text in others:
         if language == "console":
             operator.follow(text)

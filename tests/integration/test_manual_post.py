@@ -110,7 +110,7 @@ def reader(tmp_path):
     reader.close()
 
 
-def test_the_examples_do_what_the_page_says(reader):
+def test_documented_examples_print_documented_output(reader):
     reader.save()
     reader.start()
     for language, text in BLOCK.findall(PAGE):
@@ -122,5 +122,5 @@ def test_the_examples_do_what_the_page_says(reader):
                 if "/.crowd/" in command:  # the log lags slightly behind the response
                     eventually(expected, lambda c=command, e=expected: reader.prints(c, e)[0])
                     continue
-                is_so, found = reader.prints(command, expected)
-                assert is_so, f"{command}{found}"
+                matches, found = reader.prints(command, expected)
+                assert matches, f"{command}{found}"

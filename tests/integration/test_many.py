@@ -34,7 +34,7 @@ def element(request, place):
     )  # fmt: skip
 
 
-def test_i9_each_element_arrives_once_as_it_was_through_a_leaders_death(cluster):
+def test_i9_bulk_elements_arrive_unchanged_when_leader_is_killed(cluster):
     """Each acknowledged request gets consecutive ids, and its elements are delivered under them."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
@@ -46,14 +46,14 @@ def test_i9_each_element_arrives_once_as_it_was_through_a_leaders_death(cluster)
         bodies = [element(number, place) for place in range(ELEMENTS)]
         headers = {"Content-Type": LINES, "Idempotency-Key": f"many-{number}"}
         for _ in range(1 + number % 2):  # send every second request twice
-            status, answered, body = cluster.post(
+            status, response_headers, body = cluster.post(
                 living[number % 2], b"\n".join(bodies), "/leads?x=1", headers
             )
             assert status == 200
         ids = json.loads(body)["ids"]
         after += ids if number > REQUESTS // 2 else []
         assert json.loads(body).get("replayed") == (list(range(ELEMENTS)) if number % 2 else None)
-        assert answered["Crowd-Message-Id"] == ids[0]
+        assert response_headers["Crowd-Message-Id"] == ids[0]
         positions = [int(one.rpartition("-")[2], 16) for one in ids]
         assert positions == list(range(positions[0], positions[0] + ELEMENTS))
         expected |= {one: sha256(each).hexdigest() for one, each in zip(ids, bodies, strict=True)}
@@ -77,7 +77,7 @@ def test_i9_each_element_arrives_once_as_it_was_through_a_leaders_death(cluster)
     assert {n["position"] for n in cluster.status()["nodes"]} == {REQUESTS * ELEMENTS}
 
 
-def test_all_or_nothing_and_events_are_known_by_their_names(cluster):
+def test_bulk_request_is_atomic_and_events_are_deduplicated_by_id(cluster):
     first, second, _ = cluster.nodes
     bad = b"\n".join([b'{"a": 1}'] * 99 + [b'{"a": }'])
 
@@ -86,8 +86,8 @@ def test_all_or_nothing_and_events_are_known_by_their_names(cluster):
         # 503 until the route is committed
         return None if status == 503 else (status, json.loads(body))
 
-    status, told = eventually("the route", refused)
-    assert (status, told["index"]) == (400, 99)
+    status, problem = eventually("the route", refused)
+    assert (status, problem["index"]) == (400, 99)
     assert {node["position"] for node in cluster.status()["nodes"]} == {0}
 
     def post(name, *ids):

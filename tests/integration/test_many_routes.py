@@ -28,7 +28,7 @@ def posted(node, path):
     return connection.getresponse().status
 
 
-def test_all_of_them_are_served_and_what_is_beyond_the_bounds_is_named(node):
+def test_many_routes_are_served_and_excess_consumers_are_reported(node):
     eventually("its file in the log", lambda: posted(node, "/r1029") == 200)
     assert posted(node, "/leads") == 200
     before = node.file.read_text()

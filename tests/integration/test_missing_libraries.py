@@ -28,7 +28,7 @@ importlib.util.find_spec = lambda name, *rest: None if name == {!r} else found(n
         ),
     ],
 )  # fmt: skip
-def test_the_consumer_is_held_and_check_warns(
+def test_missing_library_is_reported_by_why_and_check(
     tmp_path, monkeypatch, capfd, url, options, library, words
 ):
     (tmp_path / "sitecustomize.py").write_text(WITHOUT.format(library))

@@ -18,7 +18,7 @@ import pytest
 import requests
 
 from tests.faults.damage import flip
-from tests.faults.disks import lack_of_mounts
+from tests.faults.disks import mount_skip_reason
 from tests.faults.leftovers import MOUNT, unmount
 from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually, free_ports
@@ -48,7 +48,7 @@ scrape_configs:
 """
 
 
-def sooner(rules):
+def shorten_durations(rules):
     """Return the rules with durations short enough for a test of a few minutes."""
     rules = re.sub(r"for: \w+", "for: 4s", rules)
     rules = rules.replace("[15m]", "[30s]").replace("[1d]", "[90s]")
@@ -83,7 +83,7 @@ class Stage:
         apart = self.disk / "single"
         apart.mkdir()
         self.single = Single(apart, 'http = ["tls:tcp:PORT:interface=127.0.0.1"]', tls)
-        (directory / "alerts.yml").write_text(sooner(RULES))
+        (directory / "alerts.yml").write_text(shorten_durations(RULES))
         admins = [node.admin.removeprefix("http://") for node in self.nodes.nodes.values()]
         single = [f"127.0.0.1:{self.single.port + 2}"]
         (directory / "prometheus.yml").write_text(SCRAPES.format(admins, single))
@@ -138,7 +138,7 @@ def stage(tmp_path_factory):
     directory = tmp_path_factory.mktemp("stage")
     disk = directory / "disk"
     disk.mkdir()
-    if lack_of_mounts() is None:  # a small private filesystem for the disk-low test
+    if mount_skip_reason() is None:  # a small private filesystem for the disk-low test
         name = f"{MOUNT}-{os.getpid()}"
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2g", name, disk], check=False)
     made = Stage(directory, disk)
@@ -150,7 +150,7 @@ def stage(tmp_path_factory):
         unmount(disk)
 
 
-def test_a_consumer_that_is_down(stage):
+def test_consumer_outage_alerts_fire_and_clear(stage):
     for number in range(20):
         assert stage.nodes.post("abc"[number % 3], b"{}", "/api")[0] == 200
     eventually("refusals", lambda: stage.nodes.post("a", b"{}", "/api")[0] == 503)
@@ -160,7 +160,7 @@ def test_a_consumer_that_is_down(stage):
     stage.clears(*names)
 
 
-def test_a_consumer_that_refuses_more_than_there_is_room_for(stage):
+def test_dead_letter_capacity_alerts_fire_and_clear(stage):
     for _ in range(4):
         assert stage.nodes.post("b", b"bad" + b"x" * 400_000, "/strict")[0] == 200
     stage.fires("CrowdDeadLetters", "CrowdConsumerFull")
@@ -172,7 +172,7 @@ def test_a_consumer_that_refuses_more_than_there_is_room_for(stage):
     stage.clears("CrowdDeadLetters", "CrowdConsumerFull")
 
 
-def test_more_keys_than_are_kept(stage):
+def test_idempotency_key_eviction_alert_fires_and_clears(stage):
     for number in range(5):
         key = {"Idempotency-Key": f"key-{number}"}
         assert stage.nodes.post("c", b"{}", "/api", key)[0] == 200
@@ -180,7 +180,7 @@ def test_more_keys_than_are_kept(stage):
     stage.clears("CrowdKeysForgotten")
 
 
-def test_a_disk_that_changed_a_byte(stage):
+def test_corruption_alert_fires_and_clears(stage):
     """A segment is verified as soon as it is full, which takes about 70 messages here."""
     nodes, leader = stage.nodes, stage.nodes.leader()
     follower = min(nodes.nodes.keys() - {leader})
@@ -192,7 +192,7 @@ def test_a_disk_that_changed_a_byte(stage):
     stage.clears("CrowdDiskDamaged")
 
 
-def test_nodes_that_are_down(stage):
+def test_node_down_and_quorum_alerts_fire_and_clear(stage):
     nodes, leader = stage.nodes, stage.nodes.leader()
     one, other = sorted(nodes.nodes.keys() - {leader})
     nodes.kill(one)
@@ -206,8 +206,8 @@ def test_nodes_that_are_down(stage):
     stage.clears("CrowdNodeDown", "CrowdNoLeader", "CrowdNodeNotReady", "CrowdQuorumLost")
 
 
-@pytest.mark.skipif(lack_of_mounts() is not None, reason=str(lack_of_mounts()))
-def test_a_disk_that_fills(stage):
+@pytest.mark.skipif(mount_skip_reason() is not None, reason=str(mount_skip_reason()))
+def test_disk_low_alert_fires_and_clears(stage):
     ballast = stage.disk / "ballast"
     with ballast.open("wb") as file:
         room = os.fstatvfs(file.fileno())
@@ -217,14 +217,14 @@ def test_a_disk_that_fills(stage):
     stage.clears("CrowdDiskLow")
 
 
-def test_a_certificate_that_ends(stage):
+def test_certificate_expiry_alert_fires_and_clears(stage):
     for days in (7, 60):
         stage.authority.issue("door", "127.0.0.1", days=days)
         stage.single.process.send_signal(signal.SIGHUP)
         (stage.fires if days == 7 else stage.clears)("CrowdCertificateEnds")
 
 
-def test_the_dashboard_shows_something_in_each_panel(stage):
+def test_every_dashboard_panel_has_data(stage):
     text = (MONITORING / "dashboard.json").read_text()
     text = text.replace("$job", "crowd").replace("$__rate_interval", "1m")
     empty = set()
@@ -236,15 +236,15 @@ def test_the_dashboard_shows_something_in_each_panel(stage):
     assert empty <= {"Trouble"}, "there is none now"
 
 
-def test_each_alert_was_shown(stage):
+def test_every_alert_was_exercised(stage):
     """Depends on the preceding tests having run in order."""
-    without = {"CrowdDiskLow"} if lack_of_mounts() else set()
+    without = {"CrowdDiskLow"} if mount_skip_reason() else set()
     stage.fires("CrowdBackupTooOld")  # this test suite takes no backup
     assert stage.fired == ALERTS - without - ONLY_WITH_PROMTOOL
     assert stage.firing() == {"CrowdBackupTooOld"}
 
 
-def test_the_rules_pass_their_own_tests():
+def test_rules_pass_promtool_checks():
     for command in (["check", "config", "prometheus.yml"], ["test", "rules", "alerts-test.yml"]):
         done = subprocess.run(
             ["promtool", *command], cwd=MONITORING, capture_output=True, text=True, check=False

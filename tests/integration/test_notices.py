@@ -8,18 +8,18 @@ from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually, free_ports
 
 
-def test_a_url_hears_of_a_consumer_that_is_held_and_back_whoever_leads(tmp_path):
-    heard = []
+def test_breaker_open_and_close_are_notified_across_failover(tmp_path):
+    received = []
 
     def hook(environ, start_response):
         body = environ["wsgi.input"].read(int(environ["CONTENT_LENGTH"]))
-        heard.append((environ["PATH_INFO"], environ["QUERY_STRING"], json.loads(body)))
-        start_response("503 Busy" if len(heard) == 1 else "200 OK", [("Content-Length", "0")])
+        received.append((environ["PATH_INFO"], environ["QUERY_STRING"], json.loads(body)))
+        start_response("503 Busy" if len(received) == 1 else "200 OK", [("Content-Length", "0")])
         return []
 
     def told(state, node):
         """Return the notification with this state from this node, or None."""
-        notices = [notice for *_, notice in heard[1:]]  # the first was rejected
+        notices = [notice for *_, notice in received[1:]]  # the first was rejected
         return next((n for n in notices if (n["state"], n["node"]) == (state, node)), None)
 
     consumer = free_ports(1) + 5
@@ -33,7 +33,7 @@ def test_a_url_hears_of_a_consumer_that_is_held_and_back_whoever_leads(tmp_path)
             notice = eventually("a notice", lambda: told("began", first))
             assert notice["text"].startswith("cluster crowd: consumer upstream: held for ")
             assert (notice["what"], notice["consumer"]) == ("consumer_held", "upstream")
-            assert heard[0][:2] == heard[1][:2] == ("/T0/B0", "x=1")
+            assert received[0][:2] == received[1][:2] == ("/T0/B0", "x=1")
             nodes.kill(first)
             second = eventually(
                 "a new leader", lambda: {nodes.status()["leader"]} - {None, first}

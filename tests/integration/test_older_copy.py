@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 
 
-def test_what_it_had_acknowledged_comes_back_and_is_told_of(cluster):
+def test_node_restored_from_older_copy_catches_up_and_is_reported(cluster):
     leader = cluster.leader()
     name = min(cluster.nodes.keys() - {leader})
     directory, copy = cluster.directory / "nodes" / name, cluster.directory / "copy"

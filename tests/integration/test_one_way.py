@@ -32,7 +32,7 @@ def cluster(tmp_path):
         network.close()
 
 
-def test_a_member_that_cannot_be_called_is_there_from_the_start_and_after_a_restart(cluster):
+def test_member_behind_inbound_firewall_dials_out(cluster):
     """Holds both at bootstrap and after a restart."""
     for caller in "ab":
         cluster.ground.refuse_calls(caller, "c")
@@ -47,7 +47,7 @@ def test_a_member_that_cannot_be_called_is_there_from_the_start_and_after_a_rest
 
 
 @pytest.mark.parametrize(("caller", "called"), ["ab", "ba"])
-def test_a_member_of_the_released_version_is_called_if_it_cannot_call(cluster, caller, called):
+def test_released_version_member_is_dialed_if_it_cannot_dial_out(cluster, caller, called):
     """The released node accepts the unexpected connection. Without c, the two form the majority."""
     if words := released.lack():
         pytest.skip(words)

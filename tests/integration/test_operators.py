@@ -46,7 +46,7 @@ def post(node, count):
     return {node.post("a")[1]["Crowd-Message-Id"] for _ in range(count)}
 
 
-def test_a_file_read_again_adds_a_consumer_that_gets_what_comes_from_then_on(node, capsys):
+def test_reload_adds_consumer_that_receives_only_later_messages(node, capsys):
     """An invalid file changes nothing, and its errors are logged."""
     before = post(node, 2) | {node.post("a", path="/other")[1]["Crowd-Message-Id"]}
     node.sink(node.other_port)
@@ -92,7 +92,7 @@ def test_a_paused_consumer_gets_nothing_until_it_is_resumed(node, capsys):
     eventually("the rest", lambda: got(node, 0) == before | after)
 
 
-def test_a_consumer_that_moved_while_no_node_ran_gets_nothing_where_it_was(node):
+def test_url_changed_during_downtime_sends_nothing_to_old_url(node):
     """The log still has the old URL when the node becomes leader, as it does after a restore."""
     sink = node.children[0]
     sink.terminate()
@@ -109,24 +109,26 @@ def test_a_consumer_that_moved_while_no_node_ran_gets_nothing_where_it_was(node)
     assert got(node, 1) == set()
 
 
-def test_a_consumer_is_applied_from_a_file_and_outlives_the_node(node, capsys, tmp_path):
+def test_applied_consumer_survives_restart(node, capsys, tmp_path):
     file = tmp_path / "audit.toml"
     file.write_text(f'[[consumer]]\nname = "audit"\nurl = "http://127.0.0.1:{node.other_port}"\n')
-    said = crowd(node, capsys, "consumer", "apply", str(file))
-    assert said == f"audit is as {file} has it\n"
+    output = crowd(node, capsys, "consumer", "apply", str(file))
+    assert output == f"audit is as {file} has it\n"
     node.term("a")
     node.up()
     assert "rate = null" in crowd(node, capsys, "consumer", "show", "audit")
     file.write_text(file.read_text() + 'rate = "fast"\n')
-    said = crowd(node, capsys, "consumer", "apply", str(file), status=1)
-    assert "consumer[audit].rate: found" in said
+    output = crowd(node, capsys, "consumer", "apply", str(file), status=1)
+    assert "consumer[audit].rate: found" in output
 
 
-def test_a_consumer_with_messages_left_is_not_removed_by_mistake(node, capsys):
+def test_removing_consumer_with_backlog_is_rejected(node, capsys):
     crowd(node, capsys, "consumer", "pause", "upstream")
     post(node, 3)
-    said = crowd(node, capsys, "consumer", "remove", "upstream", status=1)
-    assert said.startswith("upstream has 3 messages left, which it would not be delivered any more")
+    output = crowd(node, capsys, "consumer", "remove", "upstream", status=1)
+    assert output.startswith(
+        "upstream has 3 messages left, which it would not be delivered any more"
+    )
     assert consumer(node, capsys, "upstream")["backlog"] == 3
     assert crowd(node, capsys, "dead", "list") == "no letters\n"
 
@@ -142,7 +144,7 @@ def test_a_consumer_is_skipped_and_removed(node, capsys):
     assert post(node, 1), "producers are served without a consumer"
 
 
-def test_any_node_can_be_asked_and_all_go_by_it(cluster, capsys, tmp_path):
+def test_consumer_commands_on_follower_apply_to_all_nodes(cluster, capsys, tmp_path):
     """A follower forwards the command to the leader, and the ledgers stay equal."""
     leader = cluster.leader()
     follower = next(name for name in cluster.nodes if name != leader)

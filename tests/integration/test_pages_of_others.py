@@ -55,7 +55,7 @@ def ask(port, method, headers, body=None):
 
 
 @pytest.mark.parametrize(("method", "body"), [("GET", None), ("HEAD", None), ("POST", b"{}")])
-def test_a_page_asks_first_and_then_sees_the_answer(port, method, body):
+def test_preflight_and_response_allow_configured_origin(port, method, body):
     preflight = {
         "Access-Control-Request-Method": method,
         "Access-Control-Request-Headers": "authorization",
@@ -74,7 +74,9 @@ def test_a_page_asks_first_and_then_sees_the_answer(port, method, body):
         (False, "/<path:rest>", {"PUT"}),
     ],
 )
-def test_who_takes_a_request_says_whether_a_page_may_send_it(tmp_path, answers_pages, cors, may):
+def test_preflight_is_handled_by_route_that_matches_requested_method(
+    tmp_path, answers_pages, cors, may
+):
     """One path matches two routes: crowd handles CORS for one, and the API for the other."""
     with serving(orders(answers_pages=answers_pages)) as url:
         passing = {"reads": "proxy", "upstream": url, "answer": "upstream"}

@@ -6,7 +6,7 @@ import pytest
 
 from tests.integration.destinations.pgbouncer import LOGIN, PgBouncer
 from tests.integration.destinations.postgresql import PostgreSQLServer
-from tests.integration.test_destinations import acknowledged, all_had, nodes_to, twice
+from tests.integration.test_destinations import acknowledged, nodes_to, twice, wait_for_messages
 
 RATE, SECONDS, STEP = 60, 2, 30
 
@@ -28,7 +28,7 @@ def pooler(tmp_path):
         server.close()
 
 
-def test_a_pooler_and_its_server_that_die_under_load_lose_nothing(pooler, tmp_path):
+def test_killing_pooler_and_server_under_load_loses_no_message(pooler, tmp_path):
     server = pooler.server
     server.make("leads")
     server.query("GRANT INSERT, SELECT (id) ON leads TO pooled")
@@ -50,7 +50,7 @@ def test_a_pooler_and_its_server_that_die_under_load_lose_nothing(pooler, tmp_pa
             dies.start()
         nodes.finish(load)
         ids = acknowledged(nodes)
-        had = all_had(server, "leads", ids)
+        had = wait_for_messages(server, "leads", ids)
         assert len(ids) == RATE * SECONDS
         assert not twice(had)
         assert [one.position for one in had] == sorted(one.position for one in had)

@@ -100,7 +100,7 @@ def test_a_renewed_certificate_is_used_and_a_bad_one_is_not(tmp_path, authority,
     assert "Traceback" not in node.log()
 
 
-def test_producers_prove_who_they_are(tmp_path, authority, start):
+def test_client_certificate_from_configured_ca_is_required(tmp_path, authority, start):
     """A missing certificate, one from another CA and an expired one are all rejected."""
     clients = Authority(tmp_path, "clients")
     node = start(authority.issue("door", "127.0.0.1"), f'client_authority = "{clients.file}"')
@@ -117,7 +117,7 @@ def test_producers_prove_who_they_are(tmp_path, authority, start):
     assert post(connection) == 200
 
 
-def test_old_versions_are_refused_and_http_1_1_is_chosen(authority, start):
+def test_weak_ciphers_are_rejected_and_alpn_selects_http_1_1(authority, start):
     node = start(authority.issue("door", "127.0.0.1"))
     trust = context(authority)
     trust.set_alpn_protocols(["h2", "http/1.1"])
@@ -144,7 +144,7 @@ def test_old_versions_are_refused_and_http_1_1_is_chosen(authority, start):
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_bodies_that_hardly_come_hold_up_nobody(authority, start, workers):
+def test_stalled_uploads_do_not_block_other_producers(authority, start, workers):
     """Eighty producers each announce 1 MiB, in total over `limits.in_flight`, and send one byte."""
     node = start(authority.issue("door", "127.0.0.1"), workers=workers)
     trust = context(authority)
@@ -167,7 +167,7 @@ def test_bodies_that_hardly_come_hold_up_nobody(authority, start, workers):
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="no openssl on this machine")
-def test_openssl_agrees(authority, start):
+def test_openssl_client_verifies_handshake(authority, start):
     """Also checks that a TLS 1.1 handshake fails."""
     node = start(authority.issue("door", "localhost"))
     line = ["openssl", "s_client", "-connect", f"127.0.0.1:{node.port}", "-CAfile", authority.file]

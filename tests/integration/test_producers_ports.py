@@ -28,7 +28,7 @@ def tcp(port):
     return socket.create_connection(("127.0.0.1", port), 60)
 
 
-def test_a_balancer_says_whose_connection_it_is(tmp_path, start):
+def test_proxy_protocol_port_requires_valid_header(tmp_path, start):
     """Both versions are accepted. A connection without a valid header gets no response."""
     authority = Authority(tmp_path, "ours")
     files = authority.issue("door", "127.0.0.1")
@@ -55,12 +55,12 @@ def test_a_balancer_says_whose_connection_it_is(tmp_path, start):
     assert answer(secured, POST).startswith(b"HTTP/1.1 200 ")
 
 
-def test_a_balancer_that_is_not_named_is_refused(start):
+def test_proxy_protocol_from_unlisted_address_is_rejected(start):
     node = start('http = ["haproxy:tcp:PORT:interface=127.0.0.1"]\nbalancers = ["10.0.0.0/8"]')
     assert answer(tcp(node.port), LINE + POST) == b""
 
 
-def test_a_unix_socket_that_a_killed_node_left_is_taken_over(tmp_path, start):
+def test_stale_unix_socket_is_replaced_on_restart(tmp_path, start):
     """The socket has the configured mode and is removed on shutdown."""
     path = tmp_path / "crowd.sock"
     node = start(

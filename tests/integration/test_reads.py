@@ -18,7 +18,7 @@ from tests.integration.cluster import Nodes, eventually
 
 PAYLOAD = bytes(range(256)) * 4_000
 THEN = datetime(2025, 7, 23, tzinfo=UTC)
-APART = {"date", "server", "via", "connection", "transfer-encoding", "keep-alive"}
+IGNORED_HEADERS = {"date", "server", "via", "connection", "transfer-encoding", "keep-alive"}
 """Headers that are hop-by-hop or documented to differ. Via and the transfer coding are checked
 separately.
 """
@@ -162,12 +162,12 @@ READS = [
 @pytest.mark.parametrize(
     ("method", "target", "headers"), READS, ids=[f"{m}-{t.split('?')[0]}-{i}" for i, (m, t, _) in enumerate(READS)]
 )  # fmt: skip
-def test_readers_get_what_they_would_have_got_directly(ports, method, target, headers):
+def test_proxied_response_equals_direct_response(ports, method, target, headers):
     """Compares status, reason, body and headers, including their order and case."""
     direct, through = (answered(port, method, target, headers) for port in ports)
     assert through[:2] == direct[:2]
     fields = [
-        [(name, value) for name, value in answer[2] if name.lower() not in APART]
+        [(name, value) for name, value in answer[2] if name.lower() not in IGNORED_HEADERS]
         for answer in (direct, through)
     ]
     assert fields[1] == fields[0]
@@ -179,7 +179,7 @@ def test_readers_get_what_they_would_have_got_directly(ports, method, target, he
         assert coded[0] == coded[1]
 
 
-def test_a_read_with_a_body(ports):
+def test_get_body_is_forwarded(ports):
     """A GET with a body is rare but allowed."""
     direct, through = (answered(port, "GET", "/echo/x", {}, b"a body") for port in ports)
     assert through[3] == direct[3]
@@ -198,20 +198,20 @@ def test_many_reads_on_one_connection(ports):
     connection.close()
 
 
-def test_an_application_that_fails_within_a_body(ports):
+def test_upstream_failure_mid_body_aborts_response(ports):
     """The client must not mistake the truncated body for a complete one."""
     with pytest.raises((IncompleteRead, ConnectionError)):
         answered(ports[1], "GET", "/broken", {})
 
 
-def test_an_http_1_0_reader(ports):
+def test_http_1_0_client_gets_unchunked_body(ports):
     """Closing the connection marks the end of the body."""
     with socket.create_connection(("127.0.0.1", ports[1]), 60) as reader:
         reader.sendall(b"GET /chunks HTTP/1.0\r\n\r\n")
-        came = b""
+        received = b""
         while piece := reader.recv(65_536):
-            came += piece
-    head, _, body = came.partition(b"\r\n\r\n")
+            received += piece
+    head, _, body = received.partition(b"\r\n\r\n")
     assert b"Transfer-Encoding" not in head
     assert body == b"".join(b"chunk %d\n" % n for n in range(2_000))
 
@@ -223,7 +223,7 @@ def stage(tmp_path_factory):
     made.close()
 
 
-def test_i7_a_slow_reader_costs_no_memory(stage):
+def test_i7_slow_reader_uses_bounded_memory(stage):
     """I7: at 64 MiB and 16 MiB/s the node grows by less than 8 MiB. The benchmark uses 1 GiB."""
     stage.slowly(8 * MIB, 64)  # warm-up
     found, grown, ahead = stage.slowly(64 * MIB, 16)
@@ -232,7 +232,7 @@ def test_i7_a_slow_reader_costs_no_memory(stage):
     assert ahead < 32  # the auto-tuned kernel buffers of two connections
 
 
-def test_a_reader_that_goes_ends_its_read(stage):
+def test_client_disconnect_aborts_upstream_read(stage):
     with socket.create_connection(("127.0.0.1", stage.port), 60) as reader:
         reader.sendall(b"GET /%d HTTP/1.1\r\nHost: x\r\n\r\n" % (1_024 * MIB))
         reader.recv(65_536)

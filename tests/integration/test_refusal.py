@@ -11,7 +11,7 @@ import pytest
 from tests.checker import lines
 from tests.integration.cluster import Nodes, eventually, free_ports
 
-RATE, BOUND = 40, 60
+RATE, BACKLOG_LIMIT = 40, 60
 PRODUCERS, EACH = 24, 20
 FACTOR = 2.0
 """Limit on a producer's total wait, as a multiple of the time the consumer needs for all messages.
@@ -24,7 +24,7 @@ def cluster(tmp_path):
     port = free_ports(3) + 35
     slow = {
         "name": "slow", "url": f"http://127.0.0.1:{port}", "rate": f"{RATE}/s",
-        "backlog_messages": BOUND,
+        "backlog_messages": BACKLOG_LIMIT,
     }  # fmt: skip
     nodes = Nodes(tmp_path, extra={"consumer": [slow]})
     nodes.consumer_port = port
@@ -53,13 +53,13 @@ class Producer(threading.Thread):
                 time.sleep(self.waits[-1])
 
 
-def test_i7_producers_that_come_back_when_they_are_asked_to_get_through(cluster):
+def test_i7_producers_that_obey_retry_after_succeed(cluster):
     """No producer waits much longer than the consumer needs for all messages."""
     cluster.sink(cluster.consumer_port)
     producers = [Producer(cluster, number) for number in range(PRODUCERS)]
     for producer in producers:
         producer.start()
-    needed_s = (PRODUCERS * EACH - BOUND) / RATE
+    needed_s = (PRODUCERS * EACH - BACKLOG_LIMIT) / RATE
     for producer in producers:
         producer.join()
     statuses = sum((producer.statuses for producer in producers), Counter())
@@ -75,17 +75,17 @@ def test_i7_producers_that_come_back_when_they_are_asked_to_get_through(cluster)
     )
 
 
-def test_i7_while_a_consumer_is_gone_producers_are_asked_back_less_and_less_often(cluster):
+def test_i7_retry_after_grows_while_consumer_is_down(cluster):
     """It grows on every node, to about a minute. Posts succeed again once the consumer is back."""
 
     def refused():
-        heard = {}
+        retry_after_by_node = {}
         for name in cluster.nodes:
             status, headers, body = cluster.post(name)
             if status == 503:
                 assert b"/problems/backlog-full" in body
-                heard[name] = int(headers["Retry-After"])
-        return heard
+                retry_after_by_node[name] = int(headers["Retry-After"])
+        return retry_after_by_node
 
     eventually("a start", lambda: {cluster.post(name)[0] for name in cluster.nodes} == {200})
     eventually("a full backlog", lambda: len(refused()) == len(cluster.nodes))

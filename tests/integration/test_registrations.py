@@ -81,7 +81,7 @@ def ask(tmp_path_factory):
         nodes.close()
 
 
-def test_slack_has_its_challenge_back(ask):
+def test_slack_url_verification_returns_challenge(ask):
     """Slack signs the verification request like any event."""
     challenge = "3eZbrw1aBm2rZgRNFdxV2595E9CY3gmdALWMmHkvFXO7tYXAYM8P"
     body = json.dumps({"token": "a", "challenge": challenge, "type": "url_verification"})
@@ -93,7 +93,7 @@ def test_slack_has_its_challenge_back(ask):
     assert ask("POST", "/hooks/slack", body, Content_Type="application/json")[0] == 403
 
 
-def test_microsoft_graph_has_its_token_back_as_text(ask):
+def test_microsoft_graph_validation_returns_token_as_text(ask):
     token = "Validation%3a+Testing+client+application+reachability+for+subscription+Request-Id%3a+1"
     sent = {"Content_Type": "text/plain; charset=utf-8"}
     status, headers, text = ask("POST", f"/hooks/graph?validationToken={token}", b"", **sent)
@@ -103,18 +103,18 @@ def test_microsoft_graph_has_its_token_back_as_text(ask):
     )
 
 
-def test_whatsapp_reads_its_challenge(ask):
+def test_whatsapp_verification_returns_challenge(ask):
     query = "hub.mode=subscribe&hub.challenge=1158201444&hub.verify_token="
     assert ask("GET", f"/hooks/whatsapp?{query}meatyhamhock")[::2] == (200, "1158201444")
     assert ask("GET", f"/hooks/whatsapp?{query}other")[0] == 403
 
 
-def test_cloudevents_ask_whether_they_may_come(ask):
+def test_cloudevents_webhook_handshake_returns_allowed_origin(ask):
     status, headers, _ = ask("OPTIONS", "/hooks/events", WebHook_Request_Origin="events.example")
     assert (status, headers["WebHook-Allowed-Origin"]) == (200, "events.example")
 
 
-def test_twilio_hears_what_to_do(ask):
+def test_twilio_receives_twiml_response(ask):
     form = {"Content_Type": "application/x-www-form-urlencoded"}
     status, headers, text = ask(
         "POST", "/hooks/twilio", "From=%2B14155550100&Body=Hi+%26+bye", **form

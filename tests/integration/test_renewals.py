@@ -49,7 +49,7 @@ def shown(nodes, name, files):
         return int(peer.getpeercert()["serialNumber"], 16)
 
 
-def test_all_certificates_change_while_messages_flow_and_nobody_is_elected(nodes):
+def test_certificate_rotation_under_load_causes_no_election(nodes):
     """The CA changes too: nodes first trust both CAs, then switch to certificates of the new one."""
     files, names = nodes.directory / "nodes", tuple(nodes.nodes)
     leader, term = nodes.leader(), nodes.status()["term"]
@@ -80,7 +80,7 @@ def test_all_certificates_change_while_messages_flow_and_nobody_is_elected(nodes
     assert (nodes.leader(), nodes.status()["term"]) == (leader, term), "it is let in"
 
 
-def test_a_token_that_was_removed_is_made_anew_and_the_old_one_opens_nothing(nodes):
+def test_deleted_token_is_regenerated_and_old_token_is_rejected(nodes):
     file = nodes.directory / "nodes/a/token"
     old = file.read_text().strip()
 

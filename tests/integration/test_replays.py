@@ -45,17 +45,17 @@ def replay(nodes, capsys, *arguments):
     return status, capsys.readouterr().out
 
 
-def test_a_period_is_replayed_whoever_leads_cancelled_and_taken_up_again(nodes, capsys):
+def test_replay_survives_failover_and_resumes_after_cancel(nodes, capsys):
     body = nodes.directory / "lead.json"
     body.write_text('{"name": "Ana"}')
     nodes.fill(body, COUNT, connections=8)
-    first = eventually("all are delivered", lambda: had_all(nodes, replayed=False))
+    first = eventually("all are delivered", lambda: all_delivered(nodes, replayed=False))
     assert main(["format", "raise", "--yes", "--directory", str(nodes.directory / "nodes")]) == 0
-    status, said = replay(nodes, capsys, "crm", "--yes", "--detach", "--rate", "50/s")
+    status, output = replay(nodes, capsys, "crm", "--yes", "--detach", "--rate", "50/s")
     assert status == 0
-    assert f"crm gets {COUNT} messages once more" in said
-    assert "the log goes back to" in said
-    (name,) = (line.split()[0] for line in said.splitlines() if line.endswith("begins"))
+    assert f"crm gets {COUNT} messages once more" in output
+    assert "the log goes back to" in output
+    (name,) = (line.split()[0] for line in output.splitlines() if line.endswith("begins"))
     eventually("some were replayed", lambda: len(had(nodes, replayed=True)) > 20)
     nodes.kill(nodes.leader())
     before = len(had(nodes, replayed=True))
@@ -65,14 +65,14 @@ def test_a_period_is_replayed_whoever_leads_cancelled_and_taken_up_again(nodes, 
     listed = json.loads(replay(nodes, capsys, "list", "--json")[1])["replays"]
     assert [(each["name"], each["state"]) for each in listed] == [(name, "paused")]
     assert replay(nodes, capsys, "resume", name)[0] == 0
-    status, said = replay(nodes, capsys, "cancel", name)
+    status, output = replay(nodes, capsys, "cancel", name)
     assert status == 0
-    *_, again = said.splitlines()
+    *_, again = output.splitlines()
     assert len(had(nodes, replayed=True)) < COUNT
     words = again.split()[2:-1]
-    status, said = replay(nodes, capsys, *words, "1000/s", "--yes")
-    assert status == 0, said
-    assert "is done" in said
+    status, output = replay(nodes, capsys, *words, "1000/s", "--yes")
+    assert status == 0, output
+    assert "is done" in output
     replayed = had(nodes, replayed=True)
     assert replayed.keys() == first.keys(), "nothing is missing"
     assert had(nodes, replayed=False) == first, "and the live stream had nothing twice"
@@ -80,18 +80,18 @@ def test_a_period_is_replayed_whoever_leads_cancelled_and_taken_up_again(nodes, 
     nodes.same_ledgers()
 
 
-def had_all(nodes, *, replayed):
+def all_delivered(nodes, *, replayed):
     found = had(nodes, replayed=replayed)
     return found if len(found) == COUNT else None
 
 
-def test_a_filter_lets_only_those_through_that_find_would_find(nodes, capsys):
+def test_text_filter_replays_only_matching_messages(nodes, capsys):
     """Matching ignores case and encoding. The command prints a count first; a new leader resumes."""
     body = nodes.directory / "lead.json"
     body.write_text('{"name": "Bert"}')
     nodes.fill(body, COUNT, connections=8)
     coded = {"Content-Type": "application/json", "Content-Encoding": "gzip"}
-    meant = [
+    matching_ids = [
         nodes.post(name, *asked)[1]["Crowd-Message-Id"]
         for name in nodes.nodes
         for asked in (
@@ -100,20 +100,22 @@ def test_a_filter_lets_only_those_through_that_find_would_find(nodes, capsys):
         )
     ]
     nodes.fill(body, COUNT, connections=8)
-    everything = 2 * COUNT + len(meant)
+    everything = 2 * COUNT + len(matching_ids)
     eventually("all are delivered", lambda: len(had(nodes, replayed=False)) == everything)
     assert main(["format", "raise", "--yes", "--directory", str(nodes.directory / "nodes")]) == 0
     asked = ("crm", "--text", "Müller", "--yes", "--rate")
-    status, said = replay(nodes, capsys, *asked, "2/s", "--detach")
+    status, output = replay(nodes, capsys, *asked, "2/s", "--detach")
     assert status == 0
-    exact = f"crm gets {len(meant)} of {everything} messages once more, those that contain 'Müller'"
-    assert exact in said or f"of {everything} messages, those that contain 'Müller'" in said
+    exact = f"crm gets {len(matching_ids)} of {everything} messages once more, those that contain 'Müller'"
+    assert exact in output or f"of {everything} messages, those that contain 'Müller'" in output
     eventually("some were replayed", lambda: had(nodes, replayed=True))
     nodes.kill(nodes.leader())
-    eventually("the next leader goes on", lambda: len(had(nodes, replayed=True)) == len(meant))
+    eventually(
+        "the next leader goes on", lambda: len(had(nodes, replayed=True)) == len(matching_ids)
+    )
     nodes.start()
     assert replay(nodes, capsys, *asked, "1000/s")[0] == 0
     replayed = had(nodes, replayed=True)
-    assert replayed.keys() == set(meant)
+    assert replayed.keys() == set(matching_ids)
     assert min(replayed.values()) >= 2
     nodes.same_ledgers()

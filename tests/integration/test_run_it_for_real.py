@@ -49,7 +49,7 @@ def follow(machines, heading):
     return "".join(map(machines.type, PAGE[heading]))
 
 
-def test_three_machines_lose_one_after_the_other_and_no_message(machines, traffic):
+def test_replacing_machines_one_by_one_loses_no_message(machines, traffic):
     follow(machines, "1. The nodes' files")
     said = follow(machines, "2. The nodes")
     assert said.count("ready, commit") == 3

@@ -74,10 +74,10 @@ class Behind:
 
     def post(self, headers, body, path="/leads"):
         """Post a message; return whether it was a duplicate, and its id."""
-        status, told, _ = self.ask("POST", path, headers, body)
+        status, response_headers, _ = self.ask("POST", path, headers, body)
         if status != 200:
             raise KeyError(status)
-        return "Idempotent-Replayed" in told, told["Crowd-Message-Id"]
+        return "Idempotent-Replayed" in response_headers, response_headers["Crowd-Message-Id"]
 
     def arrived(self):
         return [
@@ -103,7 +103,7 @@ def behind(tmp_path):
     made.close()
 
 
-def test_keys_streams_and_questions_find_their_cluster(behind):
+def test_keys_ordered_streams_and_status_queries_stick_to_one_cluster(behind):
     """Both clusters receive traffic, and related requests always reach the same cluster."""
     first = [behind.post({"Idempotency-Key": f"k-{n}"}, b"%d" % n) for n in range(CUSTOMERS)]
     assert {name[:8] for _, name in first} == set(behind.tags)

@@ -9,7 +9,7 @@ from tests.integration.destinations.postgresql import PostgreSQLServer
 
 
 @pytest.mark.parametrize("away", ["http", "postgresql"])
-def test_one_lead_goes_to_several_places_while_one_is_away(capfd, away):
+def test_message_reaches_all_destinations_despite_one_outage(capfd, away):
     if lack := PostgreSQLServer.lack():
         pytest.skip(lack)
     assert main(["--away", away]) == 0

@@ -1,6 +1,6 @@
 """An API's own tests pass both directly and through a route that stores every write.
 
-The tests before `test_what_differs` are those one would write for the shop without crowd.
+The tests before `test_responses_differ_only_in_crowd_headers` are those one would write for the shop without crowd.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.integration.applications import serving
 from tests.integration.cluster import Nodes, eventually
 from tests.integration.shop import make_shop
 
-CROWDS = {"Crowd-Message-Id", "Crowd-State", "Via"}
+CROWD_HEADERS = {"Crowd-Message-Id", "Crowd-State", "Via"}
 
 
 class Client(requests.Session):
@@ -100,13 +100,13 @@ def test_a_product_is_changed_and_removed(client):
         ([], {"": "expected an object"}),
     ],
 )
-def test_a_mistake_is_told(client, sent, errors):
+def test_validation_errors_are_returned(client, sent, errors):
     for _ in range(12):
         answer = client.post("/api/products", json=sent)
         assert (answer.status_code, answer.json()) == (422, {"errors": errors})
 
 
-def test_what_is_no_json_and_what_is_there_already(client):
+def test_415_409_and_405_are_returned(client):
     assert client.post("/api/products", data="{").status_code == 415
     wanted = product()
     assert client.post("/api/products", json=wanted).status_code == 201
@@ -117,7 +117,7 @@ def test_what_is_no_json_and_what_is_there_already(client):
     assert set(refused.headers["Allow"].split(", ")) == {"GET", "HEAD", "OPTIONS", "POST"}
 
 
-def test_a_login_has_a_cookie_and_a_page_after_it(client):
+def test_login_sets_cookies_and_redirects(client):
     page = client.post("/login", data={"name": "ana"})
     assert [(each.status_code, each.headers["Location"]) for each in page.history] == [(302, "/")]
     assert "Welcome, ana" in page.text
@@ -125,14 +125,14 @@ def test_a_login_has_a_cookie_and_a_page_after_it(client):
     assert 'value="ana"' in client.get("/").text
 
 
-def test_a_form_with_a_mistake_is_shown_again(client):
+def test_invalid_form_is_shown_again(client):
     page = client.post("/login", data={"name": "4711"})
     assert (page.status_code, page.history) == (200, [])
     assert "Only letters, please" in page.text
     assert 'value="4711"' in page.text
 
 
-def test_after_a_form_comes_a_page_of_thanks(client):
+def test_form_post_redirects_to_thanks_page(client):
     asked = client.post("/cart", data={"name": "tea"})
     assert asked.history[0].headers["Location"] == "/login?next=/cart"
     assert "Log in" in asked.text
@@ -144,13 +144,13 @@ def test_after_a_form_comes_a_page_of_thanks(client):
 
 
 @pytest.mark.parametrize("coding", ["gzip", "identity"])
-def test_a_long_answer(client, coding):
+def test_large_response_arrives_complete(client, coding):
     answer = client.post("/api/search", json={"count": 30_000}, headers={"Accept-Encoding": coding})
     assert answer.headers.get("Content-Encoding", "identity") == coding
     assert answer.content.count(b"\n") == 30_000
 
 
-def test_many_at_once(client):
+def test_concurrent_creates_get_distinct_ids(client):
     made = []
 
     def create():
@@ -170,7 +170,7 @@ def test_many_at_once(client):
 # --- Differences from direct access ---------------------------------------------------------------
 
 
-def test_what_differs(stage):
+def test_responses_differ_only_in_crowd_headers(stage):
     """Also checks that no backlog or dead letter remains."""
     answers = {}
     for way, base in stage.bases.items():
@@ -184,7 +184,7 @@ def test_what_differs(stage):
         for direct, answer in zip(answers["directly"], answers[way], strict=True):
             assert answer.status_code == direct.status_code
             added = {name.title() for name in answer.headers} - {n.title() for n in direct.headers}
-            assert added - {"Connection"} == CROWDS
+            assert added - {"Connection"} == CROWD_HEADERS
             assert {n.title() for n in direct.headers} - {
                 n.title() for n in answer.headers
             } == set()
@@ -195,7 +195,7 @@ def test_what_differs(stage):
     assert [node["letters"] for node in nodes] == [0, 0, 0]
 
 
-def test_while_the_shop_is_down_crowd_answers_for_it(stage):
+def test_writes_are_accepted_while_shop_is_down(stage):
     """Each write is acknowledged at once, and the shop receives all of them later."""
     wanted = [product() for _ in range(30)]
     stage.shop.down = True
@@ -222,7 +222,7 @@ def test_while_the_shop_is_down_crowd_answers_for_it(stage):
         assert len(names) == len(set(names))
 
 
-def test_a_client_that_leaves_has_its_order_all_the_same(stage):
+def test_writes_continue_after_client_disconnects(stage):
     wanted = product()
     with Client(stage.bases["by a follower"]) as client:
         with pytest.raises(requests.Timeout):

@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.long
 @pytest.mark.skipif(not find_spec("furo"), reason="needs what docs/build installs")
-def test_the_site_is_made_without_a_warning(tmp_path):
+def test_site_builds_without_warnings(tmp_path):
     sphinx = [
         sys.executable,
         "-m",

@@ -22,12 +22,12 @@ def node(tmp_path):
     started.close()
 
 
-def test_one_line_listens_on_both_families(node):
+def test_tcp6_endpoint_listens_on_ipv4_and_ipv6(node):
     for host in ("127.0.0.1", "::1"):
         assert b" 200 OK" in answer(socket.create_connection((host, node.port), 60), POST)
 
 
-def test_a_spike_of_connections_waits_for_nobody(node):
+def test_connection_burst_fits_in_listen_backlog(node):
     """The kernel completes the handshakes while the node is suspended; a full queue drops SYNs."""
     with ExitStack() as stack:
         os.kill(node.process.pid, signal.SIGSTOP)

@@ -10,7 +10,7 @@ import pytest
 from twisted.internet.selectreactor import SelectReactor
 
 from crowd.config.file import from_text
-from crowd.delivery.couriers import courier_to
+from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED, Failed
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import Naming
@@ -51,15 +51,15 @@ def deliver():
             sqs.endpoint = "{endpoint}"
             {more}"""
         (definition,) = from_text(text, "file").consumers
-        courier = courier_to(reactor, definition, lambda: True, lambda _: None)
+        sender = create_sender(reactor, definition, lambda: True, lambda _: None)
         message = Message(b"POST", b"/leads", (), b"{}", 1, b"192.0.2.1", b"http")
         answers = []
-        courier.attempt(message, Naming("0123abcd-1", Position(1), 1)).addBoth(answers.append)
+        sender.attempt(message, Naming("0123abcd-1", Position(1), 1)).addBoth(answers.append)
         late_s = time.monotonic() + 60
         while not answers:
             assert time.monotonic() < late_s, "no answer"
             reactor.iterate(0.02)
-        courier.abort()
+        sender.abort()
         return answers[0]
 
     yield attempt
@@ -67,7 +67,7 @@ def deliver():
     reactor.iterate(0)
 
 
-def test_only_a_key_with_the_right_to_send_may(server, deliver, tmp_path):
+def test_only_credentials_with_send_permission_can_deliver(server, deliver, tmp_path):
     """The emulator verifies each signature and evaluates the user's IAM policies."""
     boto3 = pytest.importorskip("boto3")
     server.start()
@@ -107,7 +107,7 @@ def test_only_a_key_with_the_right_to_send_may(server, deliver, tmp_path):
         assert answer == Failed(FailureKind.MISPLACED, "answered 403")  # moto's details are in XML
 
 
-def test_a_certificate_is_judged(server, deliver, tmp_path, monkeypatch):
+def test_server_certificate_is_verified(server, deliver, tmp_path, monkeypatch):
     monkeypatch.setenv("CROWD_TEST_SECRET", "secret")
     authority = Authority(tmp_path, "right")
     other = Authority(tmp_path, "wrong")
@@ -119,7 +119,7 @@ def test_a_certificate_is_judged(server, deliver, tmp_path, monkeypatch):
     assert deliver(url, f'{login}"{other.file}"').kind is FailureKind.TLS
 
 
-def test_a_standard_queue_has_messages_too(server, deliver, monkeypatch):
+def test_standard_queue_receives_messages_without_group_id(server, deliver, monkeypatch):
     monkeypatch.setenv("CROWD_TEST_SECRET", "secret")
     server.start()
     login = 'auth = { user = "A", password = "env:CROWD_TEST_SECRET" }'

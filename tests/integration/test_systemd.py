@@ -66,7 +66,7 @@ def start(tmp_path):
         unit.close()
 
 
-def test_the_first_node_of_three_is_up_while_it_waits_for_the_others(start):
+def test_node_without_quorum_notifies_systemd_of_startup(start):
     """Otherwise systemd would time it out before the other nodes are started."""
     unit = start(3)
     eventually("it is up", lambda: unit.heard("READY=1"))
@@ -74,7 +74,7 @@ def test_the_first_node_of_three_is_up_while_it_waits_for_the_others(start):
     assert not unit.heard("STATUS=ready")
 
 
-def test_a_node_says_that_it_is_ready_lives_and_ends(start):
+def test_node_sends_ready_watchdog_and_stopping_notifications(start):
     unit = start(1)
     eventually("it is ready", lambda: unit.heard("STATUS=ready; WARNING: no consumer takes"))
     assert unit.heard("READY=1")

@@ -62,7 +62,7 @@ class Typed:
         return status
 
 
-def test_what_is_watched_goes_on_while_the_node_is_away_and_ends_with_ctrl_c(node):
+def test_watch_survives_node_outage_and_exits_on_ctrl_c(node):
     watching = Typed(node, "consumer", "list", "--watch", "0.2")
     eventually("a state", lambda: f"{GREEN}delivering{PLAIN}" in watching.look())
     node.kill("a")
@@ -76,7 +76,7 @@ def test_what_is_watched_goes_on_while_the_node_is_away_and_ends_with_ctrl_c(nod
     assert "Traceback" not in watching.shown
 
 
-def test_long_work_tells_how_far_it_is_and_the_log_who_asked(node):
+def test_find_shows_progress_and_operator_commands_are_logged(node):
     message = node.post("a")[1]["Crowd-Message-Id"]
     finding = Typed(node, "find", "x")
     eventually("the message", lambda: message in finding.look())

@@ -46,14 +46,14 @@ class Shop:
 def post(port, body, **headers):
     connection = HTTPConnection("127.0.0.1", port, timeout=60)
     connection.request("POST", "/orders", body, headers)
-    came = connection.getresponse()
-    came.read()
+    received = connection.getresponse()
+    received.read()
     connection.close()
-    return came
+    return received
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_what_clients_hear(tmp_path, workers):
+def test_clients_receive_upstream_response(tmp_path, workers):
     shop = Shop()
     with serving(shop.app) as address:
         node = Single(
@@ -67,8 +67,8 @@ def test_what_clients_hear(tmp_path, workers):
             assert made.headers.get_all("Set-Cookie") == ["a=b", "c=d"]
 
             old = socket.create_connection(("127.0.0.1", node.port))
-            came = answer(old, b"POST /orders HTTP/1.0\r\nContent-Length: 3\r\n\r\ntwo")
-            head, _, body = came.partition(b"\r\n\r\n")
+            received = answer(old, b"POST /orders HTTP/1.0\r\nContent-Length: 3\r\n\r\ntwo")
+            head, _, body = received.partition(b"\r\n\r\n")
             assert head.split(b"\r\n")[0].endswith(b" 201 Created")
             assert b"\r\nContent-Length: 4\r\n" in head + b"\r\n"
             assert body == b"made"
@@ -83,7 +83,7 @@ def test_what_clients_hear(tmp_path, workers):
             node.close()
 
 
-def test_a_leader_that_dies_while_the_upstream_works(tmp_path):
+def test_client_gets_upstream_response_across_failover(tmp_path):
     """The client keeps waiting, and gets the response to the next leader's attempt."""
     shop = Shop()
     with serving(shop.app) as address:
@@ -93,9 +93,10 @@ def test_a_leader_that_dies_while_the_upstream_works(tmp_path):
         try:
             leader = nodes.leader()
             follower = next(name for name in nodes.nodes if name != leader)
-            heard = []
+            responses = []
             waiting = threading.Thread(
-                target=lambda: heard.append(nodes.post(follower, b"slow", "/orders")), daemon=True
+                target=lambda: responses.append(nodes.post(follower, b"slow", "/orders")),
+                daemon=True,
             )
             waiting.start()
             eventually("it is attempted", lambda: shop.came)
@@ -103,7 +104,7 @@ def test_a_leader_that_dies_while_the_upstream_works(tmp_path):
             eventually("it is attempted again", lambda: len(shop.came) == 2)
             shop.go_on.set()
             waiting.join(50)
-            ((status, headers, body),) = heard
+            ((status, headers, body),) = responses
             assert (status, body, headers["Crowd-State"]) == (201, b"made", "delivered")
             assert nodes.post(follower, b"next", "/orders")[0] == 201
         finally:

@@ -57,7 +57,7 @@ class Producers:
         self._nodes = nodes
         self.well = set(nodes.nodes)
         self.accepted, self.failures = set(), []
-        self._flying, self._lock = Counter(), threading.Lock()
+        self._in_flight, self._lock = Counter(), threading.Lock()
         self._going = True
         self._threads = [
             threading.Thread(target=self._run, args=(n,), daemon=True) for n in range(PRODUCERS)
@@ -71,7 +71,7 @@ class Producers:
                 if not self._going:
                     return
                 name = sorted(self.well)[count % len(self.well)]
-                self._flying[name] += 1
+                self._in_flight[name] += 1
             try:
                 status, headers, body = self._nodes.post(name, b"%d %d" % (number, count))
                 if status == 200:
@@ -82,14 +82,14 @@ class Producers:
                 self.failures.append((name, repr(error)))
             finally:
                 with self._lock:
-                    self._flying[name] -= 1
+                    self._in_flight[name] -= 1
             time.sleep(0.02)
 
     def leave(self, name):
         """Drain a node, as a load balancer does before the node is stopped."""
         with self._lock:
             self.well.discard(name)
-        eventually(f"nothing under way at {name}", lambda: not self._flying[name])
+        eventually(f"nothing under way at {name}", lambda: not self._in_flight[name])
 
     def go_on(self):
         """Wait until 20 more messages are accepted, and assert that none failed."""
@@ -163,7 +163,7 @@ def cluster(tmp_path):
     del options.CONSUMER.known["tested"]
 
 
-def test_versions_take_each_others_place_until_something_new_is_used(cluster, released):
+def test_rolling_upgrade_is_reversible_until_new_option_is_used(cluster, released):
     """No request fails on a healthy node and nothing is lost. A new option prevents downgrade."""
     new = cluster.directory, ROOT
     producers = Producers(cluster)
@@ -189,13 +189,13 @@ def test_versions_take_each_others_place_until_something_new_is_used(cluster, re
     use_in_file("a", "started")
     for name in "ab":
         replace(name, *new)
-        said = cluster.crowd(name, "consumer", "apply", str(audit), status=1)
-        assert "option tested of consumer audit" in said
-        assert "c runs an older crowd: upgrade it first" in said
+        output = cluster.crowd(name, "consumer", "apply", str(audit), status=1)
+        assert "option tested of consumer audit" in output
+        assert "c runs an older crowd: upgrade it first" in output
         assert "c runs an older" in cluster.crowd(name, "format", "raise", "--yes", status=1)
-        said = cluster.crowd(name, "status")
-        assert "going back to the version before is possible" in said
-        assert ("waits: found option tested of consumer started" in said) == (name == "a")
+        output = cluster.crowd(name, "status")
+        assert "going back to the version before is possible" in output
+        assert ("waits: found option tested of consumer started" in output) == (name == "a")
     use_in_file("b", "reread")
     os.kill(cluster.nodes["b"].pid, signal.SIGHUP)
     refused = "configuration not read again: found option tested of consumer reread"
@@ -226,7 +226,7 @@ def test_versions_take_each_others_place_until_something_new_is_used(cluster, re
     eventually("all that was accepted is delivered", lambda: not missing())
 
 
-def test_a_released_leader_passes_the_upstreams_answer_on(tmp_path, released):
+def test_released_leader_forwards_upstream_response(tmp_path, released):
     """The released version does not know such routes, so it also dead-letters a rejected write."""
     shop = Flask("shop")
 
@@ -252,7 +252,7 @@ def test_a_released_leader_passes_the_upstreams_answer_on(tmp_path, released):
             assert (refused[0], refused[2]) == (422, b"no")
             eventually("a letter", lambda: nodes.status()["nodes"][2]["letters"] == 1)
             assert "runs an older crowd" in nodes.crowd("c", "consumer", "list")
-            said = nodes.crowd("c", "why", refused[1]["Crowd-Message-Id"])
-            assert "answered 422. It is dead letter 1" in said, "by its own ledger"
+            output = nodes.crowd("c", "why", refused[1]["Crowd-Message-Id"])
+            assert "answered 422. It is dead letter 1" in output, "by its own ledger"
         finally:
             nodes.close()

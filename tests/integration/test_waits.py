@@ -111,7 +111,7 @@ def states(nodes, id_, headers=None):
     return {name: asked(nodes, name, id_, headers)[1].get("state") for name in nodes.nodes}
 
 
-def test_what_producers_hear_and_ask(nodes, api):
+def test_waiting_producer_gets_consumer_response_and_message_status(nodes, api):
     """Covers the leader and a follower, and late, large and dead-lettered responses."""
     leader = nodes.leader()
     follower = next(name for name in nodes.nodes if name != leader)
@@ -154,7 +154,7 @@ def test_what_producers_hear_and_ask(nodes, api):
     )
 
 
-def test_who_may_ask(nodes):
+def test_message_status_requires_the_routes_key(nodes):
     """Holds on every node."""
     status, headers, _ = post(nodes, nodes.leader(), b"one", path="/keyed", **SHOWN)
     assert status == 201
@@ -173,22 +173,22 @@ def test_who_may_ask(nodes):
         assert nodes.post(name, b"x", "/.crowd/anything")[0] == 404
 
 
-def test_a_leader_that_dies_while_a_producer_waits(nodes, api):
+def test_wait_continues_across_failover(nodes, api):
     """The wait continues, and ends with the response that the new leader receives."""
     leader = nodes.leader()
     follower = next(name for name in nodes.nodes if name != leader)
-    heard = []
+    responses = []
     waiting = threading.Thread(
-        target=lambda: heard.append(post(nodes, follower, b"slow", wait_s=60)), daemon=True
+        target=lambda: responses.append(post(nodes, follower, b"slow", wait_s=60)), daemon=True
     )
     waiting.start()
     eventually("it is attempted", lambda: b"slow" in [body for body, _ in api.came])
     nodes.kill(leader)
     eventually("it is attempted again", lambda: [body for body, _ in api.came].count(b"slow") > 1)
-    assert not heard
+    assert not responses
     api.go_on.set()
     waiting.join(50)
-    ((status, headers, body),) = heard
+    ((status, headers, body),) = responses
     assert (status, body) == (201, b'{"made": 1}')
     id_ = headers["Crowd-Message-Id"]
     eventually("delivered", lambda: asked(nodes, follower, id_)[1]["state"] == "delivered")

@@ -90,9 +90,9 @@ def crowd(capsys, *arguments, status=0):
 
 def post(cluster, path, **headers):
     fields = {"Content-Type": "application/json", **headers}
-    status, answered, _ = cluster.post(follower(cluster), path=path, headers=fields)
+    status, response_headers, _ = cluster.post(follower(cluster), path=path, headers=fields)
     assert status == 200
-    return answered["Crowd-Message-Id"]
+    return response_headers["Crowd-Message-Id"]
 
 
 def without_numbers(text):
@@ -110,13 +110,13 @@ def told(cluster, capsys, message, reason):
         assert "\x1b" not in words
         # Between the two commands the breaker may open, and times and counts advance.
         is_same = without_numbers(consumer["why"]) in without_numbers(words)
-        is_told = is_same and consumer["do"] in words
-        return consumer if is_told and consumer["reason"] == reason else None
+        text_matches = is_same and consumer["do"] in words
+        return consumer if text_matches and consumer["reason"] == reason else None
 
     return eventually(f"reason {reason}", says, 20)
 
 
-def test_a_consumer_that_is_held(cluster, capsys):
+def test_why_reports_open_breaker(cluster, capsys):
     messages = [post(cluster, "/held") for _ in range(3)]
     consumer = told(cluster, capsys, messages[-1], "held")
     assert "refused" in consumer["why"]
@@ -124,7 +124,7 @@ def test_a_consumer_that_is_held(cluster, capsys):
     assert consumer["next_us"] > time.time() * 1e6
 
 
-def test_a_consumer_that_asked_to_be_left_alone(cluster, capsys):
+def test_why_reports_consumer_retry_after(cluster, capsys):
     consumer = told(cluster, capsys, post(cluster, "/wait"), "asked_to_wait")
     assert "answered 503, and asked for 60 s" in consumer["why"]
     assert "Nothing" in consumer["do"]
@@ -133,7 +133,7 @@ def test_a_consumer_that_asked_to_be_left_alone(cluster, capsys):
     assert (last["status"], consumer["attempts"]) == (503, 1)
 
 
-def test_a_message_behind_another_one_of_its_key(cluster, capsys):
+def test_why_reports_earlier_message_with_same_key(cluster, capsys):
     first = post(cluster, "/key", **{"X-Lead": "7"})
     told(cluster, capsys, first, "fails")
     behind = post(cluster, "/key", **{"X-Lead": "7"})
@@ -142,40 +142,40 @@ def test_a_message_behind_another_one_of_its_key(cluster, capsys):
     assert f"crowd why {first}" in consumer["do"]
 
 
-def test_a_consumer_that_is_paused(cluster, capsys):
+def test_why_reports_paused_consumer(cluster, capsys):
     crowd(capsys, "consumer", "pause", "paused", *where(cluster, follower(cluster)))
     consumer = told(cluster, capsys, post(cluster, "/paused"), "paused")
     assert "crowd consumer resume paused" in consumer["do"]
 
 
-def test_wrong_credentials(cluster, capsys):
+def test_why_reports_rejected_credentials(cluster, capsys):
     consumer = told(cluster, capsys, post(cluster, "/login"), "credentials")
     assert "answered 401" in consumer["why"]
     assert "`auth`" in consumer["do"]
 
 
-def test_a_message_that_is_dead(cluster, capsys):
+def test_why_reports_dead_letter(cluster, capsys):
     consumer = told(cluster, capsys, post(cluster, "/dead"), "dead")
     assert "answered 422" in consumer["why"]
     assert f"crowd dead replay {consumer['letter']}" in consumer["do"]
     assert "no e-mail" in consumer["last"][-1]["said"]
 
 
-def test_a_message_behind_a_backlog(cluster, capsys):
+def test_why_reports_backlog(cluster, capsys):
     messages = [post(cluster, "/slow") for _ in range(20)]
     consumer = told(cluster, capsys, messages[-1], "backlog")
     assert "before it" in consumer["why"]
     assert "`rate`" in consumer["do"]
 
 
-def test_a_route_that_no_consumer_takes(cluster, capsys):
+def test_why_reports_route_without_consumer(cluster, capsys):
     message = post(cluster, "/nobody")
     words = crowd(capsys, "why", message, *where(cluster, follower(cluster)))
     assert "no consumer takes the messages of route /nobody" in words
     assert "crowd consumer apply" in words
 
 
-def test_an_id_that_nobody_knows(cluster, capsys):
+def test_why_explains_unknown_id(cluster, capsys):
     message = post(cluster, "/well")
     options = where(cluster, follower(cluster))
     far = message[:9] + "00000000000fffff"
@@ -189,7 +189,7 @@ def test_an_id_that_nobody_knows(cluster, capsys):
         assert "Crowd-Message-Id" in words
 
 
-def test_a_message_that_arrived(cluster, capsys):
+def test_why_reports_delivered_message(cluster, capsys):
     """The output has the time, the consumer's response and the node that accepted the message."""
     node = follower(cluster)
     status, fields, _ = cluster.post(node, path="/well?from=\x7f".replace("\x7f", "%7F"))
@@ -207,7 +207,7 @@ def test_a_message_that_arrived(cluster, capsys):
     assert "target" not in open_to_all["accepted"], "what producers sent needs the token"
 
 
-def test_every_node_says_the_same_of_the_consumers(cluster, capsys):
+def test_every_node_reports_same_consumer_health(cluster, capsys):
     """Covers `crowd consumer list` and the status data behind the dashboard."""
     for _ in range(3):
         post(cluster, "/held")
@@ -225,7 +225,7 @@ def test_every_node_says_the_same_of_the_consumers(cluster, capsys):
         assert any(line.startswith("held") and "held for" in line for line in lines), lines
 
 
-def test_a_node_without_a_majority(cluster, capsys):
+def test_why_reports_lost_quorum(cluster, capsys):
     """Must run last, because it kills two of the three nodes."""
     message = post(cluster, "/paused")
     waits = post(cluster, "/wait")

@@ -93,7 +93,7 @@ def delivered(cluster, within_s=60):
     return eventually("every acknowledged message at the consumer", all_there, within_s)
 
 
-def test_every_node_accepts_through_its_workers_and_says_how_they_are(cluster):
+def test_every_node_accepts_through_workers_and_reports_their_status(cluster):
     cluster.sink(cluster.consumer_port)
     for name in cluster.nodes:
         all_ready(cluster, name)
@@ -108,7 +108,7 @@ def test_every_node_accepts_through_its_workers_and_says_how_they_are(cluster):
 
 
 @pytest.mark.long
-def test_i1_killing_workers_under_load_loses_nothing_acknowledged_and_the_port_goes_on(cluster):
+def test_i1_killing_workers_under_load_loses_no_acknowledged_message(cluster):
     """I1 at 500 requests/s: only clients connected to a killed worker get no response."""
     cluster.sink(cluster.consumer_port)
     killed = [all_ready(cluster, name)[0] for name in cluster.nodes]
@@ -130,7 +130,7 @@ def test_i1_killing_workers_under_load_loses_nothing_acknowledged_and_the_port_g
     cluster.same_ledgers()
 
 
-def test_connections_are_taken_while_a_worker_is_away(alone):
+def test_connections_are_accepted_while_workers_are_down(alone):
     """With both workers dead, connections queue until a replacement accepts them."""
     pids = all_ready(alone, "a")
     os.kill(pids[0], signal.SIGKILL)
@@ -143,7 +143,7 @@ def test_connections_are_taken_while_a_worker_is_away(alone):
 
 
 @pytest.mark.long
-def test_workers_end_with_their_engine_and_a_started_node_has_new_ones(cluster):
+def test_workers_exit_with_engine_and_restart_with_node(cluster):
     """Workers notice the closed socket of the killed engine, exit and release the port."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
@@ -182,7 +182,7 @@ class Keeper(Thread):
 
 
 @pytest.mark.long
-def test_sigterm_fails_no_request_of_those_who_keep_their_connections(cluster):
+def test_sigterm_fails_no_request_on_keep_alive_connections(cluster):
     """Each client is served until a response carries "Connection: close"."""
     cluster.sink(cluster.consumer_port)
     leader = cluster.leader()
@@ -220,7 +220,7 @@ def test_new_routes_reach_the_workers_by_sighup(alone):
 
 
 @pytest.mark.long
-def test_a_worker_that_is_stuck_is_killed_and_its_producers_may_try_again(alone):
+def test_stuck_worker_is_killed_and_replaced(alone):
     pids = all_ready(alone, "a")
     os.kill(pids[0], signal.SIGSTOP)
     eventually("another worker", lambda: pids[0] not in all_ready(alone, "a"))
@@ -229,7 +229,7 @@ def test_a_worker_that_is_stuck_is_killed_and_its_producers_may_try_again(alone)
 
 
 @pytest.mark.long
-def test_what_a_request_asks_for_is_the_same_at_every_worker(tmp_path):
+def test_request_features_behave_the_same_on_every_worker(tmp_path):
     """Covers idempotency keys, bulk requests, waiting and status queries across both workers."""
     consumer = free_ports(1) + 5
     route = {"path": "/leads", "methods": ["POST"], "many": True, "wait": "20 s"}
@@ -243,11 +243,13 @@ def test_what_a_request_asks_for_is_the_same_at_every_worker(tmp_path):
         ids = set()
         for number in range(12):
             headers = {"Content-Type": "application/json", "Idempotency-Key": f"k{number // 4}"}
-            status, answered, _ = nodes.post("a", b'{"n": %d}' % (number // 4), headers=headers)
-            assert (status, answered.get("Idempotent-Replayed")) == (
+            status, response_headers, _ = nodes.post(
+                "a", b'{"n": %d}' % (number // 4), headers=headers
+            )
+            assert (status, response_headers.get("Idempotent-Replayed")) == (
                 200, "true" if number % 4 else None,
             )  # fmt: skip
-            ids.add(answered["Crowd-Message-Id"])
+            ids.add(response_headers["Crowd-Message-Id"])
         assert len(ids) == 3
         other = {"Content-Type": "application/json", "Idempotency-Key": "k0"}
         assert nodes.post("a", b"other", headers=other)[0] == 422
@@ -269,7 +271,7 @@ def test_what_a_request_asks_for_is_the_same_at_every_worker(tmp_path):
 
 
 @pytest.mark.long
-def test_workers_do_tls_go_on_with_renewed_files_and_start_without_them(tmp_path):
+def test_workers_use_renewed_certificate_and_restart_without_its_files(tmp_path):
     """The node passes the files' contents to workers, so a later worker does not need the files."""
     authority = Authority(tmp_path, "ours")
     certificate, key = authority.issue("door", "127.0.0.1")

@@ -73,7 +73,7 @@ def balanced(tmp_path_factory, api):
     node.close()
 
 
-def both(node):
+def wait_for_workers(node):
     """Wait until both workers are ready; return their PIDs."""
 
     def ready():
@@ -126,47 +126,47 @@ def seen(api, *names):
     )
 
 
-def test_each_worker_knows_from_the_balancer_whose_connection_it_is(api, balanced):
+def test_each_worker_reads_client_address_from_proxy_protocol(api, balanced):
     """Both versions work. A missing header or an untrusted source is dropped and counted."""
-    pids = both(balanced)
+    pids = wait_for_workers(balanced)
     for pid in pids:
         with stopped(pid):
             assert status(tcp(balanced), LINE + named(f"line{pid}")) == 200
             assert status(tcp(balanced), BINARY + named(f"binary{pid}")) == 200
             assert answer(tcp(balanced), POST) == b""
             assert answer(tcp(balanced, "127.0.0.3"), LINE + POST) == b""
-    whose = seen(api, *(f"{version}{pid}" for version in ("line", "binary") for pid in pids))
-    assert whose == {CLIENT}
+    clients = seen(api, *(f"{version}{pid}" for version in ("line", "binary") for pid in pids))
+    assert clients == {CLIENT}
     refused = "crowd_http_connections_refused_total 4.0"
     eventually("a count of all four", lambda: refused in balanced.page("/metrics")[1])
-    assert both(balanced) == pids
+    assert wait_for_workers(balanced) == pids
 
 
-def test_each_worker_counts_a_rate_by_the_address_that_the_balancer_names(balanced):
+def test_each_worker_rate_limits_by_proxy_protocol_address(balanced):
     """The limit of 1/h applies separately to each worker and each client address."""
     other = LINE.replace(CLIENT.encode(), b"198.51.100.10")
-    for pid in both(balanced):
+    for pid in wait_for_workers(balanced):
         with stopped(pid):
             assert [status(tcp(balanced), LINE + RARE) for _ in range(3)] == [200, 429, 429]
             assert status(tcp(balanced), other + RARE) == 200
 
 
 @pytest.mark.long
-def test_workers_share_unix_sockets_and_a_started_node_takes_them_over(tmp_path, api):
+def test_workers_share_unix_sockets_and_restart_replaces_stale_ones(tmp_path, api):
     """Covers sockets with and without the PROXY protocol, and their removal on shutdown."""
     path, proxied = tmp_path / "crowd.sock", tmp_path / "balanced.sock"
     node = started(tmp_path, api, [f"unix:{path}:mode=660", f"haproxy:unix:{proxied}:mode=600"])
-    plain, told = [], []
+    plain, proxied_names = [], []
 
     def posts():
         assert stat.S_IMODE(path.stat().st_mode) == 0o660
         assert stat.S_IMODE(proxied.stat().st_mode) == 0o600
-        for pid in both(node):
+        for pid in wait_for_workers(node):
             plain.append(f"plain{pid}")
-            told.append(f"told{pid}")
+            proxied_names.append(f"told{pid}")
             with stopped(pid):
                 assert status(unix(path), named(plain[-1])) == 200
-                assert status(unix(proxied), LINE + named(told[-1])) == 200
+                assert status(unix(proxied), LINE + named(proxied_names[-1])) == 200
                 assert answer(unix(proxied), POST) == b""
 
     try:
@@ -176,7 +176,7 @@ def test_workers_share_unix_sockets_and_a_started_node_takes_them_over(tmp_path,
         assert proxied.exists(), "what kill -9 leaves"
         node.start()
         posts()
-        assert seen(api, *told) == {CLIENT}
+        assert seen(api, *proxied_names) == {CLIENT}
         assert seen(api, *plain) == {"unknown"}
     finally:
         node.close()

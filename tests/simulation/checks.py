@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import msgspec
 
-from crowd.model.command import Accept, open_entry, read_command
+from crowd.model.command import Accept, read_command, split_entry
 from tests.simulation import (
     delivery_checks,
     erasure_checks,
@@ -33,7 +33,7 @@ from tests.simulation.story import Story
 
 LOOK_EVERY_S = 0.5
 
-ROOMS = (
+CHECK_MODULES = (
     log_checks,
     delivery_checks,
     letter_checks,
@@ -49,8 +49,8 @@ ROOMS = (
 )
 CHECKS = tuple(
     value
-    for room in ROOMS
-    for value in vars(room).values()
+    for module in CHECK_MODULES
+    for value in vars(module).values()
     if isinstance(value, type) and issubclass(value, Check) and value is not Check
 )
 
@@ -87,15 +87,15 @@ class Checks:
         truth = self.truth
         if index not in truth.entries:
             truth.entries[index] = (term, command)
-            self._tell(process, index, command)
+            self._record_entry(process, index, command)
         self._history.applied(process, index, term, command)
 
-    def _tell(self, process, index, command):
+    def _record_entry(self, process, index, command):
         """Update the ground truth with an entry that is applied for the first time."""
         self.reached(process, index)
         if command[:1] != b"\x00":
             return
-        value = read_command(open_entry(command, 1)[1])
+        value = read_command(split_entry(command, 1)[1])
         ledger = process.engine.ledger
         if isinstance(value, Accept):
             value = self._stored(index, value, ledger)

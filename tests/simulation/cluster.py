@@ -36,7 +36,7 @@ HEAL_WITHIN_S = 15.0
 """Elections, reconnects and retries take a few seconds each; anything longer is a defect."""
 DRAIN_WITHIN_S = 5.0
 """Deadline extension for each settled message, since a backlog drains at the consumer's pace."""
-HEAL_LOOK_S = 0.25
+HEAL_POLL_S = 0.25
 SHORT = 0.25
 """Fraction of runs that end with a phase of low disk space."""
 FULL_S = 15.0
@@ -192,8 +192,8 @@ class Cluster:
         self.world.chance.choice(ready).engine.changes.enroll(name, address_of(name))
         return True
 
-    def remove_member(self, node, *, dead=False, lives_on_s=0.0):
-        """Remove a member, and power it off `lives_on_s` after the removal is applied."""
+    def remove_member(self, node, *, dead=False, power_off_after_s=0.0):
+        """Remove a member, and power it off `power_off_after_s` after the removal is applied."""
         if self.operation is not None or not self.is_born or self.plan.size == 1:
             return False
         impaired = [other.name for other in self.present() if other.is_impaired]
@@ -201,14 +201,14 @@ class Cluster:
         if node.name not in voters or len(voters) < 2 or impaired:
             return False
         self.operation = ("expel", node.name)
-        self._lives_on_s = lives_on_s
+        self._lives_on_s = power_off_after_s
         if dead:
             node.kill(power=True)
             node.is_gone = True
-        self.ask_again()
+        self.retry_membership_changes()
         return True
 
-    def ask_again(self):
+    def retry_membership_changes(self):
         """Re-propose pending membership changes, and finish those that were applied."""
         leader = self.leader
         if leader is None or leader.engine.ledger.tag is None or not leader.engine.may_attempt():
@@ -272,7 +272,7 @@ class Cluster:
         for node in self.nodes.values():
             world.after(0.2 * chance.random(), node.start)
         times = sorted(chance.uniform(0.5, plans.FAULTS_S) for _ in range(plan.messages))
-        self.producers.plan(_in_waves(times, chance), ROUTES, plan.body_bytes)
+        self.producers.plan(_in_bursts(times, chance), ROUTES, plan.body_bytes)
         for fault in plan.faults:
             world.after(fault.at_s, self.injector.inject, fault)
         self.versions.plan()
@@ -283,11 +283,11 @@ class Cluster:
 
     def _look(self):
         self.checks.look()
-        self.ask_again()
-        self.see_to_nodes()
+        self.retry_membership_changes()
+        self.tend_nodes()
         self.world.after(LOOK_EVERY_S, self._look)
 
-    def see_to_nodes(self):
+    def tend_nodes(self):
         """Act as the operator: replace damaged directories and track node recovery."""
         leader = self.leader
         for node in self.present():
@@ -303,7 +303,7 @@ class Cluster:
                     # A partitioned leader may still list the node's previous journal.
                     and member is not None
                     and member.journal_id == node.process.journal.journal_id
-                    and node.is_mended
+                    and node.is_repaired
                     and leader.engine.may_attempt()
                     and leader.engine.membership.is_voter(node.name)
                     and (leader is node.process or raft.acked(node.name) >= raft.commit_index)
@@ -335,10 +335,10 @@ class Cluster:
         until_s = wake_s + HEAL_WITHIN_S
         missing, fewest = "nothing was looked at", math.inf
         while world.now < until_s and world.violation is None and missing:
-            world.run(world.now + HEAL_LOOK_S)
-            self.injector.operators.see_to_all()
+            world.run(world.now + HEAL_POLL_S)
+            self.injector.operators.unblock_consumers()
             missing, left = self._missing(), self._left()
-            if missing == _left_words(left) and left < fewest:
+            if missing == _describe_pending(left) and left < fewest:
                 fewest, until_s = left, max(until_s, world.now + DRAIN_WITHIN_S)
         self._healed_at_s = world.now
         if world.violation is not None:
@@ -347,11 +347,11 @@ class Cluster:
             self.checks.not_healed(f"{world.now - wake_s:g} s after the last fault: {missing}")
             return
         if random.Random(f"{self.plan.seed} short").random() < SHORT and not self.plan.retention_us:
-            self._run_short()
+            self._run_low_disk_phase()
         if world.violation is None:
             self.checks.ended_well(self.processes())
 
-    def _run_short(self):
+    def _run_low_disk_phase(self):
         """Simulate low disk space after delivery, and require the logs to be compacted."""
         is_full = random.Random(f"{self.plan.seed} full").random() < SHORT
         for node in self.present():
@@ -362,13 +362,13 @@ class Cluster:
                 node.system.full = False
         until_s, uncut = self.world.now + SHORT_WITHIN_S, self.names
         while self.world.now < until_s and self.world.violation is None and uncut:
-            self.world.run(self.world.now + HEAL_LOOK_S)
+            self.world.run(self.world.now + HEAL_POLL_S)
             engines = {process.name: process.engine for process in self.processes()}
             last = max(engine.ledger.applied_index for engine in engines.values())
             uncut = [
                 name
                 for name, engine in engines.items()
-                if not _is_cut(engine) or engine.ledger.applied_index < last
+                if not _is_compacted(engine) or engine.ledger.applied_index < last
             ]
         if uncut and self.world.violation is None:
             words = f"the disks are short, and {uncut} keep what is settled, or are behind"
@@ -376,9 +376,9 @@ class Cluster:
 
     def _missing(self):
         """Describe the first unmet recovery condition, or return an empty string."""
-        return next(filter(None, self._complaints()), "")
+        return next(filter(None, self._unmet_conditions()), "")
 
-    def _complaints(self):
+    def _unmet_conditions(self):
         """Yield a description of each unmet recovery condition, or a false value if met."""
         processes = self.processes()
         running = [process.name for process in processes]
@@ -400,19 +400,19 @@ class Cluster:
             letters = other.letters
             kept = letters.whole and not letters.pending_bytes
             yield not kept and f"{process.name} lacks letters"
-            rotten = process.node.has_rotten_letters and not process.node.is_mended
+            rotten = process.node.has_corrupt_letters and not process.node.is_repaired
             yield rotten and f"{process.name} has not found yet which of its letters rotted"
             yield other.erasing.entries_left and f"{process.name} has not erased all yet"
-        yield _left_words(self._left())
-        yield self._over() and f"{self._over()} is over and does not go"
+        yield _describe_pending(self._left())
+        yield self._finished_replay() and f"{self._finished_replay()} is over and does not go"
         indices = {process.name: process.engine.ledger.applied_index for process in processes}
         yield len(set(indices.values())) > 1 and f"ledgers are at {indices}"
 
-    def _over(self):
+    def _finished_replay(self):
         """Return the name of a finished replay that the leader has yet to remove, or ""."""
         ledger = self.leader.engine.ledger
         for known in ledger.consumers.values():
-            if known.replay_of and not known.backlog and not ledger.letter_tally(known.id).held:
+            if known.replay_of and not known.backlog and not ledger.letter_counters(known.id).held:
                 return known.definition.name
         return ""
 
@@ -428,17 +428,17 @@ class Cluster:
         )
 
 
-def _is_cut(engine):
+def _is_compacted(engine):
     """Return whether the base checkpoint covers all messages, so the log can drop them."""
     ledger, floor = engine.ledger, engine.store.floor
     return not ledger.consumers or (floor is not None and floor.tip == ledger.tip)
 
 
-def _left_words(count):
+def _describe_pending(count):
     return f"{count} deliveries are not settled" if count else ""
 
 
-def _in_waves(times, chance):
+def _in_bursts(times, chance):
     """Make about half of the send times coincide, so that batches form."""
     moments = []
     for place, moment in enumerate(times):

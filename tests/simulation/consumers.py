@@ -19,8 +19,8 @@ LATENCY_S = 0.0005
 FAR_S = (0.05, 1.4)
 """Transit time to a distant consumer. Shorter than a new leader's wait before ordered delivery."""
 POISON_STATUSES = (500, 422, 404, 410, 302)
-ALIKE_STATUSES = (302, 400, 401, 404, 409, 422, 451, 500, 503, 599)
-STRETCH = 40
+UNIFORM_STATUSES = (302, 400, 401, 404, 409, 422, 451, 500, 503, 599)
+RUN_LENGTH = 40
 """Length of each run of rejected or accepted messages in the ``stretches`` mode."""
 
 
@@ -33,20 +33,33 @@ class Request:
     """
 
     __slots__ = (
-        "aged_s", "consumer", "courier", "definition", "held", "items", "lane", "letter", "place",
-        "probe", "process", "service", "started_s", "term", "urgent",
+        "aged_s",
+        "consumer",
+        "definition",
+        "held",
+        "items",
+        "letter",
+        "pipeline",
+        "place",
+        "probe",
+        "process",
+        "sender",
+        "service",
+        "started_s",
+        "term",
+        "urgent",
     )  # fmt: skip
 
-    def __init__(self, courier, items):
-        self.courier = courier
-        self.process = process = courier.process
-        self.service = courier.service
-        self.definition = courier.definition
+    def __init__(self, sender, items):
+        self.sender = sender
+        self.process = process = sender.process
+        self.service = sender.service
+        self.definition = sender.definition
         self.items = items
         self.consumer = process.engine.ledger.consumer_id(self.definition.name)
-        self.lane = process.dispatcher._lanes.get(self.consumer)
+        self.pipeline = process.dispatcher._pipelines.get(self.consumer)
         self.term = process.term
-        plan = self.lane.plan
+        plan = self.pipeline.plan
         self.place = next(reversed(plan._in_flight))
         flight = plan._in_flight[self.place]
         self.letter = letter_number(self.place)
@@ -90,19 +103,19 @@ class Consumer:
         self.routes = routes
         self.chance = chance
         self.mood = "well"
-        self.mood_since_s = world.now
+        self.mode_since_s = world.now
         self.quick_s = 0.001 + 0.02 * chance.random()
         self.done = {}
         """Number of requests processed successfully, by position."""
         self.poison_every = 0
         self.poison_status = 500
-        self.alike_status = 400
+        self.uniform_status = 400
         self.attempts = 0
 
     def put(self, mood):
         self.mood = mood
-        self.mood_since_s = self.world.now
-        self.alike_status = self.chance.choice(ALIKE_STATUSES)
+        self.mode_since_s = self.world.now
+        self.uniform_status = self.chance.choice(UNIFORM_STATUSES)
 
     def poison(self, chance):
         """Reject every n-th position until `cure` is called."""
@@ -117,18 +130,18 @@ class Consumer:
     def is_well(self):
         return self.mood == "well" and not self.poison_every
 
-    def mood_at(self, definition):
+    def mode_at(self, definition):
         return "well" if host_of(definition).endswith("-b") else self.mood
 
-    def way_s(self, definition):
+    def transit_s(self, definition):
         """Return a request's transit time."""
-        if self.mood_at(definition) == "far" and self.chance.random() < 0.3:
+        if self.mode_at(definition) == "far" and self.chance.random() < 0.3:
             return FAR_S[0] + (FAR_S[1] - FAR_S[0]) * self.chance.random()
         return LATENCY_S
 
     def serve(self, request, timeout_s):
         """Handle a request; return (a response per message, processing time in seconds)."""
-        chance, mood = self.chance, self.mood_at(request.definition)
+        chance, mood = self.chance, self.mode_at(request.definition)
         count = len(request.items)
         self.attempts += 1
         took_s = self.quick_s * (0.5 + chance.random())
@@ -163,13 +176,13 @@ class Consumer:
             return self.chance.choice((401, 404))
         if mood == "halved" and self.chance.random() < 0.5:
             return 422
-        return self.alike_status if mood == "alike" else 0
+        return self.uniform_status if mood == "alike" else 0
 
     def _one(self, position, mood):
         if self.poison_every and position % self.poison_every == 3:
             return Answered(self.poison_status)
-        if mood == "stretches" and position // STRETCH % 2:
-            return Answered(self.alike_status)
+        if mood == "stretches" and position // RUN_LENGTH % 2:
+            return Answered(self.uniform_status)
         if mood == "refusing" and self.chance.random() < 0.25:
             return Answered(self.chance.choice((400, 422)))
         return OK
@@ -214,11 +227,11 @@ class SimulatedCourier:
         process, world = self.process, self.process.node.world
         answered = self._under_way[request] = Deferred()
         sent_s = process.clock.look()
-        way_s = self.service.way_s(self.definition)
-        if way_s >= self._timeout_s:
+        transit_s = self.service.transit_s(self.definition)
+        if transit_s >= self._timeout_s:
             lost = [Failed(FailureKind.TIMEOUT, "no answer in time")] * len(request.items)
             world.at(sent_s + self._timeout_s, self._answer, request, lost, owner=process)
-        world.at(sent_s + way_s, self._arrive, request, sent_s)
+        world.at(sent_s + transit_s, self._arrive, request, sent_s)
         return answered
 
     def _arrive(self, request, sent_s):

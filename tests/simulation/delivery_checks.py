@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 
-from crowd.model.message import ANSWER_MARK, decode_message, encode_message, message_id
+from crowd.model.message import RESPONSE_MARK, decode_message, encode_message, message_id
 from tests.simulation.check import Check
 
 STARVES_S = 4.0
@@ -25,15 +25,15 @@ def is_success(request, naming, answer):
     return status // 100 == 2 or (status == 302 and naming.awaited)
 
 
-def _awaits_rejection(truth, lane):
+def _awaits_rejection(truth, pipeline):
     """Return whether a client still waits for the response to the pipeline's next message."""
-    around = lane._around
-    if lane.consumer not in around.ledger.consumers:
+    around = pipeline._deps
+    if pipeline.consumer not in around.ledger.consumers:
         return False
-    pending = around.ledger.pending(lane.consumer, lane.plan.cursor, 1)
-    if not (pending and around.awaited.is_asked_for(pending[0])):
+    pending = around.ledger.pending(pipeline.consumer, pipeline.plan.cursor, 1)
+    if not (pending and around.awaited.has_waiter_for(pending[0])):
         return False
-    return ANSWER_MARK in decode_message(truth.positions[pending[0]][1]).headers
+    return RESPONSE_MARK in decode_message(truth.positions[pending[0]][1]).headers
 
 
 class KeptUntilSettled(Check):
@@ -83,10 +83,10 @@ class EveryMessageEnds(Check):
             self.fail(f"position {position} is settled for {told.name}, which never answered 2xx")
 
     def ended_well(self, processes):
-        for told in self.truth.story.living():
-            for position in self.truth.story.own(told):
-                if position not in told.fates:
-                    self.fail(f"position {position} of {told.name} has no end")
+        for consumer in self.truth.story.living():
+            for position in self.truth.story.own(consumer):
+                if position not in consumer.fates:
+                    self.fail(f"position {position} of {consumer.name} has no end")
                     return
 
 
@@ -120,10 +120,10 @@ class StoryAgrees(Check):
         if ledger.applied_index != max(self.truth.entries, default=0):
             return
         for number, letter in ledger.letters.items():
-            told = story.letters.get(number)
+            consumer = story.letters.get(number)
             found = letter.consumer, letter.position, letter.state, letter.target, letter.sha256
-            if told is None or found != (
-                told.consumer, told.position, told.state, told.target, told.sha256
+            if consumer is None or found != (
+                consumer.consumer, consumer.position, consumer.state, consumer.target, consumer.sha256
             ):  # fmt: skip
                 self.fail(f"{process.name} has letter {number} as {found[:4]}")
 
@@ -204,28 +204,28 @@ class OrderKept(Check):
         if order == "none" or request.letter:
             return
         for position in request.positions:
-            self._look(request, order, position)
+            self._check_position(request, order, position)
 
-    def _look(self, request, order, position):
-        told = self.truth.story.consumers[request.consumer]
+    def _check_position(self, request, order, position):
+        consumer = self.truth.story.consumers[request.consumer]
         holds = request.definition.on_dead == "hold"
-        line = self._line(told, order, holds=holds)
+        line = self._line(consumer, order, holds=holds)
         key = line.key_of(self.truth, position)
         if key is None:
             return
         ledger, process = request.process.engine.ledger, request.process
-        delivered = self._delivered.get(request.lane, ())
+        delivered = self._delivered.get(request.pipeline, ())
         line = line.of(key)
         for earlier in list(line):
             if earlier >= position:
                 break
-            is_held = holds and ledger.is_letter(told.id, earlier)
-            if ledger.is_settled(told.id, earlier) and not is_held:
+            is_held = holds and ledger.is_letter(consumer.id, earlier)
+            if ledger.is_settled(consumer.id, earlier) and not is_held:
                 line.remove(earlier)  # almost always the first element
             elif is_held or earlier not in delivered:
                 what = "held as a letter" if is_held else "not done"
                 self.fail(
-                    f"{process.name} attempts {position} of {told.name}, and {earlier} of its key "
+                    f"{process.name} attempts {position} of {consumer.name}, and {earlier} of its key "
                     f"is {what}"
                 )
                 return
@@ -239,7 +239,7 @@ class OrderKept(Check):
         """Record the positions that this pipeline knows to be delivered."""
         if request.definition.order == "none" or request.letter:
             return
-        delivered = self._delivered.setdefault(request.lane, set())
+        delivered = self._delivered.setdefault(request.pipeline, set())
         for (_, naming), answer in zip(request.items, answers, strict=True):
             status = getattr(answer, "status", 0)
             if status // 100 == 2 or (naming.awaited and 300 <= status <= 499):  # a final response
@@ -263,7 +263,7 @@ class OneOfAKey(Check):
 
     def __init__(self, checks):
         super().__init__(checks)
-        self._under_way = {}
+        self._in_flight = {}
         """The ordering keys of each request in flight, by pipeline."""
 
     def attempted(self, request):
@@ -271,17 +271,17 @@ class OneOfAKey(Check):
         if order == "none":
             return
         keys = {key_of(order, message) for message, _ in request.items} - {None}
-        under_way = self._under_way.setdefault(request.lane, {})
-        if any(keys & others for others in under_way.values()):
+        in_flight = self._in_flight.setdefault(request.pipeline, {})
+        if any(keys & others for others in in_flight.values()):
             self.fail(
                 f"{request.process.name} attempts {request.positions} of {request.definition.name}, and "
                 "another one of its key is under way"
             )
-        under_way[request] = keys
+        in_flight[request] = keys
 
     def answering(self, request, answers):
         del answers
-        self._under_way.get(request.lane, {}).pop(request, None)
+        self._in_flight.get(request.pipeline, {}).pop(request, None)
 
 
 class _Lines:
@@ -346,8 +346,8 @@ class NobodyStarves(Check):
         now_s, engine = self.world.now, process.engine
         leads_s = self._leads_s.setdefault(process, now_s)
         for number, known in engine.ledger.consumers.items():
-            lane = process.dispatcher._lanes.get(number)
-            if lane is None or not engine.may_attempt() or self._is_free_to_rest(lane, known):
+            pipeline = process.dispatcher._pipelines.get(number)
+            if pipeline is None or not engine.may_attempt() or self._may_be_idle(pipeline, known):
                 self._free_s[number] = now_s
                 continue
             free_s = self._free_s.setdefault(number, now_s)  # starts the clock for a new consumer
@@ -358,18 +358,18 @@ class NobodyStarves(Check):
                     f"{now_s - since_s:.1f} s, which is well and has {known.backlog} waiting"
                 )
 
-    def _is_free_to_rest(self, lane, known):
+    def _may_be_idle(self, pipeline, known):
         service = self.cluster.consumers[known.definition.name]
         return (
             not known.backlog
             or known.paused
             or not service.is_well
-            or service.mood_since_s > self.world.now - STARVES_S
-            or lane.plan.held(self.world.now)[0]  # full, Retry-After, or an open breaker
+            or service.mode_since_s > self.world.now - STARVES_S
+            or pipeline.plan.held(self.world.now)[0]  # full, Retry-After, or an open breaker
             or known.definition.on_dead == "hold"
-            or _awaits_rejection(self.truth, lane)
-            or lane.plan.blocked  # behind a replay
-            or lane.plan.endings.proposed  # the remaining results are being committed
+            or _awaits_rejection(self.truth, pipeline)
+            or pipeline.plan.blocked  # behind a replay
+            or pipeline.plan.endings.proposed  # the remaining results are being committed
         )
 
 
@@ -392,8 +392,12 @@ class StragglersPinNothing(Check):
         now_s, engine = self.world.now, process.engine
         leads_s = self._leads_s.setdefault(process, now_s)
         for number, known in engine.ledger.consumers.items():
-            lane = process.dispatcher._lanes.get(number)
-            if lane is None or not engine.may_attempt() or not self._has_new(engine, lane, known):
+            pipeline = process.dispatcher._pipelines.get(number)
+            if (
+                pipeline is None
+                or not engine.may_attempt()
+                or not self._has_new(engine, pipeline, known)
+            ):
                 self._new_s[number] = now_s
                 continue
             since_s = max(leads_s, self._new_s.setdefault(number, now_s))
@@ -403,16 +407,16 @@ class StragglersPinNothing(Check):
                     f"{now_s - since_s:.1f} s"
                 )
 
-    def _has_new(self, engine, lane, known):
+    def _has_new(self, engine, pipeline, known):
         definition = known.definition
         service = self.cluster.consumers[definition.name]
         return (
             definition.order == "none"
             and not known.paused
             and service.mood == "well"
-            and not lane.plan.held(self.world.now)[0]
-            and engine.ledger.pending(lane.consumer, lane.plan.cursor, 1)
-            and not _awaits_rejection(self.truth, lane)
+            and not pipeline.plan.held(self.world.now)[0]
+            and engine.ledger.pending(pipeline.consumer, pipeline.plan.cursor, 1)
+            and not _awaits_rejection(self.truth, pipeline)
         )
 
 

@@ -27,20 +27,20 @@ DELIVERY = (
     ),
     Mutation(
         "the others of a batch are delivered", "what failed as a whole failed for each", BATCH_PLAN,
-        "            return [outcome_of(answers[0], rules)] * len(answers)\n",
-        "            return [outcome_of(answers[0], rules), *[Outcome.DELIVERED] * (len(answers) - 1)]\n",
+        "            return [outcome_of(answers[0], settings)] * len(answers)\n",
+        "            return [outcome_of(answers[0], settings), *[Outcome.DELIVERED] * (len(answers) - 1)]\n",
     ),
     Mutation(
         "what was not sent ages", "a message ages from its first attempt on",
-        DELIVER + "planning/plan.py", "if not trial.attempts and trial.first_s != now_s:", "if False:",
-        test=OF_PLAN + "test_what_was_never_sent_has_not_aged",
+        DELIVER + "planning/plan.py", "if not retry.attempts and retry.first_s != now_s:", "if False:",
+        test=OF_PLAN + "test_unsent_message_does_not_age",
     ),
     # --- Fairness between consumers ---------------------------------------------------------------
     Mutation(
         "no first turn", "each consumer has one attempt before any has two", DELIVER + "dispatcher.py",
-        "            if may_start and (lane.is_replay or lane.start_one(now_s)):\n                still.append(lane)\n",
-        "            still.append(lane)\n",
-        test=OF_DISPATCHER + "test_each_consumer_has_its_turn_and_then_who_keeps_up",
+        "            if may_start and (pipeline.is_replay or pipeline.start_one(now_s)):\n                still.append(pipeline)\n",
+        "            still.append(pipeline)\n",
+        test=OF_DISPATCHER + "test_every_consumer_gets_a_turn_then_smallest_backlog_has_priority",
     ),
     Mutation(
         "who is behind comes first", "who keeps up is not held up by who is behind",
@@ -49,16 +49,16 @@ DELIVERY = (
     ),
     Mutation(
         "who is passed over stays so", "a short slice passes none over for long",
-        DELIVER + "dispatcher.py", "                self._passed_over = True\n", "",
-        test=OF_DISPATCHER + "test_slices_that_are_too_short_for_all_pass_none_over",
+        DELIVER + "dispatcher.py", "                self._skipped = True\n", "",
+        test=OF_DISPATCHER + "test_short_slices_starve_no_consumer",
     ),
     Mutation(
         "an answer asks for no turn", "what was delivered is settled, and what comes next is attempted",
-        DELIVER + "lane.py", "        self.stirred = True\n        rests = ", "        rests = ",
+        DELIVER + "lane.py", "        self.needs_turn = True\n        rests = ", "        rests = ",
     ),
     Mutation(
         "news ask for no turn", "what was accepted is attempted", DELIVER + "dispatcher.py",
-        "            lane.stirred = True\n", "",
+        "            pipeline.needs_turn = True\n", "",
     ),
     Mutation(
         "a message is no news", "who has a message gets a turn for it", "crowd/ledger/consumers.py",
@@ -90,9 +90,9 @@ DELIVERY = (
     ),
     Mutation(
         "let the next go on a failure", "a retry blocks its key", DELIVER + "planning/backlog.py",
-        "        if trial.position > 0 and trial.position not in self.passed:\n            heappush(self.waiting, trial)\n",
-        "        if trial.position > 0 and trial.position not in self.passed:\n            heappush(self.waiting, trial)\n"
-        "            self.leave((trial.position,))\n", profile="orders",
+        "        if retry.position > 0 and retry.position not in self.passed:\n            heappush(self.waiting, retry)\n",
+        "        if retry.position > 0 and retry.position not in self.passed:\n            heappush(self.waiting, retry)\n"
+        "            self.leave((retry.position,))\n", profile="orders",
     ),
     Mutation(
         "no lease of ordered consumers", "what the leader before sent has arrived",
@@ -101,25 +101,25 @@ DELIVERY = (
     ),
     Mutation(
         "another order at once", "a new order begins as a new leader does", DELIVER + "lane.py",
-        "        if before is not None or rules.order.any:\n", "        if rules.order.any and before is None:\n",
+        "        if before is not None or settings.order.any:\n", "        if settings.order.any and before is None:\n",
         profile="orders", seeds=300,
     ),
     Mutation(
         "the dead let their key go at once", "dead is once the log has the letter",
         DELIVER + "planning/plan.py",
-        "                self.endings.die(dead)\n            else:\n",
-        "                self.endings.die(dead)\n"
-        "                self.backlog.leave((trial.position,))\n"
+        "                self.endings.add_dead(dead)\n            else:\n",
+        "                self.endings.add_dead(dead)\n"
+        "                self.backlog.leave((retry.position,))\n"
         "            else:\n", profile="orders",
     ),
     Mutation(
         "letters beside their key", "of a key one thing at a time is under way", DELIVER + "planning/plan.py",
-        "            if not self._stands_beside(trial):\n                return self._start(",
+        "            if not self._defer_if_key_busy(retry):\n                return self._start(",
         "            if True:\n                return self._start(", profile="letters",
     ),
     Mutation(
         "letters all at once", "letters of a key go one by one", DELIVER + "planning/letter_lines.py",
-        "if self._lines.enter(trial.position, key):", "if self._lines.enter(trial.position, None):",
+        "if self._lines.enter(retry.position, key):", "if self._lines.enter(retry.position, None):",
         profile="letters",
     ),
     Mutation(
@@ -128,7 +128,7 @@ DELIVERY = (
     ),
     Mutation(
         "hold nothing from before", "a new leader learns which keys are held", DELIVER + "lane.py",
-        "self._keys_unknown = rules.order.any and rules.holds_dead", "self._keys_unknown = False",
+        "self._keys_unknown = settings.order.any and settings.holds_dead", "self._keys_unknown = False",
         profile="orders",
     ),
     Mutation(
@@ -138,14 +138,14 @@ DELIVERY = (
     Mutation(
         "what holds is asked too early", "letters are read for their keys now and then, not in each turn",
         DELIVER + "lane.py",
-        "        if now_s < self._read_from_s:\n            return\n        ledger = self._around.ledger\n",
-        "        ledger = self._around.ledger\n",
-        test=OF_DISPATCHER + "test_letters_whose_keys_are_unknown_are_asked_for_now_and_then",
+        "        if now_s < self._read_from_s:\n            return\n        ledger = self._deps.ledger\n",
+        "        ledger = self._deps.ledger\n",
+        test=OF_DISPATCHER + "test_missing_letter_payloads_are_requested_at_a_limited_rate",
     ),
     Mutation(
         "what holds is asked before all is applied", "what a lane before buried holds its key",
         DELIVER + "lane.py", " or ledger.applied_index < self._told", "",
-        test=OF_DISPATCHER + "test_what_died_just_before_another_order_holds_its_key_in_it",
+        test=OF_DISPATCHER + "test_dead_letter_just_before_an_order_change_blocks_its_key",
     ),
     Mutation(
         "the first of several letters holds", "each letter of a key holds it",
@@ -174,17 +174,17 @@ DELIVERY = (
     ),
     Mutation(
         "no wait", "a failure is waited for", DELIVER + "planning/plan.py",
-        "wait_s = 0.0 if is_split else self.rules.backoff.delay_s(attempts, chance)", "wait_s = 0.0",
+        "wait_s = 0.0 if is_split else self.rules.backoff.delay_s(attempts, draw)", "wait_s = 0.0",
         profile="trials",
     ),
     Mutation(
         "begin each wait at the first", "waits grow", DELIVER + "planning/backoff.py",
-        "return self.ceiling_s(failures) * (1.0 - self.jitter * (1.0 - chance))",
-        "return self.ceiling_s(1) * (1.0 - self.jitter * (1.0 - chance))", profile="trials",
+        "return self.ceiling_s(failures) * (1.0 - self.jitter * (1.0 - draw))",
+        "return self.ceiling_s(1) * (1.0 - self.jitter * (1.0 - draw))", profile="trials",
     ),
     Mutation(
         "remember nothing", "the next leader knows of failures", DELIVER + "reports.py",
-        "if plan.revision != self._told_revision and (at_once or self._tell_s <= now_s):",
+        "if scheduler.revision != self._saved_revision and (at_once or self._save_s <= now_s):",
         "if False:", profile="trials",
     ),
     Mutation(
@@ -210,19 +210,19 @@ DELIVERY = (
     ),
     Mutation(
         "no slow start", "an outage ends with one at once", DELIVER + "planning/concurrency.py",
-        "        self._set(1, now_s)\n        self._slow_start = True\n",
+        "        self._set_limit(1, now_s)\n        self._slow_start = True\n",
         "        self._slow_start = True\n", profile="trials",
     ),
     # --- Circuit breaker --------------------------------------------------------------------------
     Mutation(
         "nothing holds", "different messages that fail in a row hold a consumer", DELIVER + "planning/hold.py",
-        "if not (at_once or self._run >= enough or self._fails_often):", "if not at_once:",
+        "if not (at_once or self._run >= enough or self._ratio_reached):", "if not at_once:",
         profile="trials",
     ),
     Mutation(
         "one message holds", "a message that fails again and again counts once", DELIVER + "planning/hold.py",
-        "is_new = position not in self._failed and not is_stray", "is_new = True",
-        test="tests/unit/delivery/planning/test_hold.py::test_the_same_message_counts_once",
+        "is_new = position not in self._failed and not is_poison", "is_new = True",
+        test="tests/unit/delivery/planning/test_hold.py::test_repeated_rejections_of_one_message_count_once",
     ),
     Mutation(
         "held for good", "a delivery ends a hold", DELIVER + "planning/hold.py",
@@ -231,12 +231,12 @@ DELIVERY = (
     Mutation(
         "what fails alike dies", "a failure is its own only if another message was delivered",
         DELIVER + "planning/death.py",
-        "is_own = trial.position < 0 or delivered > max(0, before)", "is_own = True",
+        "is_own = retry.position < 0 or delivered > max(0, before)", "is_own = True",
         profile="trials",
     ),
     Mutation(
         "a line is given up", "an outage costs one dead letter at most", DELIVER + "planning/hold.py",
-        "if is_over and not self._has_sacrificed:", "if is_over:", profile="trials", seeds=300,
+        "if is_over and not self._has_evicted:", "if is_over:", profile="trials", seeds=300,
     ),
     Mutation(
         "probe at once", "probes wait", DELIVER + "planning/hold.py",
@@ -259,52 +259,50 @@ DELIVERY = (
     ),
     Mutation(
         "probes go step by step", "a burst that is refused holds up no other for long", DELIVER + "planning/hold.py",
-        "self.leap = min(2 * self.leap, LEAP_MAX)", "self.leap = 1",
-        test="tests/unit/delivery/test_refusals.py::test_a_burst_that_is_refused_holds_up_no_other_for_long[many at once-422]",
+        "self.leap = min(2 * self.leap, PROBE_SKIP_MAX)", "self.leap = 1",
+        test="tests/unit/delivery/test_refusals.py::test_burst_of_rejections_delays_other_messages_only_briefly[many at once-422]",
     ),
     Mutation(
         "what was refused goes before all others", "what a consumer refuses takes turns with what it takes",
-        DELIVER + "planning/plan.py", "in_turns=self.hold.was_in_vain", "in_turns=False",
-        test="tests/unit/delivery/test_refusals.py::test_a_burst_that_is_refused_holds_up_no_other_for_long[many at once-422]",
+        DELIVER + "planning/plan.py", "in_turns=self.hold.reopened_at_once", "in_turns=False",
+        test="tests/unit/delivery/test_refusals.py::test_burst_of_rejections_delays_other_messages_only_briefly[many at once-422]",
     ),
     Mutation(
         "much that is refused is never usual", "a consumer that refuses much goes on with the rest",
         DELIVER + "planning/hold.py", "if was_back and is_there:", "if False:",
-        test="tests/unit/delivery/test_refusals.py::test_a_consumer_that_refuses_most_goes_on_with_the_rest",
+        test="tests/unit/delivery/test_refusals.py::test_consumer_rejecting_nine_in_ten_gets_the_rest_promptly",
     ),
     Mutation(
         "lose what a probe leapt over", "each message has its end", DELIVER + "planning/backlog.py",
-        "                self.leapt += [self.fresh.popleft() for _ in range(min(leap, len(self.fresh)) - 1)]\n",
-        "                [self.fresh.popleft() for _ in range(min(leap, len(self.fresh)) - 1)]\n", profile="stretches",
+        "self.probe_skipped += [", "[", profile="stretches",
     ),
     Mutation(
         "strays are called back", "what was refused goes behind what an outage kept",
         DELIVER + "planning/backlog.py",
-        "if trial.not_before_s > now_s or trial.own >= REFUSED_AGAIN\n", "if trial.not_before_s > now_s\n",
+        "if retry.not_before_s > now_s or retry.own >= POISON_FAILURES\n", "if retry.not_before_s > now_s\n",
         test="tests/unit/delivery/test_scenarios.py::test_scenario[a-stray-and-an-outage]",
     ),
     # --- Operators ------------------------------------------------------------------------------------
     Mutation(
         "paused, and attempted", "a pause holds", DELIVER + "lane.py",
-        "            plan.set_paused(now_s, paused=paused)\n", "            pass\n",
+        "            scheduler.set_paused(now_s, paused=paused)\n", "            pass\n",
         profile="operators",
     ),
     Mutation(
         "keep the lane of who was removed", "who was removed is attempted no more",
         DELIVER + "dispatcher.py",
-        "        for gone in self._lanes.keys() - self._ledger.consumers.keys():\n"
-        "            self._lanes.pop(gone).close()\n",
-        "", profile="operators", seeds=100,
+        "for gone in self._pipelines.keys() - self._ledger.consumers.keys():", "for gone in ():",
+        profile="operators", seeds=100,
         alone="a slice gives turns to lanes of consumers that are there; their attempts' answers "
         "settle nothing in the ledger",
     ),
     Mutation(
         "go on as defined before", "a definition is followed", DELIVER + "dispatcher.py",
-        "            lane.redefine(definition)\n", "", profile="operators",
+        "            pipeline.redefine(definition)\n", "", profile="operators",
     ),
     Mutation(
         "an order has its effect each time", "an order is heard once", LEDGER + "heard.py",
-        "        if once.order in self._orders:\n            return False\n", "", profile="operators",
+        "        if request.order in self._request_ids:\n            return False\n", "", profile="operators",
         seeds=300,
     ),
     Mutation(
@@ -336,8 +334,8 @@ DELIVERY = (
             ),
             (
                 DELIVER + "planning/backlog.py",
-                "        return min(leap or self._portion, self._portion, self.watermark + WINDOW - self.cursor)\n",
-                "        return leap or self._portion\n",
+                "        return min(leap or self._load_size, self._load_size, self.watermark + WINDOW - self.cursor)\n",
+                "        return leap or self._load_size\n",
             ),
         ),
     ),
@@ -348,7 +346,7 @@ DELIVERY = (
     ),
     Mutation(
         "park nothing", "one straggler pins nothing", DELIVER + "reports.py",
-        "        plan.park(now_s, PARKED_MAX)\n", "", profile="straggling",
+        "        scheduler.park(now_s, PARKED_MAX)\n", "", profile="straggling",
     ),
     Mutation(
         "forget what is parked", "what is parked is tried on", LEDGER + "letters.py",
@@ -378,8 +376,7 @@ DELIVERY = (
     ),
     Mutation(
         "concluded for whoever waits", "a letter's end is its target's", LEDGER + "letters.py",
-        "gone = [record for record in self._found(numbers) if self._target_of(record) == target]",
-        "gone = [record for record in self._found(numbers) if self._target_of(record)]",
+        "            if self._target_of(record) == target\n", "            if self._target_of(record)\n",
         profile="letters", seeds=300,
     ),
     Mutation(
@@ -389,8 +386,8 @@ DELIVERY = (
     ),
     Mutation(
         "replayed without saying so", "a replay says so", DELIVER + "lane.py",
-        'self._send(attempt, courier, stored, letter.position, replay=letter.state == "replay")',
-        "self._send(attempt, courier, stored, letter.position)", profile="letters",
+        'self._send(attempt, sender, stored, letter.position, replay=letter.state == "replay")',
+        "self._send(attempt, sender, stored, letter.position)", profile="letters",
     ),
     Mutation(
         "replay to its own", "a replay's target", LEDGER + "ledger.py",
@@ -405,28 +402,28 @@ DELIVERY = (
     ),
     Mutation(
         "a letter ages while it waits", "a letter ages from its first attempt on", DELIVER + "planning/backlog.py",
-        "        return trial if trial.attempts else replace(trial, first_s=now_s, aged_s=aged_s)\n",
-        "        return trial\n", profile="letters",
+        "        return retry if retry.attempts else replace(retry, first_s=now_s, aged_s=aged_s)\n",
+        "        return retry\n", profile="letters",
     ),
     Mutation(
         "remember what has ended", "what is remembered still waits", DELIVER + "lane.py",
-        "tuple(filter(self._still_waits, remembered.trials))", "remembered.trials",
-        test=OF_DISPATCHER + "test_what_ended_after_it_was_told_is_told_no_more",
+        "tuple(filter(self._is_still_pending, remembered.trials))", "remembered.trials",
+        test=OF_DISPATCHER + "test_settled_message_is_dropped_from_retry_state",
     ),
     Mutation(
         "forget what found no room", "the next leader knows the attempts of what found no room",
-        DELIVER + "planning/plan.py", "self.backlog.tried([*under_way, *self._kept_apart(), *dead])",
-        "self.backlog.tried([*under_way, *self._kept_apart()])",
-        test=OF_PLAN + "test_the_next_leader_makes_one_more_attempt_with_what_found_no_room",
+        DELIVER + "planning/plan.py", "self.backlog.tried([*running, *self._unqueued_retries(), *dead])",
+        "self.backlog.tried([*running, *self._unqueued_retries()])",
+        test=OF_PLAN + "test_new_leader_retries_an_overflow_message",
     ),
     Mutation(
         "purge more", "a purge is of the letters that it names", LEDGER + "letters.py",
-        "        gone = list(self._found(numbers))\n        self._remove(gone)\n",
-        "        gone = list(self._found(self))\n        self._remove(gone)\n", profile="letters",
+        "        gone = list(self._existing_records(numbers))\n        self._remove(gone)\n",
+        "        gone = list(self._existing_records(self))\n        self._remove(gone)\n", profile="letters",
     ),
     Mutation(
         "nothing expires", "letters go at their age", DELIVER + "dispatcher.py",
-        "            self._expire(started_s)\n", "            pass\n", profile="letters",
+        "            self._expire_letters(started_s)\n", "            pass\n", profile="letters",
     ),
     Mutation(
         "expire what waits", "only the dead are given up for their age", LEDGER + "letters.py",
@@ -447,12 +444,12 @@ DELIVERY = (
     ),
     Mutation(
         "whole before it was compared", "a snapshot's letters are looked for", LETTERS + "letters.py",
-        "return self._audit.is_done and not self._fetching.lacking", "return not self._fetching.lacking",
+        "return self._reconciler.is_done and not self._fetcher.lacking", "return not self._fetcher.lacking",
         profile="letters", seeds=300,
     ),
     Mutation(
         "whole without letters", "who lacks letters says so", LETTERS + "letters.py",
-        "return self._audit.is_done and not self._fetching.lacking", "return True", profile="letters",
+        "return self._reconciler.is_done and not self._fetcher.lacking", "return True", profile="letters",
     ),
     Mutation(
         "promote without letters", "a learner has letters first", "crowd/raft/engine.py",
@@ -470,8 +467,8 @@ DELIVERY = (
         also=(
             (
                 "crowd/raft/guard.py",
-                "self._votes_itself() and self._host.has_letters() and self._log.durable_index >= index",
-                "self._votes_itself() and self._log.durable_index >= index",
+                "self._is_voter() and self._host.has_letters() and self._log.durable_index >= index",
+                "self._is_voter() and self._log.durable_index >= index",
             ),
             (
                 "crowd/raft/engine.py",
@@ -483,8 +480,8 @@ DELIVERY = (
     ),
     Mutation(
         "never compared", "what is stored is compared after a snapshot", LETTERS + "letters.py",
-        "        self._fetching.forget()\n        self._audit.begin()\n",
-        "        self._fetching.forget()\n        self._audit.is_done = True\n", profile="letters",
+        "        self._fetcher.forget()\n        self._reconciler.begin()\n",
+        "        self._fetcher.forget()\n        self._reconciler.is_done = True\n", profile="letters",
     ),
     Mutation(
         "never fetched", "what is lacking is had from peers", LETTERS + "fetching.py",
@@ -493,7 +490,7 @@ DELIVERY = (
     ),
     Mutation(
         "asked once", "silence is asked again", LETTERS + "fetching.py",
-        "        for number in late:\n            self._ask_another(number)\n", "        del late\n",
+        "        for number in late:\n            self._try_another_peer(number)\n", "        del late\n",
         profile="letters",
         alone="a peer that is silent is disconnected after three seconds, and then others are asked",
     ),
@@ -511,42 +508,42 @@ DELIVERY = (
     ),
     Mutation(
         "a damaged table is the end", "a table that cannot be read is begun anew", LETTERS + "store.py",
-        '        self._background.do("begin letters anew", self._shelf.renew, self._renewed)\n',
-        '        self._background.do("begin letters anew", lambda: None, self._renewed)\n',
+        '        self._background.do("begin letters anew", self._backend.renew, self._on_recreated)\n',
+        '        self._background.do("begin letters anew", lambda: None, self._on_recreated)\n',
         profile="letters", seeds=300,
     ),
     Mutation(
         "never scrubbed", "stored bytes are read now and then", LETTERS + "letters.py",
-        "        self._scrub.step()\n", "", profile="letters", seeds=300,
+        "        self._scrubber.step()\n", "", profile="letters", seeds=300,
     ),
     Mutation(
         "gathered though settled", "what the watermark has passed is asked for before it is read",
         DELIVER + "batch_lane.py",
-        "if self._is_settled_meanwhile(position, again=trial.attempts > 0):",
-        "if trial.attempts and self._around.ledger.is_settled(self.consumer, position):",
-        test=OF_BATCHES + "test_what_is_settled_before_it_is_gathered_is_not_read",
+        "if self._is_settled_meanwhile(position, again=retry.attempts > 0):",
+        "if retry.attempts and self._deps.ledger.is_settled(self.consumer, position):",
+        test=OF_BATCHES + "test_message_settled_before_batching_is_not_read",
     ),
     Mutation(
         "reported though skipped", "what an operator skipped is not reported", DELIVER + "planning/endings.py",
         "        self.delivered = [position for position in self.delivered if position not in passed]\n", "",
-        test=OF_DISPATCHER + "test_what_an_operator_skips_is_not_reported",
+        test=OF_DISPATCHER + "test_skipped_messages_are_not_settled_again",
     ),
     Mutation(
         "reported after a skip", "what an operator skipped is not reported", DELIVER + "planning/plan.py",
         "        if position not in self.backlog.passed:  #", "        if True:  #",
-        test=OF_DISPATCHER + "test_what_an_operator_skips_is_not_reported",
+        test=OF_DISPATCHER + "test_skipped_messages_are_not_settled_again",
     ),
     Mutation(
         "a letter that came waits its turn", "in an outage a letter goes as soon as its bytes are here",
         DELIVER + "planning/backlog.py", "due_s=first_s, not", "due_s=now_s, not",
-        test=OF_PLAN + "test_in_an_outage_a_letter_goes_as_soon_as_its_bytes_are_here",
+        test=OF_PLAN + "test_letter_probes_as_soon_as_its_payload_is_available",
     ),
     # --- Results for waiting producers ------------------------------------------------------------
     Mutation(
         "dead before the log has it", "dead is told once the ledger shows it", DELIVER + "awaited.py",
-        "        self._keep(consumer, position, ending, now_s, is_certain=False)\n",
-        "        self._keep(consumer, position, ending, now_s, is_certain=False)\n"
-        "        self._tell(consumer, position, ending)\n",
+        "        self._cache_result(consumer, position, result, now_s, is_certain=False)\n",
+        "        self._cache_result(consumer, position, result, now_s, is_certain=False)\n"
+        "        self._notify(consumer, position, result)\n",
         profile="waiting",
     ),
     Mutation(
@@ -568,7 +565,7 @@ DELIVERY = (
     ),
     Mutation(
         "what was skipped was delivered", "no more is claimed than is kept", LEDGER + "questions.py",
-        "is_own and not (known.is_choosy or known.skipped or tally.purged or tally.expired)", "is_own",
+        "known.is_filtered or known.skipped or counters.purged or counters.expired", "False",
         profile="waiting",
     ),
 )  # fmt: skip

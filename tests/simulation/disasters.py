@@ -139,7 +139,7 @@ class Scenario:
             return False
         engine, processes = leader.engine, self.cluster.processes()
         return (
-            engine.raft.roster_is_settled
+            engine.raft.config_is_committed
             and {p.name for p in processes}
             == engine.membership.voters
             == set(engine.ledger.members)

@@ -24,7 +24,7 @@ FREE_BYTES = 64 << 30
 TOTAL_BYTES = 128 << 30
 SHORT_BYTES = 1 << 30
 """Below the node's free space reserve, but far from full."""
-HANG_LOOK_S = 0.05
+HANG_POLL_S = 0.05
 SUFFIX = ".segment"
 
 
@@ -77,7 +77,7 @@ class SimulatedFileSystem(FaultyFileSystem):
         self.refuses = 0
         """Number of upcoming log writes that fail with ENOSPC after a partial write."""
         self.trap = None
-        self.sprung = None
+        self.fired_trap = None
         """The crash point that just fired, until the node handles it."""
         self.failed = None
         """The kind of operation that failed permanently since the process started, if any."""
@@ -95,7 +95,7 @@ class SimulatedFileSystem(FaultyFileSystem):
         if trap is not None and trap.kind in (None, kind):
             trap.count -= 1
             if trap.count <= 0:
-                self.trap, self.sprung = None, trap
+                self.trap, self.fired_trap = None, trap
                 raise PowerCutError
         queue = self.faults.get(kind)
         if queue:
@@ -213,7 +213,7 @@ class SimulatedWriter:
     def __init__(self, world, process, *, chance, of_letters=False):
         self._world = world
         self._process = process
-        self._chance = chance
+        self._rng = chance
         self._of_letters = of_letters
         self._jobs = deque()
         self._busy = False
@@ -244,13 +244,13 @@ class SimulatedWriter:
         self._busy = True
         node = self._process.node
         least_s, most_s = (self._of_letters and node.letters_s) or node.disk_s
-        took_s = least_s + self._chance.random() * (most_s - least_s)
+        took_s = least_s + self._rng.random() * (most_s - least_s)
         self._world.at(self._process.clock.look() + took_s, self._end, owner=self._process)
 
     def _end(self):
         node = self._process.node
         if node.hangs:  # the job neither returns nor fails
-            self._world.after(HANG_LOOK_S, self._end, owner=self._process)
+            self._world.after(HANG_POLL_S, self._end, owner=self._process)
             return
         self._busy = False
         if not self._jobs:
@@ -285,7 +285,7 @@ class SimulatedWriter:
             durable.append(batch)
         return result
 
-    def cut_short(self, steps):
+    def interrupt_job(self, steps):
         """Run only `steps` operations of the current job, because the process is dying."""
         if not self._busy or not self._jobs:
             return

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from crowd.config.replays import without_text
 from crowd.model.blank import is_blank
-from crowd.model.command import Accept, Bury, Define, Once, Relocate, open_entry, read_command
+from crowd.model.command import Accept, Bury, Define, Once, Relocate, read_command, split_entry
 from crowd.model.errors import DamagedEntryError
 from crowd.raft.ports import REGULAR
 from tests.simulation.check import Check
@@ -20,7 +20,7 @@ def same_entry(one, other):
         return True
     if len(one) != len(other) or one[:1] != REGULAR or other[:1] != REGULAR:
         return False
-    (us, first), (us_2, second) = (open_entry(each, 1) for each in (one, other))
+    (us, first), (us_2, second) = (split_entry(each, 1) for each in (one, other))
     first, second = read_command(first), read_command(second)
     if us != us_2 or type(first) is not type(second):
         return False
@@ -82,9 +82,9 @@ class ErasedIsGone(Check):
                 except DamagedEntryError:
                     continue  # not repaired by the scrub yet
                 if command[:1] == REGULAR:
-                    self._look(process, index, read_command(open_entry(command, 1)[1]))
+                    self._check_entry(process, index, read_command(split_entry(command, 1)[1]))
 
-    def _look(self, process, index, value):
+    def _check_entry(self, process, index, value):
         story = self.truth.story
         for each in _definitions(value):
             if process.engine.ledger.consumer_id(each.name) is None and each != without_text(each):

@@ -13,13 +13,13 @@ ERASED = (
     Mutation(
         "the main copy alone is erased", "a batch that was proposed again is erased, too",
         "crowd/raft/erasing.py",
-        "        return own | {place for place in places if not ledger.is_stored(here, place)}\n",
+        "        return own | {offset for offset in offsets if not ledger.is_stored(here, offset)}\n",
         "        return own\n", profile="erased", seeds=200,
     ),
     Mutation(
         "a checkpoint before it is erased", "a start goes on with what was to be erased",
         "crowd/raft/erasing.py",
-        "        is_done = sweep is None or sweep.last_index > index\n", "        return True\n",
+        "return is_done and all(each.last_index > index for each in self._due)", "return True",
         profile="erased", seeds=300,
     ),
     Mutation(

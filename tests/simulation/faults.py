@@ -143,9 +143,9 @@ class Injector:
 
     def _slow_disk(self, fault, node):
         node.disk_s = SLOW_DISK_S if fault.power else (0.0, 3.0 * fault.chance)
-        self._world.after(fault.for_s, self._disk_is_well, node)
+        self._world.after(fault.for_s, self._restore_disk_speed, node)
 
-    def _disk_is_well(self, node):
+    def _restore_disk_speed(self, node):
         node.disk_s = self._cluster.plan.disk_s
 
     def _hanging_disk(self, fault, node):
@@ -206,27 +206,27 @@ class Injector:
         Spares the log's last batch, where recovery cannot tell corruption from a torn write. See
         `tail-rot`.
         """
-        return self._rot(fault, node, self._flip)
+        return self._corrupt(fault, node, self._flip)
 
     def _flip(self, node, path, end, chance):
         node.flip(path, chance.randrange(end), chance.randrange(8))
 
     def _bad_sector(self, fault, node):
         """Make a block of a stored file unreadable."""
-        return self._rot(fault, node, self._spoil)
+        return self._corrupt(fault, node, self._make_unreadable)
 
-    def _spoil(self, node, path, end, chance):
+    def _make_unreadable(self, node, path, end, chance):
         if end >= sectors.BLOCK_BYTES:
             node.spoil(path, chance.randrange(end // sectors.BLOCK_BYTES) * sectors.BLOCK_BYTES)
 
-    def _rot(self, fault, node, harm):
+    def _corrupt(self, fault, node, harm):
         if not self._may_impair(node) or node.process is None:
             return False
         places = [
             (path, end)
             for path in sorted(node.system.inodes)
             if not path.endswith(("/memory", ".new", ".part"))
-            and (end := self._certain_bytes(node, path))
+            and (end := self._verifiable_bytes(node, path))
         ]
         if not places:
             return False
@@ -238,12 +238,12 @@ class Injector:
         harm(node, path, end, chance)
         return None
 
-    def _certain_bytes(self, node, path):
+    def _verifiable_bytes(self, node, path):
         """Return the length of the file's prefix in which recovery can detect corruption."""
         size = len(node.system.inodes[path].disk)
-        segments = node.process.journal._holdings._places.segments
+        segments = node.process.journal._entry_store._places.segments
         if path.endswith(segments[-1].name):
-            return min(size, node.process.journal._upkeep.last_start)
+            return min(size, node.process.journal._maintenance.last_start)
         return size
 
     def _tail_rot(self, fault, node):
@@ -254,8 +254,8 @@ class Injector:
         journal = node.process.journal
         if not others or min(others) < node.durable.last or node.process.writer.is_busy:
             return False
-        segment = journal._holdings._places.segments[-1]
-        start, end = journal._upkeep.last_start, segment.used_bytes
+        segment = journal._entry_store._places.segments[-1]
+        start, end = journal._maintenance.last_start, segment.used_bytes
         if not 0 < start < end:
             return False
         chance = random.Random(fault.chance)
@@ -265,7 +265,7 @@ class Injector:
         node.start_in(fault.for_s / 2)
         return None
 
-    def _memory_rot(self, fault, node):
+    def _metadata_rot(self, fault, node):
         """Flip a bit in one of the two stored copies of term and vote."""
         path = f"{DIRECTORY}/memory"
         inode = node.system.inodes.get(path)
@@ -395,22 +395,22 @@ class Injector:
         if leader is None or leader.node is node or len(cluster.names) < 4:
             return False
         others = [name for name in cluster.names if name != leader.name]
-        if not cluster.remove_member(node, lives_on_s=5.0):
+        if not cluster.remove_member(node, power_off_after_s=5.0):
             return False
 
         def cut_off():
             for place, name in enumerate(others):
                 self._block([(leader.name, name), (name, leader.name)], 1.6 + 0.3 * place)
-            self._once(stands, split)
+            self._once(find_candidate, split)
 
-        def stands():
+        def find_candidate():
             processes = [cluster.nodes[name].process for name in others]
             return next((p for p in processes if p and p.role is Role.CANDIDATE), None)
 
         def split():
-            name = stands().name
-            heard = node.name if name != node.name else others[0]
-            pairs = [(name, other) for other in others if other not in {name, heard}]
+            name = find_candidate().name
+            reachable = node.name if name != node.name else others[0]
+            pairs = [(name, other) for other in others if other not in {name, reachable}]
             self._block([*pairs, *((two, one) for one, two in pairs)], 2.5)
 
         self._once(lambda: node.name not in leader.engine.ledger.members, cut_off)
@@ -453,7 +453,7 @@ class Injector:
         self._world.after(max(0.5, fault.for_s), self._begin_from, node, disk, durable, fault)
         return None
 
-    def _begin_from(self, node, disk, durable, fault, looks=50):
+    def _begin_from(self, node, disk, durable, fault, polls=50):
         cluster, is_over = self._cluster, self._world.now > START_S + FAULTS_S
         if is_over or cluster.leader is None or cluster.leader.node is node:
             return
@@ -467,16 +467,16 @@ class Injector:
             and each.engine.raft.known_commit >= raft.commit_index
             for each in others
         ):
-            if looks:
-                self._world.after(0.02, self._begin_from, node, disk, durable, fault, looks - 1)
+            if polls:
+                self._world.after(0.02, self._begin_from, node, disk, durable, fault, polls - 1)
             return
         node.kill(power=False)
         node.begin_from(disk, durable)
         node.start_in(0.05)
         if fault.power:
-            self._world.after(0.05 + fault.chance * 0.2, self._end_for_a_while, leader)
+            self._world.after(0.05 + fault.chance * 0.2, self._kill_and_restart, leader)
 
-    def _end_for_a_while(self, node):
+    def _kill_and_restart(self, node):
         if node.process is not None:
             node.kill(power=False)
             node.start_in(2.0)
@@ -505,11 +505,11 @@ class Injector:
             return False
         chance = random.Random(fault.chance)
         number = None if fault.power else chance.choice(sorted(node.system.letters))
-        node.rot_letters(number)
+        node.corrupt_letters(number)
         return None
 
 
-def _mood(mood):
+def _consumer_mode_action(mood):
     """Return a fault action that puts a consumer into the given failure mode."""
 
     def put(injector, fault, _):
@@ -538,7 +538,7 @@ _ACTIONS = {
     "no-space": Injector._no_space,
     "bit-rot": Injector._bit_rot,
     "bad-sector": Injector._bad_sector,
-    "memory-rot": Injector._memory_rot,
+    "memory-rot": Injector._metadata_rot,
     "kill": Injector._kill,
     "power": Injector._power,
     "kill-all": Injector._kill_all,
@@ -561,16 +561,16 @@ _ACTIONS = {
     "replace-member": Injector._replace_member,
     "replace-disk": Injector._replace_disk,
     "old-copy": Injector._old_copy,
-    "consumer-slow": _mood("slow"),
-    "consumer-failing": _mood("failing"),
-    "consumer-mute": _mood("mute"),
-    "consumer-gone": _mood("gone"),
-    "consumer-refusing": _mood("refusing"),
-    "consumer-barring": _mood("barring"),
-    "consumer-alike": _mood("alike"),
-    "consumer-halved": _mood("halved"),
-    "consumer-far": _mood("far"),
-    "consumer-stretches": _mood("stretches"),
+    "consumer-slow": _consumer_mode_action("slow"),
+    "consumer-failing": _consumer_mode_action("failing"),
+    "consumer-mute": _consumer_mode_action("mute"),
+    "consumer-gone": _consumer_mode_action("gone"),
+    "consumer-refusing": _consumer_mode_action("refusing"),
+    "consumer-barring": _consumer_mode_action("barring"),
+    "consumer-alike": _consumer_mode_action("alike"),
+    "consumer-halved": _consumer_mode_action("halved"),
+    "consumer-far": _consumer_mode_action("far"),
+    "consumer-stretches": _consumer_mode_action("stretches"),
     "consumer-poison": Injector._poison,
     "letters-rot": Injector._letters_rot,
     "slow-letters": Injector._slow_letters,

@@ -59,11 +59,11 @@ class UnrepeatableSentOnce(Check):
         for position, answer in zip(request.positions, answers, strict=True):
             is_timeout = getattr(answer, "kind", None) is FailureKind.TIMEOUT
             if is_timeout or getattr(answer, "status", 0) in {500, 504, 599}:
-                self._maybe_processed.add((request.lane, position))
+                self._maybe_processed.add((request.pipeline, position))
 
     def attempted(self, request):
         for position in () if request.letter else request.positions:
-            if (request.lane, position) in self._maybe_processed:
+            if (request.pipeline, position) in self._maybe_processed:
                 self.fail(f"{request.definition.name} is not idempotent, and gets {position} again")
 
 
@@ -80,9 +80,9 @@ class OutagesKeepOrder(Check):
         kind = getattr(answers[0], "kind", None)
         if request.letter or kind in {FailureKind.FENCED, FailureKind.STOPPED}:
             return
-        unsent = self._unsent.setdefault(request.lane, set())
+        unsent = self._unsent.setdefault(request.pipeline, set())
         is_refused = kind is FailureKind.CONNECT
-        self._is_unreachable[request.lane] = is_refused and request.probe
+        self._is_unreachable[request.pipeline] = is_refused and request.probe
         for _, naming in request.items:
             if is_refused and naming.attempt == 1:
                 unsent.add(naming.position)
@@ -90,15 +90,15 @@ class OutagesKeepOrder(Check):
                 unsent.discard(naming.position)
 
     def attempted(self, request):
-        lane, name = request.lane, request.definition.name
-        if not (request.probe and self._is_unreachable.get(lane)) or request.letter:
+        pipeline, name = request.pipeline, request.definition.name
+        if not (request.probe and self._is_unreachable.get(pipeline)) or request.letter:
             return
         if request.definition.order != "none":
             return
         ledger = request.process.engine.ledger
-        for position in self._unsent[lane]:
+        for position in self._unsent[pipeline]:
             is_pending = not ledger.is_settled(request.consumer, position)
-            is_waiting = any(trial.position == position for trial in lane.plan.backlog.waiting)
+            is_waiting = any(trial.position == position for trial in pipeline.plan.backlog.waiting)
             if position < request.position and is_pending and is_waiting:
                 self.fail(f"{request.position} probes {name} in an outage, ahead of {position}")
                 return

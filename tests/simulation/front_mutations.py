@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.simulation.mutation import Mutation
 
 LEDGER = "crowd/ledger/ledger.py"
-LANE = "crowd/delivery/lane.py"
+PIPELINE = "crowd/delivery/lane.py"
 PLAN = "crowd/delivery/planning/plan.py"
 BYPASS = "crowd/delivery/planning/breaker_bypass.py"
 TESTS = "tests/unit/delivery/"
@@ -14,15 +14,15 @@ FAILOVER = TESTS + "test_scenarios.py::test_scenario[oldest-first-after-a-failov
 FRONT = (
     Mutation(
         "keys of all clients", "a key belongs to one client of the API", "crowd/producers/api.py",
-        "if identity else passed.credential", "if False else passed.credential", profile="front",
+        "if identity else verdict.credential", "if False else verdict.credential", profile="front",
     ),
     Mutation(
         "keys of all sessions", "cookies count where the response is returned",
         "crowd/producers/api.py", "with_cookies=gets_response", "with_cookies=False", profile="front",
     ),
     Mutation(
-        "a rejection is a delivery", "a rejection that the client receives is logged", LANE,
-        "is_rejected = marked and is_rejection(answer, plan.rules.answers)", "is_rejected = False",
+        "a rejection is a delivery", "a rejection that the client receives is logged", PIPELINE,
+        "is_rejected = marked and is_rejection(answer, scheduler.rules.answers)", "is_rejected = False",
         profile="front",
     ),
     Mutation(
@@ -95,7 +95,7 @@ FRONT = (
         also=((PLAN, " or len(self._in_flight) >= self.rules.concurrency:", ":"),),
     ),
     Mutation(
-        "new messages overtake a replay", "a key's new messages wait for its replayed ones", LANE,
+        "new messages overtake a replay", "a key's new messages wait for its replayed ones", PIPELINE,
         "        self.plan.is_blocked = barrier.blocking\n", "", profile="replays",
     ),
     Mutation(

@@ -11,13 +11,13 @@ from collections import Counter
 import msgspec
 
 from crowd.ledger.key_index import RECORD_BYTES
-from crowd.model.idempotency import MISMATCH, NAME_BYTES, keyed_messages, left_out_spans
+from crowd.model.idempotency import MISMATCH, NAME_BYTES, key_records, left_out_spans
 from crowd.model.message import decode_message
 from tests.simulation.check import Check
 from tests.simulation.producers import NO_ROOM, read_answer, token_of
 
-OWN_PARTS = 32
-"""A producer with at most 1/`OWN_PARTS` of the key limit is protected from eviction."""
+OWN_PARTITION_DIVISOR = 32
+"""A producer with at most 1/`OWN_PARTITION_DIVISOR` of the key limit is protected from eviction."""
 
 SHARES = 16
 """Keys expire in segments, at most 1/`SHARES` of the window late."""
@@ -39,7 +39,7 @@ class Batch:
             for n in range(count)
         }
         """For unstored messages, by offset: the original's position, or `MISMATCH`."""
-        self.owners = {place: key[NAME_BYTES:] for place, _, key, _ in keyed_messages(value.keys)}
+        self.owners = {place: key[NAME_BYTES:] for place, _, key, _ in key_records(value.keys)}
         """The owner recorded for each key, by the offset of the key's first message."""
         places = [place for place in range(len(self.messages)) if place not in self.left_out]
         self.stored = {place: self.first + n for n, place in enumerate(places)}
@@ -90,10 +90,10 @@ class KeyStoresOnce(Check):
         super().__init__(checks)
         self._lives = {}
         """The remembered keys, by position."""
-        self._came = {}
+        self._added_keys = {}
         """The keys added by the current entry, by position."""
         self._newest = {}
-        self._room = 1
+        self._segment_keys_max = 1
         """The largest key count and time span that a segment could have so far."""
         self._span_us = 0
         self._few = 1
@@ -119,10 +119,10 @@ class KeyStoresOnce(Check):
         if batch.ledger.tip != batch.first - 1 + len(batch.stored):
             self.fail(f"the tip is {batch.ledger.tip} after {len(batch.stored)} were stored")
         self.told(batch.ledger)
-        self._kept(batch.ledger)
-        for life, words in again:
+        self._check_limits(batch.ledger)
+        for life, label in again:
             if life.position in self._lives:
-                self.fail(f"{words} is stored again; {life.position} is remembered")
+                self.fail(f"{label} is stored again; {life.position} is remembered")
 
     def rejected(self, position, index, as_letter):
         """A rejection releases its key: the next request with that key is stored."""
@@ -133,28 +133,28 @@ class KeyStoresOnce(Check):
     def _key(self, batch, one, place, named, again):
         """Check one key of a request whose first message is at offset `place`."""
         at = place + named.place
-        life, words = self._newest.get(named.name), f"{batch.tokens[at]} under {named.name}"
+        life, label = self._newest.get(named.name), f"{batch.tokens[at]} under {named.name}"
         if at in batch.stored:
             if life is not None:
-                again.append((life, words))
-            if batch.ledger.key_bounds.count_max:
+                again.append((life, label))
+            if batch.ledger.key_limits.count_max:
                 life = Life(
                     batch.stored[at], batch.ledger.log_time_us, named.request,
                     batch.owners[at] if batch.ledger.format > 1 else b"",
                 )  # fmt: skip
-                self._came[life.position] = self._newest[named.name] = life
+                self._added_keys[life.position] = self._newest[named.name] = life
             return
         self._replayed += named.count
         position = batch.left_out[at]
         if life is None:
-            self.fail(f"{words} is left out, and is the first under it")
-        elif life.position not in self._lives and life.position not in self._came:
-            self.fail(f"{words} is left out, and its key was forgotten")
+            self.fail(f"{label} is left out, and is the first under it")
+        elif life.position not in self._lives and life.position not in self._added_keys:
+            self.fail(f"{label} is left out, and its key was forgotten")
         elif (position == MISMATCH) != (life.request != named.request):
             what = "refused" if position == MISMATCH else "a replay"
-            self.fail(f"{words} is {what}, and was {life.request}")
+            self.fail(f"{label} is {what}, and was {life.request}")
         elif position not in (MISMATCH, life.position):
-            self.fail(f"{words} is a replay of {position}; the first is at {life.position}")
+            self.fail(f"{label} is a replay of {position}; the first is at {life.position}")
 
     def answered(self, process, one, wire):
         keys, ledger = one.post.posting.keys, process.engine.ledger
@@ -166,23 +166,23 @@ class KeyStoresOnce(Check):
 
     def _is_surely_known(self, life, ledger):
         """Return whether a node with this ledger must remember the key."""
-        bounds, is_there = ledger.key_bounds, life.position <= ledger.tip
+        bounds, is_there = ledger.key_limits, life.position <= ledger.tip
         is_young = life.us + bounds.window_us > ledger.log_time_us
         return is_there and is_young and bounds.count_max > 0 and life.position in self._lives
 
     def told(self, ledger):
         """Check that an entry dropped only the right keys, and for a valid reason."""
-        bounds, tally, now_us = ledger.key_bounds, ledger.key_tally, ledger.log_time_us
+        bounds, tally, now_us = ledger.key_limits, ledger.key_counters, ledger.log_time_us
         room = max(1, bounds.count_max // SHARES)
-        if ledger.keys_held:
-            self._room = max(self._room, room)
-            self._few = max(self._few, bounds.count_max // OWN_PARTS)
+        if ledger.key_count:
+            self._segment_keys_max = max(self._segment_keys_max, room)
+            self._few = max(self._few, bounds.count_max // OWN_PARTITION_DIVISOR)
             self._span_us = max(self._span_us, bounds.window_us // SHARES + 1)
-        if not self._came and ledger.keys_held == len(self._lives):
+        if not self._added_keys and ledger.key_count == len(self._lives):
             return
-        held, there = remembered(ledger), {**self._lives, **self._came}
-        if len(held) != ledger.keys_held or not held <= there.keys():
-            self.fail(f"{ledger.keys_held} keys are held, at {sorted(held - there.keys())} none")
+        held, there = remembered(ledger), {**self._lives, **self._added_keys}
+        if len(held) != ledger.key_count or not held <= there.keys():
+            self.fail(f"{ledger.key_count} keys are held, at {sorted(held - there.keys())} none")
             return
         gone = [life for position, life in there.items() if position not in held]
         young = [life for life in gone if life.us + bounds.window_us > now_us]
@@ -191,7 +191,7 @@ class KeyStoresOnce(Check):
             self.fail(
                 f"{len(gone)} keys are forgotten, {len(young)} early, and {early} are counted"
             )
-        elif early and not len(held) > bounds.count_max - room - self._room:
+        elif early and not len(held) > bounds.count_max - room - self._segment_keys_max:
             self.fail(f"{early} keys were evicted; {len(held)} are left of {bounds.count_max}")
         elif early and not len(there) > bounds.count_max - room:
             self.fail(f"{early} keys were evicted when there was room")
@@ -199,12 +199,14 @@ class KeyStoresOnce(Check):
         if young and ledger.format == 1 and held and min(held) < max(young).position:
             self.fail(f"{max(young).position} is forgotten, and an older key is not")
         elif young and ledger.format > 1:
-            self._fair(young, there, max(1, bounds.count_max // OWN_PARTS))
-        self._came = {}
+            self._check_fair_eviction(
+                young, there, max(1, bounds.count_max // OWN_PARTITION_DIVISOR)
+            )
+        self._added_keys = {}
         self._evicted = tally.evicted
         self._expired += len(gone) - early
 
-    def _fair(self, young, there, few):
+    def _check_fair_eviction(self, young, there, few):
         """Check that eviction was fair between producers."""
         had = Counter(life.owner for life in there.values())
         has = Counter(life.owner for life in self._lives.values())
@@ -221,14 +223,14 @@ class KeyStoresOnce(Check):
                     f"{life.position} is forgotten, and {older} older ones of its producer are not"
                 )
             many = max((count for owner, count in has.items() if owner != life.owner), default=0)
-            if had[life.owner] <= few and many > 2 * self._few + len(self._came):
+            if had[life.owner] <= few and many > 2 * self._few + len(self._added_keys):
                 self.fail(
                     f"{life.position} is forgotten, one of {had[life.owner]}; another has {many}"
                 )
 
-    def _kept(self, ledger):
+    def _check_limits(self, ledger):
         """Check the count and age limits after a batch."""
-        bounds, held = ledger.key_bounds, ledger.keys_held
+        bounds, held = ledger.key_limits, ledger.key_count
         if held > bounds.count_max:
             self.fail(f"{held} keys are held; the bound is {bounds.count_max}")
         elif held:
@@ -309,7 +311,7 @@ class AnswersAreTrue(Check):
             )
 
     def _remember(self, batch, one, place):
-        bounds, now_us = batch.ledger.key_bounds, batch.ledger.log_time_us
+        bounds, now_us = batch.ledger.key_limits, batch.ledger.log_time_us
         self._span_us = max(self._span_us, bounds.window_us // SHARES + 1)
         for named in one.post.posting.keys if bounds.count_max else ():
             position = batch.stored.get(place + named.place)
@@ -339,7 +341,7 @@ class AnswersAreTrue(Check):
 
     def _known(self, named, ledger):
         """Return the originals of a key that a node with this ledger may remember."""
-        past_us = ledger.log_time_us - ledger.key_bounds.window_us - self._span_us
+        past_us = ledger.log_time_us - ledger.key_limits.window_us - self._span_us
         return [
             first
             for first in self._firsts.get(named.name, ())
@@ -350,14 +352,14 @@ class AnswersAreTrue(Check):
         return self._outcomes.get(one.token) or self._unlogged.get(one.token)
 
     def acknowledged(self, one, answer):
-        told = answer.positions, answer.replayed
+        reported = answer.positions, answer.replayed
         outcome = self._outcome(one)
-        if told != outcome or MISMATCH in answer.positions:
-            self.fail(f"{one.token} hears {told}; the log has {outcome}")
+        if reported != outcome or MISMATCH in answer.positions:
+            self.fail(f"{one.token} hears {reported}; the log has {outcome}")
             return
         head = answer.positions[0], len(answer.replayed) == len(answer.positions)
         if (answer.first, answer.all_replayed) != head:
-            self.fail(f"{one.token} hears {told}, and another thing in the answer's head")
+            self.fail(f"{one.token} hears {reported}, and another thing in the answer's head")
         posting = one.post.posting
         if any(named.request is None for named in posting.keys):
             return  # an event's identity does not depend on its content

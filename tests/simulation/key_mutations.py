@@ -17,11 +17,11 @@ KEYED = (
     # --- Key scope and digests --------------------------------------------------------------------
     Mutation(
         "keys of all credentials", "a key is its credential's", NAMED,
-        "_key_stem(path, credential)", '_key_stem(path, "")', profile="keys",
+        "_key_prefix(path, credential)", '_key_prefix(path, "")', profile="keys",
     ),
     Mutation(
         "keys of all routes", "a key is its route's", NAMED,
-        "_key_stem(path, credential)", '_key_stem("", credential)', profile="keys",
+        "_key_prefix(path, credential)", '_key_prefix("", credential)', profile="keys",
     ),
     Mutation(
         "a request without its body", "another body is another request", NAMED,
@@ -29,7 +29,7 @@ KEYED = (
     ),
     Mutation(
         "a request without its target", "another target is another request", NAMED,
-        "_request_stem(method, target, count))", '_request_stem(method, b"", count))',
+        "_request_prefix(method, target, count))", '_request_prefix(method, b"", count))',
         profile="keys",
     ),
     Mutation(
@@ -68,11 +68,11 @@ KEYED = (
     ),
     Mutation(
         "keys for ever", "a key is forgotten after the window", KEYS_OF_LEDGER,
-        "            if share.drop_due_us(window_us) <= log_time_us:\n", "            if False:\n", profile="keys",
+        "            if partition.drop_due_us(window_us) <= log_time_us:\n", "            if False:\n", profile="keys",
     ),
     Mutation(
         "no bound of keys", "so many keys are remembered at most", KEYS_OF_LEDGER,
-        "if not self.held or not self._is_over():", "if True:", profile="keys",
+        "if not self.held or not self._is_over_limit():", "if True:", profile="keys",
     ),
     Mutation(
         "no room for an open segment", "the bound holds at any time", KEYS_OF_LEDGER,
@@ -93,7 +93,7 @@ KEYED = (
     ),
     Mutation(
         "never sealed by time", "a segment is of a sixteenth of the window", KEYS_OF_LEDGER,
-        "if share.seal_due_us(self._span_us) <= log_time_us:", "if False:",
+        "if partition.seal_due_us(self._span_us) <= log_time_us:", "if False:",
         profile="keys",
     ),
     Mutation(
@@ -103,18 +103,18 @@ KEYED = (
     ),
     Mutation(
         "a dropped segment is still found", "what goes leaves the index",
-        "crowd/ledger/key_index.py", "        del part[at : at + _ENTRY.size]\n",
+        "crowd/ledger/key_index.py", "        del bucket[at : at + _ENTRY.size]\n",
         "        pass\n", profile="keys",
     ),
     # --- Fair eviction ----------------------------------------------------------------------------
     Mutation(
         "all keys are one share", "nobody loses a few keys for another's many", KEYS_OF_LEDGER,
-        "        if not self._have_owners:\n            return self._shares[EARLIER]\n",
-        "        if True:\n            return self._shares[EARLIER]\n", profile="keys",
+        "        if not self._is_partitioned:\n            return self._partitions[LEGACY_PARTITION]\n",
+        "        if True:\n            return self._partitions[LEGACY_PARTITION]\n", profile="keys",
     ),
     Mutation(
         "who has few gives way", "the largest share gives way", KEYS_OF_LEDGER,
-        "        if together is None or held > self._own_from or held >= together.held:\n",
+        "        if together is None or held > self._own_partition_threshold or held >= together.held:\n",
         "        if together is None:\n", profile="keys",
     ),
     Mutation(
@@ -132,7 +132,7 @@ KEYED = (
     ),
     Mutation(
         "never due after a restore", "a restored ledger tidies as the others do", KEYS_OF_LEDGER,
-        "                self._few.update(_owners_of(records))\n        self._look()\n",
+        "                self._few.update(_owners_of(records))\n        self._update_due()\n",
         "                self._few.update(_owners_of(records))\n",
         profile="keys",
     ),
@@ -193,7 +193,7 @@ KEYED = (
     ),
     Mutation(
         "what was left out takes a position", "those behind it stand where it would", PROPOSAL,
-        "first += end - place - sum([size for _, size, _ in own])", "first += end - place",
+        "first += end - offset - sum([size for _, size, _ in own])", "first += end - offset",
         profile="keys",
     ),
     Mutation(

@@ -33,10 +33,12 @@ def _covered(node):
 class LettersKept(Check):
     """I3: a letter's payload is the accepted message, and at the end every disk has it."""
 
-    def buried(self, letter, burial, older):
-        known = self.truth.positions.get(burial.position)
+    def buried(self, letter, letter_payload, older):
+        known = self.truth.positions.get(letter_payload.position)
         if known is None or hashlib.sha256(known[1]).digest() != letter.sha256:
-            self.fail(f"letter {letter.number} is not what was accepted at {burial.position}")
+            self.fail(
+                f"letter {letter.number} is not what was accepted at {letter_payload.position}"
+            )
 
     def ended_well(self, processes):
         for process in processes:
@@ -56,7 +58,7 @@ class LettersCount(Check):
 
     def looked(self, process):
         """Check that a node that reports no missing letters has every payload."""
-        if not process.engine.letters.whole or process.node.has_rotten_letters:
+        if not process.engine.letters.whole or process.node.has_corrupt_letters:
             return
         story, store = self.truth.story, process.engine._letter_store
         for number in process.engine.ledger.letters:
@@ -70,7 +72,7 @@ class LettersCount(Check):
 
     def covered(self, process):
         """Check that the letters covered by a new checkpoint are on the disk."""
-        if not process.engine.letters.whole or process.node.has_rotten_letters:
+        if not process.engine.letters.whole or process.node.has_corrupt_letters:
             return
         node, covered = process.node, _covered(process.node)
         for letter in self.truth.story.letters.values():
@@ -92,9 +94,9 @@ class LettersCount(Check):
         letters = self.truth.story.letters.values()
         # Letters in entries that it has not received yet arrive with those entries.
         behind = {one.number for one in letters if one.index > node.durable.last}
-        lacking = [number for number in self._lacking([node]) if number not in behind]
-        if lacking and not node.has_rotten_letters:
-            self.fail(f"{command.name} is promoted, and lacks letters {lacking[:5]}")
+        missing = [number for number in self._missing_letters([node]) if number not in behind]
+        if missing and not node.has_corrupt_letters:
+            self.fail(f"{command.name} is promoted, and lacks letters {missing[:5]}")
 
     def released(self, process, floor):
         """Check that a majority has each letter created at or below the released index."""
@@ -104,7 +106,7 @@ class LettersCount(Check):
             if letter.index > floor:
                 continue
             # Corruption of a node's letters is a tolerated fault, so that node still counts.
-            having = [n.name for n in voters if n.has_rotten_letters or has(n, letter)]
+            having = [n.name for n in voters if n.has_corrupt_letters or has(n, letter)]
             if len(having) * 2 <= len(voters):
                 self.fail(
                     f"entries up to {floor} are released, and letter {letter.number} is with "
@@ -112,7 +114,7 @@ class LettersCount(Check):
                 )
                 return
 
-    def _lacking(self, nodes):
+    def _missing_letters(self, nodes):
         letters = self.truth.story.letters.values()
         return [one.number for one in letters if not all(has(node, one) for node in nodes)]
 
@@ -167,16 +169,16 @@ class NothingEvicted(Check):
         self._leads_s = {}
         self._past_s = {}  # when each letter was first seen to be expired
 
-    def buried(self, letter, burial, older):
+    def buried(self, letter, letter_payload, older):
         """Check that a new letter does not exceed the consumer's dead-letter byte limit."""
         if older is not None:
             return
         story = self.truth.story
-        told = story.consumers[letter.consumer]
-        held = sum(one.size for one in story.letters.values() if one.consumer == told.id)
-        bound = max(definition.dead.bytes_max for _, definition in told.defined)
+        consumer = story.consumers[letter.consumer]
+        held = sum(one.size for one in story.letters.values() if one.consumer == consumer.id)
+        bound = max(definition.dead.bytes_max for _, definition in consumer.defined)
         if held > bound:
-            self.fail(f"{told.name} has {held} bytes of letters; at most {bound}")
+            self.fail(f"{consumer.name} has {held} bytes of letters; at most {bound}")
 
     def let_go(self, letter):
         if letter.fate == "expired":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from crowd.model.command import open_entry
+from crowd.model.command import split_entry
 from crowd.model.errors import DamagedEntryError
 from crowd.raft.guard import LEADER_FALLBACK_S
 from crowd.raft.logclock import SLEW
@@ -14,10 +14,10 @@ from tests.simulation.erasure_checks import same_entry
 NO_OPS = 8
 """Maximum run of no-op entries, which have no log time."""
 
-LOOKS_US = 1_000
+CLOCK_READ_SLACK_US = 1_000
 """Tolerance for the work that a process does between two clock reads."""
 
-READING_US = LEADER_FALLBACK_S * 1e6
+CLOCK_LAG_MAX_US = LEADER_FALLBACK_S * 1e6
 """Maximum lag of log time behind a majority's clocks at the start of a term. A leader learns the
 clocks from its voters, which read them after its vote request, and older votes do not count. The
 next leader may catch up by this much.
@@ -165,7 +165,7 @@ class LogTimePasses(Check):
         self._wrong |= {node.name for node in self.cluster.present() if node.wall_offset_us}
         if not process.leads or command[:1] != REGULAR:
             return
-        stamp_us, _ = open_entry(command, 1)
+        stamp_us, _ = split_entry(command, 1)
         now_s = self._stamps.pop((process, stamp_us), None)
         if now_s is None:
             return  # only the first entry with a given log time is checked
@@ -178,7 +178,7 @@ class LogTimePasses(Check):
             return
         before_s, before_us, before_term = known
         passed_us = (now_s - before_s) * 1e6
-        slack_us = LOOKS_US if before_term == term else READING_US
+        slack_us = CLOCK_READ_SLACK_US if before_term == term else CLOCK_LAG_MAX_US
         if stamp_us - before_us > passed_us * (1 + 2 / SLEW) + slack_us:
             self.fail(
                 f"{process.name} stamps entry {index} {stamp_us - before_us} us after the one before, "
@@ -223,17 +223,17 @@ class DurableThenAcknowledged(Check):
             return
         if index <= truth.committed:
             return
-        roster = _voters_of(process)
+        voters = _voters_of(process)
         nodes = self.cluster.nodes
         holding = [
             name
-            for name, journal_id in roster.items()
+            for name, journal_id in voters.items()
             if name in nodes and nodes[name].holds(journal_id, index, term)
         ]
-        if len(holding) * 2 <= len(roster):
+        if len(holding) * 2 <= len(voters):
             self.fail(
                 f"{process.name} commits {index} of term {term}; on the disks of "
-                f"{holding} of {sorted(roster)}"
+                f"{holding} of {sorted(voters)}"
             )
         truth.committed = index
         truth.commits[process.term] = (index, term)
@@ -270,9 +270,9 @@ class AcceptedOnce(Check):
             self.fail(f"{token} is accepted at {position}, and was told {self._refused[token]}")
 
     def refused(self, one, status, wire):
-        told = f"{status} {wire.partition(b'detail')[2][3:80].decode()}"
+        refusal = f"{status} {wire.partition(b'detail')[2][3:80].decode()}"
         for token in one.tokens:
-            self._refused[token] = told
+            self._refused[token] = refusal
             if token in self.truth.tokens:
                 self.fail(f"{token} is told {status}, and is stored")
 
@@ -319,6 +319,6 @@ class OneHistory(Check):
 def _figures(ledger):
     """Return the ledger values that are compared at every entry."""
     return (
-        ledger.tip, ledger.refused, ledger.log_time_us, ledger._history, ledger.keys_held,
-        ledger.key_tally,
+        ledger.tip, ledger.refused, ledger.log_time_us, ledger._history, ledger.key_count,
+        ledger.key_counters,
     )  # fmt: skip

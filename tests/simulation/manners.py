@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from crowd.delivery.planning.backoff import FOR_US
+from crowd.delivery.planning.backoff import DEFAULT_MAX_AGE_US
 from crowd.model.definition import (
     Answers,
     BatchBounds,
@@ -19,7 +19,7 @@ from crowd.model.definition import (
     Retry,
 )
 
-PLAIN_RETRY = Retry(50_000, 2.0, 500_000, FOR_US)
+PLAIN_RETRY = Retry(50_000, 2.0, 500_000, DEFAULT_MAX_AGE_US)
 BATCHES = 0.3
 """Fraction of consumers that receive batches."""
 MANNERLY = 0.6
@@ -86,11 +86,11 @@ def draw(plain_one, chance, *, bent="", messages, body_bytes):
 def _retry(chance, bent):
     if bent == "straggling":  # long waits, so that failing messages stay pending
         return Retry(
-            200_000, 1.0, 400_000, FOR_US, chance.choice((0, 30)), chance.choice((0.0, 0.5)),
+            200_000, 1.0, 400_000, DEFAULT_MAX_AGE_US, chance.choice((0, 30)), chance.choice((0.0, 0.5)),
             asked_most_us=ASKED_MOST_US,
         )  # fmt: skip
     attempts = chance.choice((0, 2, 3, 6)) if bent != "letters" else chance.choice((1, 2, 3))
-    for_us = chance.choice((FOR_US, FOR_US, 400_000, 800_000, 2_000_000))
+    for_us = chance.choice((DEFAULT_MAX_AGE_US, DEFAULT_MAX_AGE_US, 400_000, 800_000, 2_000_000))
     schedule = chance.choice(((), (), (40_000, 150_000, 300_000), (100_000,)))
     return Retry(
         chance.choice((20_000, 60_000, 150_000)), chance.choice((1.0, 2.0)), 600_000, for_us,
@@ -111,7 +111,7 @@ def _dead(chance, small, bent):
     return DeadLetterRetention(for_us, small // 4 if chance.random() < share else 1 << 30)
 
 
-def redrawn(definition, chance):
+def with_new_limits(definition, chance):
     """Return the definition with new concurrency, breaker and rate settings."""
     return msgspec.structs.replace(
         definition,
@@ -122,7 +122,7 @@ def redrawn(definition, chance):
     )
 
 
-def reordered(definition, chance):
+def with_new_order(definition, chance):
     """Return the definition with a different `order` or `on_dead`."""
     orders = ORDERS if definition.order == "none" else ("none", *ORDERS)
     order = chance.choice(orders)

@@ -62,7 +62,7 @@ def run(directory, seeds, *, profile=None, size=None, jobs=1, until_violation=Tr
     if ended.returncode not in (0, 1) or not ended.stdout:
         return {0: f"Crashed: {ended.stderr.strip().splitlines()[-1:]}"}
     violated = json.loads(ended.stdout.splitlines()[-1])["violated"]
-    return {int(seed): words for seed, words in violated.items()}
+    return {int(seed): detail for seed, detail in violated.items()}
 
 
 def passes(test, directory):
@@ -95,9 +95,13 @@ def try_one(mutation, jobs, unchanged):
             directory, seeds_for(mutation), profile=mutation.profile, size=mutation.size,
             jobs=jobs, until_violation=not unchanged,
         )  # fmt: skip
-    told = sorted(seed for seed in violated if seed not in unchanged)
+    new_failures = sorted(seed for seed in violated if seed not in unchanged)
     took_s = time.monotonic() - began_s
-    return (told[0] + 1, violated[told[0]], took_s) if told else (None, "", took_s)
+    return (
+        (new_failures[0] + 1, violated[new_failures[0]], took_s)
+        if new_failures
+        else (None, "", took_s)
+    )
 
 
 def is_tested(mutation):
@@ -116,11 +120,11 @@ def noticed(mutation, jobs, failing):
     if mutation.test:
         return "its test", f"`{mutation.test}`" if is_tested(mutation) else ""
     unchanged = failing.get((mutation.profile, mutation.size), frozenset())
-    seeds, words, _ = try_one(mutation, jobs, unchanged)
+    seeds, detail, _ = try_one(mutation, jobs, unchanged)
     where = f" ({mutation.profile})" if mutation.profile else ""
     if seeds is None:
         return f"not in {seeds_for(mutation)}{where}", mutation.alone
-    return f"{seeds}{where}", words if words.startswith("Crashed") else words.partition(":")[0]
+    return f"{seeds}{where}", detail if detail.startswith("Crashed") else detail.partition(":")[0]
 
 
 def baseline(chosen, jobs):
@@ -134,8 +138,10 @@ def baseline(chosen, jobs):
     for (profile, size), seeds in failing.items():
         violated = run(ROOT, seeds, profile=profile, size=size, jobs=jobs, until_violation=False)
         failing[profile, size] = frozenset(violated)
-        for seed, words in violated.items():
-            print(f"without any mutation, seed {seed} of {profile or 'mixed'}: {words}", flush=True)
+        for seed, detail in violated.items():
+            print(
+                f"without any mutation, seed {seed} of {profile or 'mixed'}: {detail}", flush=True
+            )
     return failing
 
 
@@ -169,7 +175,7 @@ def main(arguments=None):
     return 1 if missed else 0
 
 
-def _is_there(test):
+def _test_exists(test):
     file, _, name = test.partition("::")
     path = ROOT / file
     return path.is_file() and f"def {name.partition('[')[0]}(" in path.read_text("utf-8")
@@ -180,10 +186,10 @@ def _list(chosen):
     for mutation in chosen:
         texts = ((mutation.file, mutation.old), *((file, old) for file, old, _ in mutation.also))
         found = max(abs((ROOT / f).read_text("utf-8").count(old) - 1) for f, old in texts) + 1
-        lacks_test = bool(mutation.test) and not _is_there(mutation.test)
+        lacks_test = bool(mutation.test) and not _test_exists(mutation.test)
         wrong += found != 1 or lacks_test
-        words = f"  FOUND {found} TIMES" * (found != 1) + "  ITS TEST IS GONE" * lacks_test
-        print(f"{mutation.name}: {mutation.guard}{words}")
+        detail = f"  FOUND {found} TIMES" * (found != 1) + "  ITS TEST IS GONE" * lacks_test
+        print(f"{mutation.name}: {mutation.guard}{detail}")
     return 1 if wrong else 0
 
 

@@ -29,10 +29,10 @@ MUTATIONS = (
     # --- What counts, and what is believed (I1, D1 to D3, D10) -------------------------------------
     Mutation(
         "D1 truncate at every resend", "only a real conflict truncates", RAFT + "following.py",
-        "            if here == term:\n                continue\n"
+        "            if local_term == term:\n                continue\n"
         "            if index <= commit_index:\n"
-        "                raise _contradiction(index, term, here)\n",
-        "            del here\n",
+        "                raise _conflict_error(index, term, local_term)\n",
+        "            del local_term\n",
     ),
     Mutation(
         "D1 join anywhere", "the entry before must match", RAFT + "following.py",
@@ -65,7 +65,7 @@ MUTATIONS = (
     ),
     Mutation(
         "I1 alone", "alone, a tick waits for the disk", RAFT + "guard.py",
-        "if self._alone and self._writes_pending():", "if False:", size=1,
+        "if self._is_sole_voter and self._writes_pending():", "if False:", size=1,
     ),
     Mutation(
         "D10 below what was acknowledged", "next never falls below", RAFT + "replication.py",
@@ -107,8 +107,8 @@ MUTATIONS = (
     ),
     Mutation(
         "believe an old vote's clock", "no vote counts that is older than a leader waits", RAFT + "guard.py",
-        "if self._now() - self._stood_s > LEADER_FALLBACK_S:", "if False:",
-        test="tests/unit/raft/test_log_time.py::test_a_vote_that_comes_late_brings_no_clock_of_the_past",
+        "if self._now() - self._campaigned_s > LEADER_FALLBACK_S:", "if False:",
+        test="tests/unit/raft/test_log_time.py::test_late_vote_does_not_leave_log_time_behind",
     ),
     # --- Elections (D8, D14, D15) ----------------------------------------------------------------
     Mutation(
@@ -118,8 +118,8 @@ MUTATIONS = (
     ),
     Mutation(
         "D8 lead at once", "a candidate's own vote is on disk", RAFT + "guard.py",
-        "            and not self._log.vote_pending\n            and self._majority(1",
-        "            and self._majority(1", profile="disk",
+        "            and not self._log.vote_pending\n            and self._is_majority(1",
+        "            and self._is_majority(1", profile="disk",
         alone="a vote request leaves after the candidate's own vote is durable",
     ),
     Mutation(
@@ -148,7 +148,7 @@ MUTATIONS = (
         "no snapshot before the first commit", "who leads and cannot commit yet brings others up to it",
         RAFT + "engine.py", "        if self.raft.is_leader:  # also before",
         "        if self._leading:  # also before",
-        test="tests/unit/raft/test_snapshots.py::test_a_leader_sends_one_to_who_its_first_commit_needs",
+        test="tests/unit/raft/test_snapshots.py::test_new_leader_sends_snapshot_needed_for_its_first_commit",
     ),
     Mutation(
         "D14 any roster", "a vote is for as new a roster", RAFT + "guard.py",
@@ -159,9 +159,9 @@ MUTATIONS = (
     ),
     Mutation(
         "D14 votes of the roster before", "votes belong to the roster that they were asked for by",
-        RAFT + "guard.py", "        stood = self.role is Role.CANDIDATE\n", "        stood = False\n",
+        RAFT + "guard.py", "        campaigned = self.role is Role.CANDIDATE\n", "        campaigned = False\n",
         test="tests/unit/raft/test_changes.py::"
-        "test_d14_votes_belong_to_the_roster_that_they_were_asked_for_by",
+        "test_d14_configuration_change_discards_collected_votes",
     ),
     Mutation(
         "D14 no newer roster", "who is behind votes for who is ahead", RAFT + "guard.py",
@@ -170,19 +170,19 @@ MUTATIONS = (
     ),
     Mutation(
         "D14 any number of changes", "the last one is settled first", RAFT + "guard.py",
-        "return self.leads_fully and self._majority(known)", "return True", profile="snapshots",
+        "return self.is_ready_leader and self._is_majority(known)", "return True", profile="snapshots",
         alone="not shown to be needed: each change names the last one, and any two majorities of rosters "
         "that follow one another meet",
     ),
     Mutation(
         "D14 changes after any roster", "a change names the last one", RAFT + "engine.py",
-        "return command.after == self.membership.roster.index and self.raft.roster_is_settled",
+        "return command.after == self.membership.roster.index and self.raft.config_is_committed",
         "return True", profile="members", alone="the ledger gives no effect to a change that does not name the last one",
     ),
     Mutation(
         "D14 promote the empty", "a learner has everything first", RAFT + "membership.py",
-        "present == seat.journal_id or not has_everything(seat.name)",
-        "present == seat.journal_id", profile="members",
+        "present == member_entry.journal_id or not has_everything(member_entry.name)",
+        "present == member_entry.journal_id", profile="members",
         alone="it matters when another disk is lost before the new member has everything, which the "
         "failure model leaves out",
     ),
@@ -193,7 +193,7 @@ MUTATIONS = (
     ),
     Mutation(
         "L5 no pre-vote", "a candidate asks before", RAFT + "guard.py",
-        "if self._alone or self._SyncObj__transferInProgress:", "if True:",
+        "if self._is_sole_voter or self._SyncObj__transferInProgress:", "if True:",
         alone="costs elections, not truth",
     ),
     Mutation(
@@ -210,7 +210,7 @@ MUTATIONS = (
     # --- Leading and delivering (I4) ----------------------------------------------------------------
     Mutation(
         "fence", "a majority was heard within 0.5 s", RAFT + "engine.py",
-        " and now_s < self._fence_s\n", "\n",
+        " and now_s < self._lease_until_s\n", "\n",
     ),
     Mutation(
         "fence by arrival", "heard is when it was asked", RAFT + "replication.py",
@@ -266,47 +266,47 @@ MUTATIONS = (
     ),
     Mutation(
         "not stored, and offered", "who was refused leaves the batch", RAFT + "proposer.py",
-        "        elif batch.heard and not batch.offered:\n            batch.forget_heard()\n", "",
+        "        elif batch.heard and not batch.offered:\n            batch.drop_notified()\n", "",
     ),
     Mutation(
         "deadlines", "every producer hears in time", RAFT + "proposer.py",
-        "            self._give_up(number, now, words", "            self._give_up(number, 0.0, words",
+        "            self._fail_expired(number, now, detail", "            self._fail_expired(number, 0.0, detail",
     ),
     Mutation(
         "never offered again", "silence is asked again", RAFT + "proposer.py",
-        '            batch.offered_s = float("-inf")\n        self._offer_due()',
-        "            pass\n        self._offer_due()",
+        '            batch.offered_s = float("-inf")\n        self._send_due()',
+        "            pass\n        self._send_due()",
         alone="a silent second has it offered again: costs time",
     ),
     Mutation(
         "an answer between two parts", "a message arrives as it was sent", "crowd/raft/link.py",
         "if self._queue or self._paused or len(frame)", "if self._paused or len(frame)",
         test="tests/unit/raft/peers/test_links.py::"
-        "test_what_is_said_at_such_a_sign_does_not_come_between_the_parts",
+        "test_send_from_liveness_callback_does_not_interleave_with_chunks",
     ),
     # --- What gathers --------------------------------------------------------------------------------
     Mutation(
         "gathers for ever", "what gathers is appended", RAFT + "guard.py",
-        "            if is_under_way and not is_due:\n", "            if True:\n",
+        "            if is_in_flight and not is_due:\n", "            if True:\n",
     ),
     Mutation(
         "gathers while entries are under way", "what gathers waits for no slow disk", RAFT + "guard.py",
-        "            if is_under_way and not is_due:\n", "            if is_under_way:\n",
+        "            if is_in_flight and not is_due:\n", "            if is_in_flight:\n",
         alone="costs time: what is under way is committed, or who leads does so no more",
     ),
     Mutation(
         "append the first that gathered", "all that gathered is appended", RAFT + "guard.py",
-        "            for entry in gathered:\n", "            for entry in gathered[:1]:\n",
+        "            for entry in buffered:\n", "            for entry in buffered[:1]:\n",
     ),
     Mutation(
         "append what a leader before gathered", "who follows appends nothing", RAFT + "guard.py",
-        "        if gathered and self.is_leader:\n", "        if gathered:\n", profile="deposed",
+        "        if buffered and self.is_leader:\n", "        if buffered:\n", profile="deposed",
     ),
     Mutation(
         "keep what gathered for a later term", "what gathered goes with the leadership",
         RAFT + "guard.py",
-        "        gathered.clear()  # of one who leads no more nothing is appended: it is offered again\n",
-        "        if self.is_leader:\n            gathered.clear()\n", profile="deposed",
+        "        buffered.clear()  # of one who leads no more nothing is appended: it is offered again\n",
+        "        if self.is_leader:\n            buffered.clear()\n", profile="deposed",
         alone="a proposal is accepted once, an order is heard once, what is settled stays so, and a "
         "change of members names the one before it",
     ),
@@ -331,13 +331,13 @@ MUTATIONS = (
     ),
     Mutation(
         "a node on its own ends at once", "what it proposed last is in its log", RAFT + "engine.py",
-        "            await self._write_all()\n", "",
-        test="tests/unit/raft/test_engine.py::test_a_node_on_its_own_has_its_last_words_in_the_log_before_it_ends",
+        "            await self._wait_until_applied()\n", "",
+        test="tests/unit/raft/test_engine.py::test_single_node_persists_final_proposals_before_stopping",
     ),
     # --- The journal (I1, I8, D6 to D9) -----------------------------------------------------------------
     Mutation(
         "no sync of a batch", "the promise itself", JOURNAL + "appender.py",
-        "        self._file.sync()\n        self._is_cut = False\n", "        self._is_cut = False\n",
+        "        self._file.sync()\n        self._is_truncated = False\n", "        self._is_truncated = False\n",
     ),
     Mutation(
         "no sync of a new segment", "bytes before the name", JOURNAL + "appender.py",
@@ -422,18 +422,18 @@ MUTATIONS = (
     ),
     Mutation(
         "I7 nothing moves a still log", "the leader makes entries on a short disk", RAFT + "engine.py",
-        "self.compaction.release() or self.compaction.nudge()", "self.compaction.release()",
+        "self.compaction.release() or self.compaction.idle_release()", "self.compaction.release()",
     ),
     Mutation(
         "I7 one release on a short disk", "until every node has a checkpoint that is released",
         RAFT + "compaction.py", "and (goal is None or ledger.released_index < goal)",
         "and goal is None", test="tests/unit/raft/test_compaction.py::"
-        "test_on_a_short_disk_checkpoints_come_until_every_node_has_one_that_is_released",
+        "test_low_disk_forces_checkpoints_until_every_node_can_compact",
     ),
     Mutation(
         "release what is needed, proposer and ledger", "nothing unsettled is released", RAFT + "compaction.py",
-        "if checkpoint.tip <= lowest and self._was_retained(checkpoint):",
-        "if self._was_retained(checkpoint):",
+        "if checkpoint.tip <= lowest and self._is_past_retention(checkpoint):",
+        "if self._is_past_retention(checkpoint):",
         profile="backlog",
         also=(
             ("crowd/ledger/ledger.py", "if through <= self.lowest_watermark or", "if True or"),
@@ -441,8 +441,8 @@ MUTATIONS = (
     ),
     Mutation(
         "a checkpoint before its entries", "the log is durable up to it", CHECKPOINTS + "taking.py",
-        "if not self._written or self._naming or not self._durable():",
-        "if not self._written or self._naming:", profile="torn", seeds=300,
+        "if not self._written or self._renaming or not self._durable():",
+        "if not self._written or self._renaming:", profile="torn", seeds=300,
         alone="an entry that is applied is on a majority's disks, this node's among them, but for "
         "a leader's slow disk or a follower's",
     ),
@@ -470,7 +470,7 @@ MUTATIONS = (
     ),
     Mutation(
         "D10 an old snapshot", "a snapshot is ahead of the ledger", RAFT + "engine.py",
-        "wanted = piece.index > self.raft.applied_index and self._installing is None",
+        "wanted = chunk.index > self.raft.applied_index and self._installing is None",
         "wanted = self._installing is None", profile="snapshots",
         alone="it is looked at again before it is installed",
     ),
@@ -488,7 +488,7 @@ MUTATIONS = (
     ),
     Mutation(
         "depose who sends a large message", "bytes that flow are a sign of life", RAFT + "engine.py",
-        "        self._or_die(lambda: self.raft.hears(name))\n", "        return\n",
+        "        self._run_or_die(lambda: self.raft.hears(name))\n", "        return\n",
         profile="thin", seeds=20,
     ),
     Mutation(
@@ -498,7 +498,7 @@ MUTATIONS = (
     ),
     Mutation(
         "no sync of what was undone", "what found no space stays away", JOURNAL + "appender.py",
-        "        if self._file is not None and self._is_cut:\n", "        if False:\n",
+        "        if self._file is not None and self._is_truncated:\n", "        if False:\n",
         profile="filled", seeds=300,
     ),
     Mutation(
@@ -509,7 +509,7 @@ MUTATIONS = (
     Mutation(
         "lead with a disk that hangs", "a leader does not hold up what the others have",
         RAFT + "engine.py",
-        "if self._lag.look(self.journal.durable_index, self.raft.others_index):", "if False:",
+        "if self._slow_disk.look(self.journal.durable_index, self.raft.followers_quorum_index):", "if False:",
         profile="ill", seeds=20,
     ),
     Mutation(

@@ -27,7 +27,7 @@ from crowd.raft.wire import (
 
 BULK_BYTES_MAX = 32 * 1024
 """Far below the real limit, so that a slow link reaches it."""
-LIVES_S = 0.25
+LIVENESS_INTERVAL_S = 0.25
 """Interval of the liveness signals to both ends while a large message is in transit."""
 SILENT_S = 3.0
 SILENT_LATE_S = 0.5
@@ -187,7 +187,7 @@ class Network:
             if power or self._world.chance.random() < 0.3:
                 end.queue.clear()
             if not power:
-                self._tell(end, other)
+                self._notify_close(end, other)
         self.look()
 
     def heal(self):
@@ -213,7 +213,7 @@ class Network:
                         )  # fmt: skip
                 else:
                     end.silent_since_s = None
-                    self._go_on(other)
+                    self._resume(other)
 
     def _is_silent(self, sender, receiver):
         connection = sender.connection
@@ -291,9 +291,9 @@ class Network:
             return
         other = end.connection.other(end)
         self._drop(end, why, tell=tell)
-        self._tell(end, other)
+        self._notify_close(end, other)
 
-    def _tell(self, end, other):
+    def _notify_close(self, end, other):
         """Notify the other end of the close, after the data in flight."""
         if end.connection.swallows or not self._has(other):
             return
@@ -320,11 +320,11 @@ class Network:
         at_s = process.clock.look()
         if was_open and tell:
             process.links.lost[end.peer] = why
-            self._world.at(at_s, self._gone, process, end.peer, owner=process)
+            self._world.at(at_s, self._report_disconnect, process, end.peer, owner=process)
         if end.peer in process.links.calling and process.links.running:
             self.dial(process, end.peer, 1)
 
-    def _gone(self, process, peer):
+    def _report_disconnect(self, process, peer):
         """Report a disconnect to the engine, unless a reconnect has already reported it."""
         why = process.links.lost.pop(peer, None)
         if why is not None:
@@ -373,7 +373,7 @@ class Network:
         if self.bytes_a_second:
             begins_s = arrive_s
             arrive_s += len(data) / self.bytes_a_second
-            self._show_life(end, other, begins_s, arrive_s)
+            self._signal_liveness(end, other, begins_s, arrive_s)
         end.arrive_s = arrive_s
         end.queue.append((arrive_s, data, is_hello))
         end.queued_bytes += len(data)
@@ -381,19 +381,19 @@ class Network:
             end.waiting = True
             self._world.at(arrive_s, self._arrive, end, other)
 
-    def _show_life(self, end, other, begins_s, arrive_s):
+    def _signal_liveness(self, end, other, begins_s, arrive_s):
         """Signal liveness to both ends during a long transfer, as `crowd.raft.link` does."""
-        at_s = begins_s + LIVES_S
+        at_s = begins_s + LIVENESS_INTERVAL_S
         while at_s < arrive_s:
             for one in (end, other):
                 self._world.at(at_s, self._lives, one, owner=one.process)
-            at_s += LIVES_S
+            at_s += LIVENESS_INTERVAL_S
 
     def _lives(self, end):
         if self._has(end) and end.is_open:
-            end.process.engine.peer_lives(end.peer)
+            end.process.engine.peer_active(end.peer)
 
-    def _go_on(self, end):
+    def _resume(self, end):
         """Resume delivery of the data queued during a partition."""
         if end.queue and not end.waiting and not end.connection.swallows:
             end.waiting = True
@@ -413,13 +413,13 @@ class Network:
         while queue and queue[0][0] <= now_s:
             _, data, is_hello = queue.popleft()
             end.queued_bytes -= len(data)
-            call = self._greeted if is_hello else self._received
+            call = self._on_hello if is_hello else self._received
             self._world.at(now_s, call, other, data, owner=other.process)
         if queue:
             end.waiting = True
             self._world.at(queue[0][0], self._arrive, end, other)
 
-    def _greeted(self, end, data):
+    def _on_hello(self, end, data):
         if not self._has(end):
             return
         links = end.process.links
@@ -428,7 +428,7 @@ class Network:
         if refusal is not None:
             self.close(end, refusal, tell=True)
             return
-        self._gone(end.process, end.peer)
+        self._report_disconnect(end.process, end.peer)
         end.is_open = True
         self._world.trace(f"{end.name} connected {end.peer}")
         end.process.engine.peer_connected(end.peer, hello)

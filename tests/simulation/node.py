@@ -16,7 +16,7 @@ from tests.simulation.process import Process
 from tests.simulation.world import ProcessEndedError
 
 YEAR_US = 366 * 86_400 * 10**6
-GIVEN_UP = b"\xee\xee"
+FILLER = b"\xee\xee"
 """Filler written over unreadable bytes until they are repaired."""
 RESTART_S = (0.2, 1.0)
 """Range of the supervisor's restart delay."""
@@ -60,7 +60,7 @@ class Node:
         """The unrepaired bit flip, as (path, offset, original byte)."""
         self.spoiled = None
         """The unreadable block, until repaired, as (path, offset, original bytes)."""
-        self.has_rotten_letters = False
+        self.has_corrupt_letters = False
         self.has_lost_tail = False
         """Whether the last batch is corrupt, which recovery cannot tell from a torn write."""
         self.starts = 0
@@ -100,16 +100,16 @@ class Node:
         process = self.process
         if process is not None:
             for writer in (process.writer, process.background):
-                writer.cut_short(self.chance.randrange(8))
+                writer.interrupt_job(self.chance.randrange(8))
             if process.letters.is_busy:
-                process.letters.cut_short(self.chance.randrange(3))
+                process.letters.interrupt_job(self.chance.randrange(3))
             self.died(process, "power" if power else "killed", power=power)
         elif power:
             self._lose_power()
 
     def trapped(self, *, unwind=True):
         """Kill the process because a file system crash point fired."""
-        trap, self.system.sprung = self.system.sprung, None
+        trap, self.system.fired_trap = self.system.fired_trap, None
         self.died(self.process, f"at a {trap.kind or 'step'}", power=trap.power)
         self.start_in(self._pause_s())
         if unwind:
@@ -180,7 +180,7 @@ class Node:
         self.system, self.durable = SimulatedFileSystem(), DurableLog()
         self.journal_id = None
         self.refusal = None
-        self.flipped, self.has_lost_tail, self.has_rotten_letters = None, False, False
+        self.flipped, self.has_lost_tail, self.has_corrupt_letters = None, False, False
         self.spoiled = None
         if self.peers:  # a reinstalled node is configured with the current members
             self.peers = self.cluster.addresses()
@@ -196,8 +196,8 @@ class Node:
         self.world.trace(f"{self.name} has what it had before: entries up to {durable.last}")
 
     def flip(self, path, place, bit):
-        """Flip a stored bit, unless earlier damage is unrepaired: `is_mended` tracks one."""
-        if not self.is_mended or path not in self.system.inodes:  # just renamed
+        """Flip a stored bit, unless earlier damage is unrepaired: `is_repaired` tracks one."""
+        if not self.is_repaired or path not in self.system.inodes:  # just renamed
             return
         content = self.system.inodes[path].disk
         self.flipped = (path, place, content[place] if place < len(content) else None)
@@ -207,7 +207,7 @@ class Node:
 
     def spoil(self, path, place):
         """Make the block at this offset unreadable until it is fully rewritten."""
-        if not self.is_mended or path not in self.system.inodes:  # just renamed
+        if not self.is_repaired or path not in self.system.inodes:  # just renamed
             return
         start = place - place % sectors.BLOCK_BYTES
         content = self.system.inodes[path].disk[start : start + sectors.BLOCK_BYTES]
@@ -216,16 +216,16 @@ class Node:
         self.system.spoil(path, place)
         self.world.trace(f"{self.name} cannot read byte {place} of {path}")
 
-    def _is_whole(self):
+    def _is_block_repaired(self):
         """Return whether the bad block is readable again and contains no filler."""
         path, start, before = self.spoiled
         inode = self.system.inodes.get(path)
         if inode is None:
             return True
         content = bytes(inode.disk[start : start + sectors.BLOCK_BYTES])
-        return not inode.bad and content.count(GIVEN_UP) <= before.count(GIVEN_UP)
+        return not inode.bad and content.count(FILLER) <= before.count(FILLER)
 
-    def rot_letters(self, number):
+    def corrupt_letters(self, number):
         """Corrupt one letter's payload, or the whole table if `number` is None."""
         system = self.system
         if number is None:
@@ -235,7 +235,7 @@ class Node:
             system.letters[number] = row._replace(
                 message=row.message[:-1] + bytes((row.message[-1] ^ 1,))
             )
-        self.has_rotten_letters = self.is_impaired = True
+        self.has_corrupt_letters = self.is_impaired = True
         self.world.trace(f"{self.name} letters rot: {number or 'all'}")
 
     @property
@@ -252,14 +252,14 @@ class Node:
         )
 
     @property
-    def is_mended(self):
+    def is_repaired(self):
         """Whether all injected corruption has been repaired or deleted."""
-        if self.has_rotten_letters:
+        if self.has_corrupt_letters:
             if not self.has_good_letters:
                 return False
-            self.has_rotten_letters = False
+            self.has_corrupt_letters = False
         if self.spoiled is not None:
-            if not self._is_whole():
+            if not self._is_block_repaired():
                 return False
             self.spoiled = None
         if self.flipped is None:

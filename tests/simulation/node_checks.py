@@ -16,7 +16,7 @@ from crowd.raft.proposer import BATCH_MESSAGES_MAX, IN_FLIGHT_MAX
 from tests.simulation.check import Check
 from tests.simulation.disk import Garbled
 
-HEARS_LATE_S = 0.3
+RESPONSE_SLACK_S = 0.3
 APPENDED_MAX = 256
 """Allows a few proposals per node for each `within_s` without a commit."""
 SERVED_WITHIN_S = 5.0
@@ -40,11 +40,11 @@ class Bounded(Check):
             "messages held for a vote": (len(engine.raft._held), 256),
             "messages waiting": (len(engine.proposer._open), BATCH_MESSAGES_MAX),
         }
-        for lane in process.dispatcher._lanes.values():
-            plan = lane.plan
+        for pipeline in process.dispatcher._pipelines.values():
+            plan = pipeline.plan
             flying = sum(place > 0 for place in plan._in_flight)  # excludes letters
             window = backlog.WINDOW + len(plan.holding)  # dead messages are queued too
-            held[f"positions of {lane.definition.name}"] = (
+            held[f"positions of {pipeline.definition.name}"] = (
                 flying + plan.waiting + plan.in_line + len(plan.endings.delivered), window,
             )  # fmt: skip
         for consumer in engine.ledger.consumers.values():
@@ -66,13 +66,13 @@ class FailedSyncIsTheEnd(Check):
     """I8: a failed write or fsync ends the process, and earlier durable data survives."""
 
     def disk_failed(self, process, kind):
-        self.world.after(ENDS_WITHIN_S, self._must_be_over, process, kind)
+        self.world.after(ENDS_WITHIN_S, self._check_exited, process, kind)
 
-    def _must_be_over(self, process, kind):
+    def _check_exited(self, process, kind):
         if not process.alive:
             return
         if process.stopped_until_s > self.world.now - ENDS_WITHIN_S:
-            self.world.after(ENDS_WITHIN_S, self._must_be_over, process, kind)
+            self.world.after(ENDS_WITHIN_S, self._check_exited, process, kind)
             return
         self.fail(f"{process.name} goes on after a failed {kind}")
 
@@ -85,10 +85,10 @@ class FailedSyncIsTheEnd(Check):
             return
         if node.has_lost_tail and journal.last_index <= durable.last:
             return
-        under_way = "".join(f", and a write up to {_last(batch)}" for batch in durable.under_way)
+        in_flight = "".join(f", and a write up to {_last(batch)}" for batch in durable.under_way)
         self.fail(
             f"{node.name}'s journal opens with entries up to {journal.last_index}; its disk had "
-            f"{durable.last}{under_way}"
+            f"{durable.last}{in_flight}"
         )
 
     def ended(self, process, error):
@@ -107,15 +107,15 @@ class EveryCallerHears(Check):
     """A running process responds in time to every request that it received."""
 
     def taken(self, process, one):
-        within_s = self.cluster.plan.within_s + HEARS_LATE_S
-        process.clock.callLater(within_s, self._must_have_heard, process, one, within_s)
+        within_s = self.cluster.plan.within_s + RESPONSE_SLACK_S
+        process.clock.callLater(within_s, self._check_responded, process, one, within_s)
 
-    def _must_have_heard(self, process, one, within_s):
+    def _check_responded(self, process, one, within_s):
         if one not in process.requests or one.over:
             return
-        if process.clock.look() - process.stopped_until_s < HEARS_LATE_S:
+        if process.clock.look() - process.stopped_until_s < RESPONSE_SLACK_S:
             # It has just resumed from a pause, so its timers fire late, in order.
-            process.clock.callLater(HEARS_LATE_S, self._must_have_heard, process, one, within_s)
+            process.clock.callLater(RESPONSE_SLACK_S, self._check_responded, process, one, within_s)
             return
         self.fail(f"{process.name} took {one.token} and has not answered within {within_s:g} s")
 

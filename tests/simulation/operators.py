@@ -37,7 +37,7 @@ class Operators:
 
     def __init__(self, cluster):
         self._cluster = cluster
-        self._chance = random.Random(f"{cluster.plan.seed} operators")
+        self._rng = random.Random(f"{cluster.plan.seed} operators")
         self._late = 0
 
     def carry_out(self, kind, fault, node):
@@ -49,9 +49,9 @@ class Operators:
         names = [known.definition.name for known in process.engine.ledger.consumers.values()]
         if not names:
             return False
-        return self._ask(process, ORDERS[kind], chance.choice(names), fault, chance)
+        return self._run_request(process, ORDERS[kind], chance.choice(names), fault, chance)
 
-    def _ask(self, process, order, *args):
+    def _run_request(self, process, order, *args):
         """Run an operator request as one event of the process."""
         result = []
 
@@ -75,7 +75,7 @@ class Operators:
     def _resume_somewhere(self, name):
         processes = self._cluster.processes()
         if processes:
-            self._ask(self._chance.choice(processes), Operators._resume, name, None, None)
+            self._run_request(self._rng.choice(processes), Operators._resume, name, None, None)
 
     def _resume(self, process, name, fault, chance):
         process.consumers.control(name, "resume")
@@ -106,10 +106,10 @@ class Operators:
         self.define(process, change(ledger.consumers[ledger.consumer_id(name)].definition))
 
     def _order(self, process, name, fault, chance):
-        self._redefine(process, name, lambda known: manners.reordered(known, chance))
+        self._redefine(process, name, lambda known: manners.with_new_order(known, chance))
 
     def _pace(self, process, name, fault, chance):
-        self._redefine(process, name, lambda known: manners.redrawn(known, chance))
+        self._redefine(process, name, lambda known: manners.with_new_limits(known, chance))
 
     def _target(self, process, name, fault, chance):
         self._redefine(process, name, manners.moved)
@@ -150,7 +150,7 @@ class Operators:
     def _elsewhere_later(self, process, name, chance):
         """Redirect the letters being replayed to a randomly chosen consumer."""
         if process.alive and process.accepting:
-            self._ask(process, Operators._elsewhere, name, "replay", chance)
+            self._run_request(process, Operators._elsewhere, name, "replay", chance)
 
     def _elsewhere(self, process, name, state, chance):
         consumers = process.engine.ledger.consumers.values()
@@ -188,8 +188,8 @@ class Operators:
     def _erase_somewhere(self, positions):
         processes = self._cluster.processes()
         if processes and self._cluster.world.now < START_S + FAULTS_S + AGAIN_S:
-            process = self._chance.choice(processes)
-            self._ask(process, Operators._erase_at, positions)
+            process = self._rng.choice(processes)
+            self._run_request(process, Operators._erase_at, positions)
 
     # --- Replays ----------------------------------------------------------------------------------
 
@@ -221,8 +221,8 @@ class Operators:
     def _begin_somewhere(self, wanted, chance):
         processes = self._cluster.processes()
         if processes and self._cluster.world.now < START_S + FAULTS_S + AGAIN_S:
-            process = self._chance.choice(processes)
-            self._ask(process, Operators._begin_replay, wanted, chance)
+            process = self._rng.choice(processes)
+            self._run_request(process, Operators._begin_replay, wanted, chance)
 
     def _cancel_somewhere(self, name, chance):
         """Cancel a replay if it still exists, then restart it from where it stopped."""
@@ -233,11 +233,11 @@ class Operators:
             self._cluster.world.after(SOON_S, self._begin_somewhere, again, None)
 
         if processes:
-            self._ask(self._chance.choice(processes), cancel)
+            self._run_request(self._rng.choice(processes), cancel)
 
     # --- Recovery phase ---------------------------------------------------------------------------
 
-    def see_to_all(self):
+    def unblock_consumers(self):
         """Unblock every consumer. Call repeatedly until all backlogs have drained."""
         leader = self._cluster.leader
         if leader is None or leader.engine.ledger.tag is None:
@@ -245,10 +245,10 @@ class Operators:
         for known in list(leader.engine.ledger.consumers.values()):
             name = known.definition.name
             if known.paused:
-                self._ask(leader, Operators._resume, name, None, None)
-            self._end_letters(leader, known)
+                self._run_request(leader, Operators._resume, name, None, None)
+            self._clear_dead_letters(leader, known)
 
-    def _end_letters(self, leader, known):
+    def _clear_dead_letters(self, leader, known):
         definition, ledger = known.definition, leader.engine.ledger
         ending = random.Random(f"{self._cluster.plan.seed} {definition.name} end").choice(ENDINGS)
         is_held = definition.on_dead == "hold" or ledger.dead_bytes(known.id) > (
@@ -268,7 +268,7 @@ class Operators:
             else:
                 process.dead_letters.purge(wanted, rate=None)
 
-        self._ask(leader, order)
+        self._run_request(leader, order)
 
 
 ORDERS = {

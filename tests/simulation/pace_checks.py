@@ -25,7 +25,7 @@ def is_delivered(answer):
     return isinstance(answer, Answered) and answer.status // 100 == 2
 
 
-def is_ours(answer):
+def is_local_failure(answer):
     """Return whether an attempt failed on crowd's side, so it says nothing of the consumer."""
     return isinstance(answer, Failed) and answer.kind in {FailureKind.FENCED, FailureKind.STOPPED}
 
@@ -42,7 +42,7 @@ def is_fronted(request):
     `tests.simulation.front_checks` covers such consumers.
     """
     cluster = request.process.node.cluster
-    return cluster.plan.front and not request.lane.is_replay and (
+    return cluster.plan.front and not request.pipeline.is_replay and (
         not request.definition.routes or ROUTE in request.definition.routes
     )  # fmt: skip
 
@@ -61,16 +61,16 @@ class _Pace:
         """First positions of the failed requests that count toward opening the breaker."""
         self.together = set()
         """All positions in requests that failed since the last delivery."""
-        self.strays = set()
+        self.poison_positions = set()
         """Messages that failed before a delivery. Their further failures need not open the breaker.
         """
         self.returns = 0
         """How often the breaker has closed again. Each time may double its failure threshold."""
         self.asked = {}
         """The Retry-After deadline of each message."""
-        self.all_ask = True
+        self.all_have_retry_after = True
         """Whether every failure since the last delivery had a Retry-After."""
-        self.asked_until_s = 0.0
+        self.retry_after_until_s = 0.0
         self.successes = None
         """Deliveries since the breaker closed, or None outside slow start."""
         self.pauses = 0
@@ -98,7 +98,7 @@ class PaceKept(Check):
         self._paces = {}
 
     def attempted(self, request):
-        pace = self._paces.setdefault(request.lane, _Pace())
+        pace = self._paces.setdefault(request.pipeline, _Pace())
         definition, name = request.definition, request.definition.name
         pace.flying[request] = request.started_s
         if len(pace.flying) > definition.concurrency:
@@ -114,8 +114,8 @@ class PaceKept(Check):
                 f"{pace.successes} successes"
             )
         until_s = pace.asked.get(request.place, 0.0)
-        if request.held and pace.all_ask:
-            until_s = max(until_s, pace.asked_until_s)
+        if request.held and pace.all_have_retry_after:
+            until_s = max(until_s, pace.retry_after_until_s)
         if request.started_s < until_s - TOLERANCE_S:
             self.fail(
                 f"{name} is attempted {until_s - request.started_s:.3f} s before the time that it "
@@ -130,7 +130,7 @@ class PaceKept(Check):
         if rate is None:
             return
         batch = request.definition.batch
-        company = batch.count - 1 if batch is not None else 0
+        batch_limit = batch.count - 1 if batch is not None else 0
         per_s = rate_per_s(rate)
         burst = max(1, int(per_s / 10))
         count = len(request.items)
@@ -139,32 +139,32 @@ class PaceKept(Check):
         for started_s, some in reversed(pace.starts):
             seen += some
             window_s = request.started_s - started_s + TOLERANCE_S
-            if seen > per_s * window_s + burst + company:
+            if seen > per_s * window_s + burst + batch_limit:
                 self.fail(
                     f"{seen} messages in {window_s:.3f} s at {request.definition.name}: {rate}"
                 )
                 return
 
     def answering(self, request, answers):
-        pace = self._paces[request.lane]
+        pace = self._paces[request.pipeline]
         pace.flying.pop(request, None)
 
     def heard(self, request, answers):
-        pace = self._paces[request.lane]
-        if request.lane._closed:
+        pace = self._paces[request.pipeline]
+        if request.pipeline._closed:
             return
         asked_most_s = request.definition.retry.asked_most_us / 1e6
         asked_s = getattr(answers[0], "retry_after_s", None)
         if any(map(is_delivered, answers)) or any(ends(request.definition, a) for a in answers):
-            pace.all_ask, pace.asked_until_s = True, 0.0
-        elif is_ours(answers[0]):
+            pace.all_have_retry_after, pace.retry_after_until_s = True, 0.0
+        elif is_local_failure(answers[0]):
             return
         elif request.probe or not (request.held or request.letter):
-            pace.all_ask = pace.all_ask and asked_s is not None
-            pace.asked_until_s = self.world.now + min(asked_s or 0.0, asked_most_s)
+            pace.all_have_retry_after = pace.all_have_retry_after and asked_s is not None
+            pace.retry_after_until_s = self.world.now + min(asked_s or 0.0, asked_most_s)
         if asked_s is not None:
             pace.asked[request.place] = self.world.now + min(asked_s, asked_most_s)
-        if request.held and not request.lane.plan.hold.held:
+        if request.held and not request.pipeline.plan.hold.held:
             pace.successes = int(any(map(is_delivered, answers)))  # one per batch suffices
         elif pace.successes is not None and any(map(is_delivered, answers)):
             pace.successes += 1
@@ -190,12 +190,12 @@ class HoldsKept(Check):
         """Whether each consumer's breaker was open after its latest response."""
 
     def attempted(self, request):
-        pace = self._paces.get(request.lane)
+        pace = self._paces.get(request.pipeline)
         if pace is None:
-            pace = self._paces[request.lane] = _Pace()
+            pace = self._paces[request.pipeline] = _Pace()
             memory = request.process.engine.ledger.remembered(request.consumer)
-            told = memory is not None and memory.opened > 0
-            pace.was_held = told or self._held.get(request.consumer, False)
+            is_open_in_log = memory is not None and memory.opened > 0
+            pace.was_held = is_open_in_log or self._held.get(request.consumer, False)
         if not request.held or is_fronted(request):
             return
         name, breaker = request.definition.name, request.definition.breaker
@@ -222,21 +222,21 @@ class HoldsKept(Check):
 
     def answering(self, request, answers):
         """Record the breaker's state before the pipeline processes the responses."""
-        request.held = request.lane.plan.hold.held
+        request.held = request.pipeline.plan.hold.held
 
     def heard(self, request, answers):
-        lane = request.lane
-        if lane._closed or is_fronted(request):
+        pipeline = request.pipeline
+        if pipeline._closed or is_fronted(request):
             return
-        pace = self._paces[lane]
+        pace = self._paces[pipeline]
         pace.flying.pop(request, None)
-        held, name = lane.plan.hold.held, lane.definition.name
+        held, name = pipeline.plan.hold.held, pipeline.definition.name
         self._held[request.consumer] = held
-        if is_ours(answers[0]):
+        if is_local_failure(answers[0]):
             pace.may_follow = True  # the same probe is repeated
             return
-        if any(map(is_delivered, answers)) or any(ends(lane.definition, a) for a in answers):
-            pace.strays |= pace.together.union(request.positions)
+        if any(map(is_delivered, answers)) or any(ends(pipeline.definition, a) for a in answers):
+            pace.poison_positions |= pace.together.union(request.positions)
             for gathered in (pace.failed, pace.new, pace.together):
                 gathered.clear()
             pace.returns += pace.pauses > 0
@@ -255,12 +255,12 @@ class HoldsKept(Check):
             return
         if not request.letter:
             says_more = request.position not in pace.failed
-            says_more = says_more and not pace.strays.issuperset(request.positions)
-            if says_more or lane.definition.breaker.failures != 10:
+            says_more = says_more and not pace.poison_positions.issuperset(request.positions)
+            if says_more or pipeline.definition.breaker.failures != 10:
                 pace.new.add(request.position)
             pace.failed[request.position] = pace.failed.get(request.position, 0) + 1
             pace.together.update(request.positions)
-        self._judge(pace, lane, held=held)
+        self._check_breaker(pace, pipeline, held=held)
         if held:
             self._pause(pace)
             pace.opened_s, pace.is_unreachable, pace.may_follow = self.world.now, False, False
@@ -269,14 +269,14 @@ class HoldsKept(Check):
         pace.pauses += 1
         pace.paused_s = self.world.now
 
-    def _judge(self, pace, lane, *, held):
-        breaker, name = lane.definition.breaker, lane.definition.name
+    def _check_breaker(self, pace, pipeline, *, held):
+        breaker, name = pipeline.definition.breaker, pipeline.definition.name
         counts_all = breaker.failures != 10
         is_usual = not counts_all and breaker.ratio == 0.9
         most = breaker.failures if counts_all else min(USUAL_MAX, 10 * 2**pace.returns)
         if not held and len(pace.new) >= most:
             self.fail(f"{len(pace.new)} messages of {name} failed in a row, and it is not held")
-        least = 2 if lane.definition.order == "all" else breaker.failures
+        least = 2 if pipeline.definition.order == "all" else breaker.failures
         if pace.was_held:
             least = 1
         if held and is_usual and sum(pace.failed.values()) < least:

@@ -118,8 +118,8 @@ ADDED = (
 faults stay the same.
 """
 ADDED_TO = frozenset(("single", "few", "mixed", "disk", "storm"))
-HUNTED = ("split-change", "old-copy", "consumer-replay")
-"""Drawn only by the targeted profiles in `HUNTS`, since their preconditions are rare."""
+TARGETED_KINDS = ("split-change", "old-copy", "consumer-replay")
+"""Drawn only by the targeted profiles in `TARGETED_PROFILES`, since their preconditions are rare."""
 FAMILIES = {
     "network": NETWORK,
     "disk": DISK,
@@ -207,14 +207,14 @@ PROFILES = (
     "quiet", "single", "few", "mixed", "network", "disk", "nodes", "members", "storm", "operators",
 )  # fmt: skip
 WEIGHTS = (1, 4, 5, 8, 4, 5, 6, 4, 4, 5)
-BENTS = ("letters", "orders", "trials", "straggling")
+BIASED_PROFILES = ("letters", "orders", "trials", "straggling")
 """Targeted profiles that also bias the consumers' settings."""
-HUNTS = (
+TARGETED_PROFILES = (
     "copies",
     "clocks",
     "front",
     "torn", "rotten", "deposed", "relapse", "backlog", "birth", "room", "woken", "snapshots",
-    "rosters", "stretches", "keys", "erased", "replays", "waiting", "versions", "ill", "thin", "filled", *BENTS,
+    "rosters", "stretches", "keys", "erased", "replays", "waiting", "versions", "ill", "thin", "filled", *BIASED_PROFILES,
 )  # fmt: skip
 """Targeted profiles, run only on request. Each exercises particular safeguards."""
 THIN = {
@@ -222,7 +222,7 @@ THIN = {
     "patience_s": 12.0, "latency_s": 0.005,
 }  # fmt: skip
 """Low bandwidth: a message takes up to 1.5 s per hop, longer than an election."""
-BIRTH_S = 1.5
+BOOTSTRAP_S = 1.5
 DAY_US = 86_400 * 10**6
 
 
@@ -243,14 +243,16 @@ def make_plan(seed, *, profile=None, size=None):
     elif profile == "mixed":
         count = chance.randrange(4, 14)
     elif profile in FAMILIES:
-        kinds = [kind for kind in (*kinds, *ADDED, *HUNTED) if kind in FAMILIES[profile]] or kinds
+        kinds = [
+            kind for kind in (*kinds, *ADDED, *TARGETED_KINDS) if kind in FAMILIES[profile]
+        ] or kinds
         count = chance.randrange(4, 14)
     elif profile == "storm":
         count = chance.randrange(15, 35)
     moments = _moments(chance, count)
     if profile == "birth":
-        moments = [chance.uniform(0.0, BIRTH_S) for _ in moments]
-    elif profile in HUNTS:
+        moments = [chance.uniform(0.0, BOOTSTRAP_S) for _ in moments]
+    elif profile in TARGETED_PROFILES:
         moments = [*moments, *_moments(chance, count)]
     faults = [_draw(chance, chance.choice(kinds), names, at_s) for at_s in moments]
     faults += _added(seed, profile, names)
@@ -278,8 +280,8 @@ def make_plan(seed, *, profile=None, size=None):
         if profile in {"snapshots", "letters"}
         else chance.choice((20, 60, 60, 10_000)),
         window=_window(profile, chance),
-        mannerly=1.0 if profile in BENTS or profile == "waiting" else MANNERLY,
-        bent=profile if profile in BENTS else "letters" if profile == "waiting" else "",
+        mannerly=1.0 if profile in BIASED_PROFILES or profile == "waiting" else MANNERLY,
+        bent=profile if profile in BIASED_PROFILES else "letters" if profile == "waiting" else "",
         waits=_waits(seed, profile) or _front(seed, profile),
         front=_front(seed, profile),
         mixed=_mixed(seed, profile),
@@ -300,9 +302,9 @@ def _added(seed, profile, names):
 def _keys(seed, profile):
     """Return key settings for half of the seeds, and for profiles that target keys."""
     chance = random.Random(f"{seed} keys")
-    is_hunted = profile in {"keys", "front"}
-    is_other = profile in HUNTS and profile != "erased"
-    if not is_hunted and (is_other or chance.random() < 0.5):
+    is_targeted = profile in {"keys", "front"}
+    is_other = profile in TARGETED_PROFILES and profile != "erased"
+    if not is_targeted and (is_other or chance.random() < 0.5):
         return {}
     bounds, later = _bounds(chance), _bounds(chance)
     return {
@@ -318,21 +320,21 @@ def _keys(seed, profile):
 
 def _waits(seed, profile):
     """Return whether producers wait: in a quarter of the seeds, and in ``waiting``."""
-    if profile in HUNTS:
+    if profile in TARGETED_PROFILES:
         return profile == "waiting"
     return random.Random(f"{seed} waits").random() < 0.25
 
 
 def _front(seed, profile):
     """Return whether crowd fronts an API: in a sixth of the seeds, and in ``front``."""
-    if profile in HUNTS:
+    if profile in TARGETED_PROFILES:
         return profile == "front"
     return random.Random(f"{seed} front").random() < 1 / 6
 
 
 def _mixed(seed, profile):
     """Return whether versions are mixed: in a fifth of the seeds, and in ``versions``."""
-    if profile in HUNTS:
+    if profile in TARGETED_PROFILES:
         return profile == "versions"
     return random.Random(f"{seed} old nodes").random() < 0.2
 

@@ -50,7 +50,7 @@ POLICIES = (
 )
 
 
-def route_doors(wall_us, seconds):
+def admissions(wall_us, seconds):
     """Return the admission checks of the keyed routes."""
     return RouteDoors({policy.path: Door(policy) for policy in POLICIES}, wall_us, seconds)
 
@@ -81,7 +81,7 @@ class Postings:
 
     def __init__(self, chance, groups, *, front=False):
         """`groups` is the fraction of bulk requests."""
-        self._chance = chance
+        self._rng = chance
         self._groups = groups
         self._front = front
         self._known = []
@@ -92,7 +92,7 @@ class Postings:
 
     def draw(self, number, host, body_bytes):
         """Return the next request; `number` makes its content unique."""
-        chance = self._chance
+        chance = self._rng
         many = chance.random() < self._groups
         count = chance.randrange(1, GROUP_MAX + 1) if many else 1
         if chance.random() < 0.25:
@@ -131,7 +131,7 @@ class Postings:
 
     def _key(self, number, path, credential, *, may_move):
         """Return (path, credential, text): a new key, a reused key, or a reused text."""
-        chance, text = self._chance, f"key-{number}"
+        chance, text = self._rng, f"key-{number}"
         drawn = chance.random()
         if self._known and drawn < REUSED + ELSEWHERE:
             known = chance.choice(self._known[-12:])
@@ -144,7 +144,7 @@ class Postings:
 
     def _event(self, number, host, count, *, is_group):
         """Return a request of CloudEvents, which are their own keys; some are duplicates."""
-        chance = self._chance
+        chance = self._rng
         names = []
         for _ in range(count):
             if not self._events or chance.random() >= EVENT_AGAIN:

@@ -15,7 +15,7 @@ import random
 
 import msgspec
 
-from crowd.http.server.fields import sort_fields
+from crowd.http.server.fields import classify_headers
 from crowd.http.server.request import Request
 from crowd.model.message import parse_message_id
 from tests.simulation.manners import KEYS
@@ -102,9 +102,9 @@ def read_answer(one, wire):
     first, all_replayed = parse_message_id(head[start : start + 25].decode())[1], REPLAYED in head
     if not one.post.posting.is_group:
         return Answer((first,), frozenset(range(all_replayed)), first, all_replayed)
-    said = json.loads(body)
-    positions = tuple(parse_message_id(each)[1] for each in said["ids"])
-    return Answer(positions, frozenset(said.get("replayed", ())), first, all_replayed)
+    parsed = json.loads(body)
+    positions = tuple(parse_message_id(each)[1] for each in parsed["ids"])
+    return Answer(positions, frozenset(parsed.get("replayed", ())), first, all_replayed)
 
 
 class Post:
@@ -220,7 +220,7 @@ class Producers:
         self.acknowledged = 0
         self.waiting = {}
         self.longest_wait_s = 0.0
-        self.last_told_s = world.now
+        self.last_response_s = world.now
 
     def plan(self, times, routes, body_bytes):
         """Schedule a request at each of these times, in seconds from now."""
@@ -239,14 +239,14 @@ class Producers:
 
     def begun(self, post):
         if not self.waiting:
-            self.last_told_s = self.world.now
+            self.last_response_s = self.world.now
         self.waiting[post.number] = post
 
     def told(self, post):
         """Record a final response, and the longest period in which waiting producers got none."""
         self.waiting.pop(post.number, None)
-        self.longest_wait_s = max(self.longest_wait_s, self.world.now - self.last_told_s)
-        self.last_told_s = self.world.now
+        self.longest_wait_s = max(self.longest_wait_s, self.world.now - self.last_response_s)
+        self.last_response_s = self.world.now
 
     def arrive(self, one, node):
         """Connect to a node. A running host without a process refuses the connection."""
@@ -273,7 +273,7 @@ class Producers:
             headers.append((TRY, one.token.encode()))
         else:
             uri = f"{posting.path}?{one.token}".encode()
-        fields = sort_fields(headers)
+        fields = classify_headers(headers)
         process.router.handle(Request(one, b"POST", uri, headers, fields, posting.body, 0, True))
 
     def process_died(self, process, *, power):

@@ -7,7 +7,7 @@ them.
 from __future__ import annotations
 
 from crowd.model.blank import is_blank
-from crowd.model.command import Relocate, open_entry, read_command
+from crowd.model.command import Relocate, read_command, split_entry
 from crowd.raft.ports import REGULAR
 from tests.simulation.check import Check
 
@@ -38,7 +38,7 @@ class PendingMessagesStayReadable(Check):
         entry = self.truth.entries[run.index][1]
         if run.index <= floor or entry[:1] != REGULAR:
             return False
-        value = read_command(open_entry(entry, len(REGULAR))[1])
+        value = read_command(split_entry(entry, len(REGULAR))[1])
         if not isinstance(value, Relocate) or value.positions[run.offset] != position:
             return False
         copy = value.messages[run.offset]

@@ -26,7 +26,7 @@ RELOCATIONS = (
     ),
     Mutation(
         "cache a released location", "delivery drops a location whose entry was released",
-        "crowd/delivery/lane.py", "run.index <= around.ledger.released_index", "False",
+        "crowd/delivery/lane.py", "run.index <= deps.ledger.released_index", "False",
         test="tests/unit/delivery/test_relocated.py::test_a_retry_reads_the_copy_and_keeps_the_order",
     ),
     Mutation(
@@ -46,8 +46,8 @@ RELOCATIONS = (
     ),
     Mutation(
         "a copy survives its erasure", "erasure covers relocated copies", "crowd/raft/erasing.py",
-        "blank_messages(value, erased | self._places.get(index, set()))",
-        "blank_messages(value, self._places.get(index, set()))",
+        "erase_messages(value, erased | self._places.get(index, set()))",
+        "erase_messages(value, self._places.get(index, set()))",
         test=ENGINE_TESTS + "test_erasure_removes_the_copies",
     ),
     Mutation(

@@ -19,17 +19,19 @@ class PeriodsAreReplayed(Check):
         self._has_relocated = self._has_relocated or bool(ledger.relocations.started_index)
 
     def attempted(self, request):
-        told = self.truth.story.consumers[request.consumer]
-        if not told.replay_of:
+        consumer = self.truth.story.consumers[request.consumer]
+        if not consumer.replay_of:
             return
-        process, name = request.process, told.name
+        process, name = request.process, consumer.name
         for position in () if request.letter else request.positions:
-            if not told.takes(position, self.truth.story.messages[position - 1][0]):
+            if not consumer.takes(position, self.truth.story.messages[position - 1][0]):
                 self.fail(f"{process.name} attempts {position} of {name}, which ends before it")
-            elif not self.truth.story.means(told, position):
-                self.fail(f"{process.name} attempts {position} of {name}, which has no {told.text}")
+            elif not self.truth.story.means(consumer, position):
+                self.fail(
+                    f"{process.name} attempts {position} of {name}, which has no {consumer.text}"
+                )
         ledger = process.engine.ledger
-        of = ledger.consumers.get(ledger.consumer_id(told.replay_of))
+        of = ledger.consumers.get(ledger.consumer_id(consumer.replay_of))
         if of is None:
             self.fail(f"{process.name} attempts {name}, whose consumer was removed")
         elif of.definition.url != request.definition.url:
@@ -43,14 +45,14 @@ class PeriodsAreReplayed(Check):
         if self._has_relocated:
             return
         story = self.truth.story
-        for told in story.living():
-            if not told.replay_of:
+        for consumer in story.living():
+            if not consumer.replay_of:
                 continue
-            needed = next((at for at in story.own(told) if at not in told.fates), None)
+            needed = next((at for at in story.own(consumer) if at not in consumer.fates), None)
             if needed and self.truth.positions[needed][0] < process.journal.first_index:
                 self.fail(
                     f"{process.name}'s log begins at {process.journal.first_index}, behind {needed} "
-                    f"of {told.name}"
+                    f"of {consumer.name}"
                 )
 
 

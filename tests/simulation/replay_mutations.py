@@ -23,17 +23,17 @@ REPLAYS = (
     ),
     Mutation(
         "a replay outlives its consumer", "it goes with it", LEDGER + "ledger.py",
-        "        for replay in self._replays_of(name):\n", "        for replay in ():\n", test=OF_REPLAYS + "test_it_goes_with_its_consumer_and_not_the_other_way",
+        "        for replay in self._replays_of(name):\n", "        for replay in ():\n", test=OF_REPLAYS + "test_removing_parent_removes_its_replays_but_not_the_reverse",
     ),
     Mutation(
         "a replay goes on alone", "who is paused is not attempted by a replay either", LEDGER + "ledger.py",
         "(consumer, *self._replays_of(consumer.definition.name))", "(consumer,)",
-        test=OF_REPLAYS + "test_who_is_paused_is_not_replayed_to",
+        test=OF_REPLAYS + "test_pausing_a_consumer_pauses_its_replays",
     ),
     Mutation(
         "a replay for nobody", "one whose consumer is gone does not begin", LEDGER + "definitions.py",
         "        if of is not None and of not in self.consumer_ids:\n", "        if False:\n",
-        test=OF_REPLAYS + "test_it_goes_with_its_consumer_and_not_the_other_way",
+        test=OF_REPLAYS + "test_removing_parent_removes_its_replays_but_not_the_reverse",
     ),
     Mutation(
         "the log lets go of a period", "what a replay has not had stays", LEDGER + "questions.py",
@@ -54,8 +54,8 @@ REPLAYS = (
     ),
     Mutation(
         "a filter that a change takes away", "it stays as it is while its consumer is redefined", "crowd/config/replays.py",
-        "(options.REPLAY_OF.name, options.REPLAY_TEXT.name, ", "(options.REPLAY_OF.name, ",
-        test="tests/unit/delivery/test_sieve.py::test_a_consumer_with_another_order_keeps_the_filter",
+        "    options.REPLAY_OF.name,\n    options.REPLAY_TEXT.name,\n", "    options.REPLAY_OF.name,\n",
+        test="tests/unit/delivery/test_sieve.py::test_order_change_keeps_the_filter",
     ),
     Mutation(
         "a replay never goes", "the leader has it go once nothing is left of it", "crowd/raft/replays.py",

@@ -37,8 +37,8 @@ def run_seed(work):
         return run_plan(plan)[0]
     except Exception as error:  # noqa: BLE001  must not abort the other seeds
         last = traceback.extract_tb(error.__traceback__)[-1]
-        words = f"Crashed: {error!r} at {last.filename}:{last.lineno}"
-        return Figures(seed=seed, profile=plan.profile, size=plan.size, violation=words)
+        detail = f"Crashed: {error!r} at {last.filename}:{last.lineno}"
+        return Figures(seed=seed, profile=plan.profile, size=plan.size, violation=detail)
 
 
 def run_seeds(seeds, *, jobs=1, profile=None, size=None):
@@ -65,7 +65,9 @@ def summary(figures, elapsed_s):
         "profiles": dict(sorted(Counter(one.profile for one in figures).items())),
         "faults": sum(kinds.values()),
         "faults_by_kind": {
-            kind: kinds[kind] for kind in (*plans.KINDS, *plans.ADDED, *plans.HUNTED) if kinds[kind]
+            kind: kinds[kind]
+            for kind in (*plans.KINDS, *plans.ADDED, *plans.TARGETED_KINDS)
+            if kinds[kind]
         },
         "posted": sum(one.posted for one in figures),
         "acknowledged": sum(one.acknowledged for one in figures),
@@ -174,8 +176,8 @@ def _many(options):
     else:
         for name, value in found.items():
             counts = value.items() if isinstance(value, dict) else ()
-            words = ", ".join(f"{key} {count}" for key, count in counts) or value
-            print(f"{name:26} {words}")
+            detail = ", ".join(f"{key} {count}" for key, count in counts) or value
+            print(f"{name:26} {detail}")
     return 1 if found["violations"] else 0
 
 
@@ -190,7 +192,9 @@ def main(arguments=None):
     parser.add_argument("--trace", action="store_true", help="print what happens, with --seed")
     parser.add_argument("--keep", type=_places, help="with --seed: only these faults, by place")
     parser.add_argument(
-        "--profile", choices=(*plans.PROFILES, *plans.HUNTS), help="instead of the seed's own"
+        "--profile",
+        choices=(*plans.PROFILES, *plans.TARGETED_PROFILES),
+        help="instead of the seed's own",
     )
     parser.add_argument("--size", type=int, choices=range(1, 6), help="instead of the seed's own")
     parser.add_argument("--json", action="store_true", help="print the figures as JSON")

@@ -39,8 +39,8 @@ NOBODY = 0
 
 def replay_of(definition):
     """Return a replay's consumer name and last position, or ("", 0) if it is not a replay."""
-    told = {name: json.loads(text) for name, text in definition.options}
-    return told.get("replay.of", ""), told.get("replay.through", 0)
+    consumer = {name: json.loads(text) for name, text in definition.options}
+    return consumer.get("replay.of", ""), consumer.get("replay.through", 0)
 
 
 class Told:
@@ -81,17 +81,17 @@ class Told:
 class Letter:
     """A letter in the reference model. `fate` is empty until it is removed."""
 
-    def __init__(self, number, consumer, burial, index, log_time_us):
+    def __init__(self, number, consumer, letter_payload, index, log_time_us):
         self.number = number
         self.consumer = consumer
-        self.position = burial.position
-        self.state = burial.state
-        self.target = consumer if burial.state == "parked" else NOBODY
-        self.reason = burial.reason
+        self.position = letter_payload.position
+        self.state = letter_payload.state
+        self.target = consumer if letter_payload.state == "parked" else NOBODY
+        self.reason = letter_payload.reason
         self.index = index
         self.buried_us = log_time_us
-        self.sha256 = hashlib.sha256(burial.message).digest()
-        self.size = len(burial.message)
+        self.sha256 = hashlib.sha256(letter_payload.message).digest()
+        self.size = len(letter_payload.message)
         self.fate = ""
 
 
@@ -166,18 +166,18 @@ class Story:
             if number is None:
                 self._begin(definition, ledger, now_s)
                 continue
-            told = self.consumers[number]
-            told.definition = definition
-            told.defined.append((now_s, definition))
-            if definition.routes != told.epochs[-1][1]:
-                told.epochs.append((self.tip, definition.routes))
-        for told in self.living():
-            if told.replay_of in self.names:
-                of = self.consumers[self.names[told.replay_of]].definition
-                wanted = following(told.definition, of)
-                if wanted != told.definition:
-                    told.definition = wanted
-                    told.defined.append((now_s, wanted))
+            consumer = self.consumers[number]
+            consumer.definition = definition
+            consumer.defined.append((now_s, definition))
+            if definition.routes != consumer.epochs[-1][1]:
+                consumer.epochs.append((self.tip, definition.routes))
+        for consumer in self.living():
+            if consumer.replay_of in self.names:
+                of = self.consumers[self.names[consumer.replay_of]].definition
+                wanted = following(consumer.definition, of)
+                if wanted != consumer.definition:
+                    consumer.definition = wanted
+                    consumer.defined.append((now_s, wanted))
 
     def _begin(self, definition, ledger, now_s):
         if replay_of(definition)[0] not in {"", *self.names}:
@@ -186,25 +186,25 @@ class Story:
         after = {"now": self.tip, "position": start.value - 1}.get(start.at, 0)
         after = min(max(after, ledger.beginning), self.tip)
         number = len(self.consumers) + 1
-        told = self.consumers[number] = Told(number, definition, after, now_s)
-        told.through = min(max(told.through, after), self.tip)
+        consumer = self.consumers[number] = Told(number, definition, after, now_s)
+        consumer.through = min(max(consumer.through, after), self.tip)
         self.names[definition.name] = number
-        if told.replay_of:
-            told.paused = self.consumers[self.names[told.replay_of]].paused
-        for position in self.own(told):
-            told.own += 1
-            told.backlog_bytes += self.messages[position - 1][1]
+        if consumer.replay_of:
+            consumer.paused = self.consumers[self.names[consumer.replay_of]].paused
+        for position in self.own(consumer):
+            consumer.own += 1
+            consumer.backlog_bytes += self.messages[position - 1][1]
         for position in self.erased:
-            self._end(told, position, "skipped")
+            self._end(consumer, position, "skipped")
         for position in self.rejected:
-            self._end(told, position, "rejected")
+            self._end(consumer, position, "rejected")
 
     def _dismiss(self, index, value, ledger, now_s):
-        told = self._living(value.consumer)
-        if told is None or (value.backlog == "refuse" and told.own > len(told.fates)):
+        consumer = self._living(value.consumer)
+        if consumer is None or (value.backlog == "refuse" and consumer.own > len(consumer.fates)):
             return
-        self._leave(told)
-        for replay in [one for one in self.living() if one.replay_of == told.name]:
+        self._leave(consumer)
+        for replay in [one for one in self.living() if one.replay_of == consumer.name]:
             self._leave(replay)
 
     def _leave(self, told):
@@ -215,8 +215,8 @@ class Story:
                 letter.state, letter.target = "dead", NOBODY
 
     def _living(self, number):
-        told = self.consumers.get(number)
-        return None if told is None or told.gone else told
+        consumer = self.consumers.get(number)
+        return None if consumer is None or consumer.gone else consumer
 
     # --- Messages ---------------------------------------------------------------------------------
 
@@ -228,23 +228,23 @@ class Story:
         for route, message in zip(value.routes, value.messages, strict=True):
             self.messages.append((paths[route], len(message)))
             self.bodies.append(b"" if is_blank(message) else decode_message(message).body)
-        for told in self.living():
-            before_bytes = told.backlog_bytes
+        for consumer in self.living():
+            before_bytes = consumer.backlog_bytes
             taken = [
                 position
                 for position in range(first, self.tip + 1)
-                if told.takes(position, self.messages[position - 1][0])
+                if consumer.takes(position, self.messages[position - 1][0])
             ]
             for position in taken:
-                told.own += 1
-                told.backlog_bytes += self.messages[position - 1][1]
+                consumer.own += 1
+                consumer.backlog_bytes += self.messages[position - 1][1]
             if not taken:
                 continue
-            is_skipped = ledger.is_settled(told.id, taken[0])
-            self._listener.took(told, before_bytes, now_s, is_skipped)
+            is_skipped = ledger.is_settled(consumer.id, taken[0])
+            self._listener.took(consumer, before_bytes, now_s, is_skipped)
             if is_skipped:
                 for position in taken:
-                    self._end(told, position, "full")
+                    self._end(consumer, position, "full")
 
     def _end(self, told, position, fate):
         """Record a result if the message is pending for the consumer; return whether it was."""
@@ -263,26 +263,26 @@ class Story:
         return told.text in self.bodies[position - 1]
 
     def _settle(self, index, value, ledger, now_s):
-        told = self._living(value.consumer)
-        for first, last in value.ranges if told is not None else ():
+        consumer = self._living(value.consumer)
+        for first, last in value.ranges if consumer is not None else ():
             for position in range(first, last + 1):
-                if position <= self.tip and not self.means(told, position):
-                    self._end(told, position, "not meant")
-                elif self._end(told, position, "delivered"):
-                    self._listener.settled(told, position)
+                if position <= self.tip and not self.means(consumer, position):
+                    self._end(consumer, position, "not meant")
+                elif self._end(consumer, position, "delivered"):
+                    self._listener.settled(consumer, position)
 
     def _skip(self, index, value, ledger, now_s):
-        told = self._living(value.consumer)
-        for position in range(1, value.through + 1) if told is not None else ():
-            self._end(told, position, "skipped")
+        consumer = self._living(value.consumer)
+        for position in range(1, value.through + 1) if consumer is not None else ():
+            self._end(consumer, position, "skipped")
 
     def _erase(self, index, value, ledger, now_s):
         for position in value.positions:
             self.erased.setdefault(position, index)
-            for told in self.living():
-                self._end(told, position, "skipped")
+            for consumer in self.living():
+                self._end(consumer, position, "skipped")
             for letter in [one for one in self.letters.values() if one.position == position]:
-                self._let_go(letter, "purged")
+                self._remove_letter(letter, "purged")
 
     def _reject(self, index, value, ledger, now_s):
         api = self._living(value.consumer)
@@ -291,44 +291,48 @@ class Story:
                 if self.letter_at(api.id, position) is None:
                     continue
             elif self._end(api, position, "rejected"):
-                for told in self.living():
-                    self._end(told, position, "rejected")
+                for consumer in self.living():
+                    self._end(consumer, position, "rejected")
             else:
                 continue
             self.rejected.add(position)
             self._listener.rejected(position, index, value.as_letters)
 
     def _control(self, index, value, ledger, now_s):
-        told = self._living(value.consumer)
-        if told is not None:
+        consumer = self._living(value.consumer)
+        if consumer is not None:
             for each in self.living():
-                if told.name in {each.name, each.replay_of}:
+                if consumer.name in {each.name, each.replay_of}:
                     each.paused = value.action == "pause"
 
     def _remember(self, index, value, ledger, now_s):
-        told = self._living(value.consumer)
-        if told is not None:
-            told.remembered = value
+        consumer = self._living(value.consumer)
+        if consumer is not None:
+            consumer.remembered = value
 
     # --- Letters ----------------------------------------------------------------------------------
 
-    def _bury(self, index, value, ledger, now_s):
-        told = self._living(value.consumer)
-        for burial in value.letters:
-            older = self.letter_at(value.consumer, burial.position)
+    def _make_letters(self, index, value, ledger, now_s):
+        consumer = self._living(value.consumer)
+        for letter_payload in value.letters:
+            older = self.letter_at(value.consumer, letter_payload.position)
             if older is not None:
-                if burial.state == "parked" or older.target != (value.target or value.consumer):
+                if letter_payload.state == "parked" or older.target != (
+                    value.target or value.consumer
+                ):
                     continue
-                self._let_go(older, "again")
-            elif told is None or not self._end(told, burial.position, "letter"):
+                self._remove_letter(older, "again")
+            elif consumer is None or not self._end(consumer, letter_payload.position, "letter"):
                 continue
             self.last_letter += 1
-            letter = Letter(self.last_letter, value.consumer, burial, index, ledger.log_time_us)
+            letter = Letter(
+                self.last_letter, value.consumer, letter_payload, index, ledger.log_time_us
+            )
             self.letters[letter.number] = letter
-            self._at[value.consumer, burial.position] = letter.number
-            self._listener.buried(letter, burial, older)
+            self._at[value.consumer, letter_payload.position] = letter.number
+            self._listener.buried(letter, letter_payload, older)
 
-    def _let_go(self, letter, fate):
+    def _remove_letter(self, letter, fate):
         letter.fate = fate
         del self.letters[letter.number]
         del self._at[letter.consumer, letter.position]
@@ -338,7 +342,7 @@ class Story:
         for number in value.letters:
             letter = self.letters.get(number)
             if letter is not None and letter.target == value.consumer:
-                self._let_go(letter, "delivered")
+                self._remove_letter(letter, "delivered")
 
     def _replay(self, index, value, ledger, now_s):
         if self._living(value.consumer) is None:
@@ -357,11 +361,11 @@ class Story:
             if letter is None:
                 continue
             if value.reason == "operator":
-                self._let_go(letter, "purged")
+                self._remove_letter(letter, "purged")
                 continue
             for_us = self.consumers[letter.consumer].definition.dead.for_us
             if letter.state == "dead" and letter.buried_us <= ledger.log_time_us - for_us:
-                self._let_go(letter, "expired")
+                self._remove_letter(letter, "expired")
 
 
 _ACTS = {
@@ -374,7 +378,7 @@ _ACTS = {
     Reject: Story._reject,
     Control: Story._control,
     Remember: Story._remember,
-    Bury: Story._bury,
+    Bury: Story._make_letters,
     Conclude: Story._conclude,
     Replay: Story._replay,
     Purge: Story._purge,

@@ -49,7 +49,7 @@ def trace_of(seed, hash_seed):
 
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=str)
-def test_nothing_is_violated(seeds):
+def test_first_seeds_violate_no_invariant(seeds):
     """I1 to I5, I7 and I8 hold, and the cluster recovers, in the first seeds."""
     figures = list(run_seeds(seeds))
     found = summary(figures, 0.0)
@@ -58,21 +58,21 @@ def test_nothing_is_violated(seeds):
 
 
 @pytest.mark.long
-def test_a_seed_is_the_same_in_any_process():
+def test_trace_is_identical_across_processes_and_hash_seeds():
     """Two processes with different hash seeds write identical traces."""
     one, other = trace_of(3, "0"), trace_of(3, "4711")
     assert one == other
     assert one.count(b"\n") > 20
 
 
-def test_a_seed_is_the_same_after_another_one():
+def test_trace_is_unaffected_by_earlier_runs():
     """A run leaves no state behind in its process."""
     first = run_plan(make_plan(5))[0].trace_sha256
     run_plan(make_plan(6))
     assert run_plan(make_plan(5))[0].trace_sha256 == first
 
 
-def test_a_plan_is_made_before_the_run():
+def test_plan_is_serializable_and_runs_without_its_faults():
     """A plan survives JSON, and without its faults it runs the same load."""
     plan = make_plan(8, profile="storm", size=3)
     assert msgspec.json.decode(msgspec.json.encode(plan), type=type(plan)) == plan
@@ -83,14 +83,14 @@ def test_a_plan_is_made_before_the_run():
     assert figures.acknowledged + figures.reused == figures.posted == plan.messages
 
 
-def test_every_kind_of_fault_is_drawn():
+def test_generator_draws_every_fault_kind_and_profile():
     drawn = {fault.kind for seed in range(300) for fault in make_plan(seed).faults}
     assert drawn == {*KINDS, *ADDED}
     assert {make_plan(seed).profile for seed in range(300)} == set(PROFILES)
 
 
 @pytest.mark.long
-def test_keys_are_replayed_refused_and_forgotten():
+def test_keys_profile_covers_dedup_reuse_eviction_and_expiry():
     """The ``keys`` profile reaches deduplication, key reuse, eviction and expiry."""
     plans = [make_plan(seed, profile="keys") for seed in range(8)]
     figures = [run_plan(plan)[0] for plan in plans]
@@ -100,18 +100,18 @@ def test_keys_are_replayed_refused_and_forgotten():
 
 
 @pytest.mark.long
-def test_producers_that_wait_are_told_of_every_end():
-    told = {}
+def test_waiting_profile_covers_delivered_dead_and_settled_results():
+    counts = {}
     for seed in range(8):
         cluster = Cluster(make_plan(seed, profile="waiting"))
         assert cluster.run().violation is None
         for state, count in cluster.checks.one(WaitsAreTrue).counts.items():
-            told[state] = told.get(state, 0) + count
-    assert told.keys() == {"delivered", "dead", "settled"}
+            counts[state] = counts.get(state, 0) + count
+    assert counts.keys() == {"delivered", "dead", "settled"}
 
 
 @pytest.mark.long
-def test_clients_in_front_of_an_api_meet_rejections_and_unrepeatable_requests():
+def test_front_profile_covers_rejections_and_non_idempotent_requests():
     rejected = unrepeated = 0
     for seed in range(6):
         cluster = Cluster(make_plan(seed, profile="front"))
@@ -122,7 +122,7 @@ def test_clients_in_front_of_an_api_meet_rejections_and_unrepeatable_requests():
     assert unrepeated
 
 
-def test_old_and_new_nodes_are_one_cluster():
+def test_mixed_version_cluster_works_and_upgrades():
     """Both versions lead. A new option is refused until all nodes are upgraded."""
     leaders, refusals = set(), 0
     for seed in range(6):
@@ -135,7 +135,7 @@ def test_old_and_new_nodes_are_one_cluster():
     assert refusals
 
 
-def test_a_request_is_the_same_each_time_and_its_try_is_not():
+def test_generated_requests_omit_attempt_token_and_reuse_keys():
     """The attempt token is not part of a generated request, and keys and texts repeat."""
     postings = Postings(random.Random(1), 0.5)
     drawn = [postings.draw(number, (b"Host", b"h"), 60) for number in range(200)]
@@ -146,7 +146,7 @@ def test_a_request_is_the_same_each_time_and_its_try_is_not():
     assert len({text for _, _, text in names}) < len(names), "and some texts at another route"
 
 
-def test_events_happen_in_order_and_wait_for_who_is_stopped():
+def test_events_of_paused_process_are_deferred_in_order():
     """A paused process's events run in order as soon as it resumes."""
 
     class Process:
@@ -175,7 +175,7 @@ def test_a_violation_ends_the_run_and_is_in_the_trace():
     assert figures.simulated_s == pytest.approx(2.0)
 
 
-def test_every_mutation_names_a_text_that_is_there_once():
+def test_every_mutation_matches_source_exactly_once():
     """A mutation whose source text has changed must be updated, or it tests nothing."""
     assert main(["--list"]) == 0
     assert len({mutation.name for mutation in MUTATIONS}) == len(MUTATIONS)
@@ -188,7 +188,7 @@ def test_every_mutation_names_a_text_that_is_there_once():
         ("I1 own disk", "DurableThenAcknowledged"),
     ],
 )
-def test_a_missing_guard_is_noticed(name, check):
+def test_simulation_detects_mutation(name, check):
     """The first few seeds detect these two mutations; `mutate` tries all of them."""
     (mutation,) = (mutation for mutation in MUTATIONS if mutation.name == name)
     seeds, words, _ = try_one(mutation, 1, frozenset())
@@ -196,7 +196,7 @@ def test_a_missing_guard_is_noticed(name, check):
     assert words.startswith(check)
 
 
-def test_a_missing_guard_that_has_a_test_is_noticed_by_it():
+def test_unit_test_detects_its_mutation():
     """No profile reaches this situation often enough."""
     (mutation,) = (mutation for mutation in MUTATIONS if mutation.name == "reported after a skip")
     assert is_tested(mutation)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from crowd.delivery.planning.backoff import FOR_US
+from crowd.delivery.planning.backoff import DEFAULT_MAX_AGE_US
 from crowd.delivery.planning.outcome import Answered
 from crowd.delivery.reports import SETTLE_PROPOSED_MAX
 from crowd.http.client.failure import FailureKind
@@ -16,17 +16,17 @@ from tests.simulation.check import Check
 from tests.simulation.front import NOT_IDEMPOTENT
 from tests.simulation.pace_checks import ends, is_delivered, is_fronted
 
-TOLD_S = 1.2
+REPLICATED_AFTER_S = 1.2
 """A leader replicates its retry state once a second; the rest is scheduling slack."""
 TOLERANCE_S = 0.001
 REFUSED = frozenset({400, 409, 410, 413, 415, 422})
 MISPLACED = frozenset({401, 403, 404, 405, 407, 421, *range(300, 400)})
-NOT_THERE = frozenset({408, 425, 429, 502, 503, 504})
+UNAVAILABLE = frozenset({408, 425, 429, 502, 503, 504})
 """Gateway errors and "try later" statuses, which are not a verdict on the message."""
 APPENDS_KEPT = 4096
 
 
-def _bound_of(retry):
+def _attempt_limit(retry):
     """Return the maximum number of attempts, or infinity if there is no limit."""
     bounds = [retry.attempts] if retry.attempts else []
     if retry.schedule_us:
@@ -58,7 +58,7 @@ class _Trial:
         """The failures that count toward `retry.attempts`."""
         self.spent = None
         """Set once retries are exhausted: (pipeline, (term, time), reason)."""
-        self.lane = None
+        self.pipeline = None
         self.last_s = 0.0
         self.recalled = False
         self.shared = False
@@ -67,13 +67,13 @@ class _Trial:
 
 def _is_unbounded(retry):
     """Return whether neither an attempt limit nor an age limit is configured."""
-    return _bound_of(retry) == math.inf and retry.for_us == FOR_US
+    return _attempt_limit(retry) == math.inf and retry.for_us == DEFAULT_MAX_AGE_US
 
 
 class TrialsBounded(Check):
     """A message is dead-lettered when its retry limit is reached, even across leaders.
 
-    A failure counts as replicated if the leader saw it more than `TOLD_S` before appending an entry
+    A failure counts as replicated if the leader saw it more than `REPLICATED_AFTER_S` before appending an entry
     that was committed. A leader crash may therefore add one attempt for each failure in its last
     second, but never resets the count.
     """
@@ -89,9 +89,9 @@ class TrialsBounded(Check):
         """Number of requests that delivered a message, by pipeline."""
         self._began = {}
         """The value of `_delivered` at the start of each request in flight."""
-        self._asked_for = False
+        self._is_awaited = False
         """Whether a producer waits for the response being processed."""
-        self._sacrifices = {}
+        self._head_evictions = {}
         """By pipeline: its delivery count when it last dead-lettered a blocking message."""
         self._exempt = set()
         """Consumers for which one failure may be final; `tests.simulation.front_checks` covers
@@ -100,7 +100,7 @@ class TrialsBounded(Check):
         self._unreachable = set()
         """Pipelines whose last attempt failed to connect. A new message triggers early retries."""
         self._appends = {}
-        self._told_s = {}
+        self._replicated_until_s = {}
         """By term: the time up to which the leader's observations are replicated."""
 
     # --- Replicated state -------------------------------------------------------------------------
@@ -116,14 +116,14 @@ class TrialsBounded(Check):
         term = self.truth.entries[index][0]
         at_s = self._appends.pop((index, term), None)
         if at_s is not None:
-            self._told_s[term] = at_s - TOLD_S
+            self._replicated_until_s[term] = at_s - REPLICATED_AFTER_S
 
-    def _is_told(self, seen):
+    def _is_replicated(self, seen):
         """Return whether an observation, given as (term, time), has been replicated."""
         term, at_s = seen
-        return at_s <= self._told_s.get(term, float("-inf"))
+        return at_s <= self._replicated_until_s.get(term, float("-inf"))
 
-    def buried(self, letter, burial, older):
+    def buried(self, letter, letter_payload, older):
         """Check that dead-lettering was justified, and reset the message's retry state."""
         if older is None:
             key = letter.consumer, 0, letter.position
@@ -134,16 +134,16 @@ class TrialsBounded(Check):
         if key[0] in self._exempt:
             return
         whose = self.truth.story.consumers[key[0]]
-        due = trial is not None and self._is_due(burial.reason, trial, whose)
-        if due and older is None and burial.reason != "window":
-            self._told_by_others(letter, trial, whose)
-        if not due and burial.reason != "window":
+        due = trial is not None and self._is_due(letter_payload.reason, trial, whose)
+        if due and older is None and letter_payload.reason != "window":
+            self._check_others_delivered(letter, trial, whose)
+        if not due and letter_payload.reason != "window":
             self.fail(
-                f"position {letter.position} of {whose.name} dies of {burial.reason} after "
+                f"position {letter.position} of {whose.name} dies of {letter_payload.reason} after "
                 f"{trial.total if trial else 0} attempts that count"
             )
 
-    def _told_by_others(self, letter, trial, told):
+    def _check_others_delivered(self, letter, trial, told):
         """Check that a response which every message gets does not dead-letter one.
 
         This does not apply if the status is in `answers.dead` or a retry limit is configured. With
@@ -156,17 +156,17 @@ class TrialsBounded(Check):
         if not plain or trial.others or trial.told:
             return
         ordered = any(definition.order != "none" for _, definition in told.defined)
-        delivered = self._delivered.get(trial.lane, 0)
-        if not ordered or self._sacrifices.get(trial.lane) == delivered:
+        delivered = self._delivered.get(trial.pipeline, 0)
+        if not ordered or self._head_evictions.get(trial.pipeline) == delivered:
             self.fail(
                 f"position {letter.position} of {told.name} dies, and none was delivered since it first failed"
             )
-        self._sacrifices[trial.lane] = delivered
+        self._head_evictions[trial.pipeline] = delivered
 
     def _is_due(self, reason, trial, told):
         """Return whether any past definition of the consumer justifies this reason."""
         if reason == "attempts":
-            bounds = [_bound_of(definition.retry) for _, definition in told.defined]
+            bounds = [_attempt_limit(definition.retry) for _, definition in told.defined]
             return trial.total >= min(bounds)
         if reason == "age":
             for_us = min(definition.retry.for_us for _, definition in told.defined)
@@ -182,9 +182,9 @@ class TrialsBounded(Check):
 
     def answering(self, request, answers):
         """Record the breaker's state and waiting producers before the response is processed."""
-        request.held = request.lane.plan.hold.held
+        request.held = request.pipeline.plan.hold.held
         awaited = request.process.dispatcher.awaited
-        self._asked_for = len(request.items) == 1 and awaited.asks(
+        self._is_awaited = len(request.items) == 1 and awaited.asks(
             request.consumer, request.position
         )
 
@@ -196,7 +196,7 @@ class TrialsBounded(Check):
             self._exempt.add(request.consumer)
         if request.consumer in self._exempt:
             return
-        self._began[request] = self._delivered.get(request.lane, 0)
+        self._began[request] = self._delivered.get(request.pipeline, 0)
         for _, naming in request.items:
             trial = self._trials.get(self._key(request, naming))
             if trial is not None:
@@ -206,8 +206,8 @@ class TrialsBounded(Check):
 
     def _number(self, request, naming, trial):
         """Check that the attempt number covers all failures known to the pipeline or log."""
-        is_same = trial.lane is request.lane
-        known = sum(is_same or self._is_told(seen) for seen in trial.failed)
+        is_same = trial.pipeline is request.pipeline
+        known = sum(is_same or self._is_replicated(seen) for seen in trial.failed)
         if naming.attempt <= known and not self._has_changed(request):
             self.fail(
                 f"{request.process.name} attempts {naming.position} of {request.definition.name} "
@@ -215,35 +215,37 @@ class TrialsBounded(Check):
             )
 
     def _spent(self, request, naming, trial):
-        if trial.spent is None or request.letter or naming.position in request.lane.plan.aside:
+        if trial.spent is None or request.letter or naming.position in request.pipeline.plan.aside:
             return  # messages waiting for dead-letter capacity are still retried
-        lane, seen, why = trial.spent
-        if lane is not request.lane and self._buries_late(lane, naming.position):
+        pipeline, seen, why = trial.spent
+        if pipeline is not request.pipeline and self._is_dead_letter_delayed(
+            pipeline, naming.position
+        ):
             return  # only the previous leader knew that it was dead
-        if lane is request.lane or self._is_told(seen):
+        if pipeline is request.pipeline or self._is_replicated(seen):
             self.fail(
                 f"{request.process.name} attempts {naming.position} of {request.definition.name}, "
                 f"which is dead: {why}"
             )
 
-    def _buries_late(self, lane, position):
+    def _is_dead_letter_delayed(self, pipeline, position):
         """Return whether the letter lacked capacity, was queued, or was proposed but uncommitted.
 
         A proposed letter comes after all committed entries, so it had been queued behind one of
         them.
         """
-        endings = lane.plan.endings
+        endings = pipeline.plan.endings
         waits = any(dead.position == position for dead in endings.dead)
         waits = waits and endings.proposed >= SETTLE_PROPOSED_MAX
-        return position in lane.plan.aside or waits or endings.buries(position)
+        return position in pipeline.plan.aside or waits or endings.buries(position)
 
     def _wait(self, request, naming, trial):
         """Check the backoff delay. A consumer's recovery makes all messages due at once."""
-        if request.held or trial.lane is not request.lane or trial.recalled or trial.shared:
+        if request.held or trial.pipeline is not request.pipeline or trial.recalled or trial.shared:
             return
-        if request.lane in self._unreachable:
+        if request.pipeline in self._unreachable:
             return
-        if naming.position in request.lane.plan.aside:
+        if naming.position in request.pipeline.plan.aside:
             return  # waiting for dead-letter capacity
         definition = request.definition
         retry, counted = definition.retry, naming.attempt - 1
@@ -264,13 +266,13 @@ class TrialsBounded(Check):
 
     def heard(self, request, answers):
         """Count failures, using the state at the time the pipeline got the response."""
-        lane = request.lane
+        pipeline = request.pipeline
         began = self._began.pop(request, 0)
-        if lane._closed or request.consumer in self._exempt:
+        if pipeline._closed or request.consumer in self._exempt:
             return
-        now_s, before = self.world.now, self._delivered.get(lane, 0)
+        now_s, before = self.world.now, self._delivered.get(pipeline, 0)
         if any(map(is_delivered, answers)) or any(ends(request.definition, a) for a in answers):
-            self._delivered[lane] = before + 1
+            self._delivered[pipeline] = before + 1
         for (_, naming), answer in zip(request.items, answers, strict=True):
             key = self._key(request, naming)
             if is_delivered(answer):
@@ -290,41 +292,41 @@ class TrialsBounded(Check):
                 if naming.attempt == 1:
                     trial.aged_s, trial.delivered = request.aged_s, began
                 # Otherwise the log has failures from before an uncommitted delivery.
-            elif trial.lane is not lane:
+            elif trial.pipeline is not pipeline:
                 trial.aged_s = None
                 # A leader without replicated retry state treats this as the first attempt.
                 trial.delivered = began if naming.attempt == 1 else None
                 # Failures that were not replicated before this pipeline started are lost.
-                trial.failed = list(filter(self._is_told, trial.failed))
-                trial.counted = list(filter(self._is_told, trial.counted))
-            trial.lane, trial.last_s, trial.recalled = lane, now_s, False
+                trial.failed = list(filter(self._is_replicated, trial.failed))
+                trial.counted = list(filter(self._is_replicated, trial.counted))
+            trial.pipeline, trial.last_s, trial.recalled = pipeline, now_s, False
             trial.shared = trial.shared or len(request.items) > 1
             seen = request.term, now_s
             trial.failed.append(seen)
-            trial.told = self._asked_for
+            trial.told = self._is_awaited
             self._count(request, trial, answer, seen)
         is_unreachable = getattr(answers[0], "kind", None) is FailureKind.CONNECT
         if is_unreachable:
-            self._unreachable.add(lane)
-        elif lane in self._unreachable or (request.held and not lane.plan.hold.held):
-            self._unreachable.discard(lane)
+            self._unreachable.add(pipeline)
+        elif pipeline in self._unreachable or (request.held and not pipeline.plan.hold.held):
+            self._unreachable.discard(pipeline)
             for trial in self._trials.values():
-                if trial.lane is lane:
+                if trial.pipeline is pipeline:
                     trial.recalled = True
 
     def _count(self, request, trial, answer, seen):
         """Count a failure toward both permitted and required dead-lettering."""
         status = answer.status if isinstance(answer, Answered) else 0
-        delivered = self._delivered.get(request.lane, 0)
+        delivered = self._delivered.get(request.pipeline, 0)
         is_first = trial.delivered is None
         is_own = bool(request.letter) or delivered > (trial.delivered or 0)
         trial.delivered = delivered
         trial.others += is_own
-        is_there = bool(status) and status not in NOT_THERE
+        is_there = bool(status) and status not in UNAVAILABLE
         trial.refused = trial.refused or is_there
         if ends(request.definition, answer):
             if not trial.shared:
-                trial.spent = request.lane, seen, f"answered {status}"
+                trial.spent = request.pipeline, seen, f"answered {status}"
             return
         if status in MISPLACED:
             return
@@ -337,9 +339,9 @@ class TrialsBounded(Check):
         if trial.shared:
             return
         retry = request.definition.retry
-        if len(trial.counted) >= _bound_of(retry):
-            trial.spent = request.lane, seen, f"{len(trial.counted)} attempts"
+        if len(trial.counted) >= _attempt_limit(retry):
+            trial.spent = request.pipeline, seen, f"{len(trial.counted)} attempts"
         elif trial.aged_s is not None:
-            age_s = request.lane.plan.aged_s(seen[1]) - trial.aged_s
+            age_s = request.pipeline.plan.aged_s(seen[1]) - trial.aged_s
             if age_s >= retry.for_us / 1e6:
-                trial.spent = request.lane, seen, f"{age_s:.3f} s old"
+                trial.spent = request.pipeline, seen, f"{age_s:.3f} s old"

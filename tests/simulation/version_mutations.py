@@ -44,6 +44,6 @@ VERSIONED = (
     ),
     Mutation(
         "born with the newest format", "a new log is one that old nodes read", "crowd/raft/changes.py",
-        "members=members, format=FORMAT_AT_BIRTH)", "members=members, format=2)", profile="versions",
+        "members=members, format=BOOTSTRAP_FORMAT)", "members=members, format=2)", profile="versions",
     ),
 )  # fmt: skip

@@ -16,14 +16,14 @@ import msgspec
 
 from crowd.config import kinds, options
 from crowd.model.command import (
+    BOOTSTRAP_FORMAT,
     FORMAT,
-    FORMAT_AT_BIRTH,
     NO_FILE,
     Define,
     RaiseFormat,
     decode_command,
-    open_entry,
     read_command,
+    split_entry,
 )
 from crowd.model.errors import ChangeRefusedError, NeedsNewerCrowdError
 from crowd.raft.formats import needs
@@ -55,7 +55,7 @@ class Versions:
     def __init__(self, cluster):
         declare()
         self._cluster = cluster
-        self._chance = random.Random(f"{cluster.plan.seed} versions run")
+        self._rng = random.Random(f"{cluster.plan.seed} versions run")
         self.is_mixed = cluster.plan.mixed
         self.is_raised = False
         """Whether any leader has appended a format upgrade. No node is downgraded after that."""
@@ -67,11 +67,11 @@ class Versions:
     def plan(self):
         """Schedule the requests for new-format features."""
         for _ in range(ASKED if self.is_mixed else 0):
-            self._cluster.world.after(self._chance.uniform(1.0, FAULTS_S), self.ask)
+            self._cluster.world.after(self._rng.uniform(1.0, FAULTS_S), self.ask)
 
     def take(self, process):
         """Assign a version to a process that is being built."""
-        process.is_old = self.is_mixed and not self.is_raised and self._chance.random() < OLD
+        process.is_old = self.is_mixed and not self.is_raised and self._rng.random() < OLD
         process.told = {}
         process.behind_at = {}
         engine = process.engine
@@ -88,17 +88,17 @@ class Versions:
         engine.peer_connected, engine.peer_disconnected = noted_connected, noted_left
         if process.is_old:
             self._cluster.world.trace(f"{process.name} is old")
-            self._hold(process, engine)
+            self._limit_to_first_format(process, engine)
 
-    def _hold(self, process, engine):
+    def _limit_to_first_format(self, process, engine):
         """Limit a process to the first format, and make it exit on a later one."""
-        engine.formats.newest = FORMAT_AT_BIRTH
-        apply, restore, on_offer = engine.apply, engine._restore, engine._on_offer
-        take_message = engine._take_message
+        engine.formats.newest = BOOTSTRAP_FORMAT
+        apply, restore, on_offer = engine.apply, engine._restore, engine._on_forwarded
+        take_message = engine._dispatch_message
 
         def old_apply(index, term, command):
             if command[:1] == b"\x00":
-                self._expect_known(needs(read_command(open_entry(command, 1)[1]))[0])
+                self._expect_known(needs(read_command(split_entry(command, 1)[1]))[0])
             apply(index, term, command)
             self._expect_known(engine.ledger.format)
             if len(engine.ledger.routes) > ROUTES_BEFORE:
@@ -109,7 +109,7 @@ class Versions:
             self._expect_known(engine.ledger.format)
 
         def old_on_offer(name, encoded):
-            if needs(decode_command(encoded))[0] > FORMAT_AT_BIRTH and not self.is_raised:
+            if needs(decode_command(encoded))[0] > BOOTSTRAP_FORMAT and not self.is_raised:
                 self._cluster.world.fail(
                     "OldOnesAreSpared", f"{name} offers {process.name} what is new"
                 )
@@ -122,16 +122,16 @@ class Versions:
                 )
             return take_message(name, message)
 
-        engine.apply, engine._restore, engine._on_offer = old_apply, old_restore, old_on_offer
-        engine._take_message = old_take_message
+        engine.apply, engine._restore, engine._on_forwarded = old_apply, old_restore, old_on_offer
+        engine._dispatch_message = old_take_message
 
     def _expect_known(self, version):
-        if version > FORMAT_AT_BIRTH:
+        if version > BOOTSTRAP_FORMAT:
             raise NeedsNewerCrowdError(f"format {version}")
 
     def stamped(self, process, log_time_us):
         """Record outdated members at stamp time, since a link may drop before the append."""
-        if behind := self._behind(process):
+        if behind := self._outdated_members(process):
             process.behind_at[log_time_us] = behind
 
     def appended(self, process, command):
@@ -139,10 +139,10 @@ class Versions:
         if command[:1] != b"\x00" or not process.leads:
             return
         self.leaders.add(process.is_old)
-        log_time_us, body = open_entry(command, 1)
+        log_time_us, body = split_entry(command, 1)
         value = read_command(body)
         version, _ = needs(value)
-        if version <= FORMAT_AT_BIRTH:
+        if version <= BOOTSTRAP_FORMAT:
             return
         if isinstance(value, RaiseFormat):
             self.is_raised = True
@@ -154,7 +154,7 @@ class Versions:
                 "OldOnesAreSpared", f"{process.name} appends {value}: {behind}"
             )
 
-    def _behind(self, process):
+    def _outdated_members(self, process):
         """Return the members that have not announced the newest format to this process."""
         names = process.engine.ledger.members.keys() | process.told.keys()
         told = process.told | {process.name: process.engine.formats.newest}
@@ -170,13 +170,13 @@ class Versions:
             if not process.is_old and process.engine.ledger.consumers
         ]
         if able:
-            process = self._chance.choice(able)
+            process = self._rng.choice(able)
             process.turn(self._ask, (process,))
 
     def _ask(self, process):
         ledger = process.engine.ledger
-        known = self._chance.choice(list(ledger.consumers.values())).definition
-        behind = ledger.format < FORMAT and self._behind(process)
+        known = self._rng.choice(list(ledger.consumers.values())).definition
+        behind = ledger.format < FORMAT and self._outdated_members(process)
         self._asked += 1
         try:
             if self._asked % 2:
@@ -227,6 +227,6 @@ class Versions:
         used = [known.definition.options for known in leader.engine.ledger.consumers.values()]
         if leader.engine.ledger.format == FORMAT and USED in used:
             return ""
-        if not self._behind(leader):
+        if not self._outdated_members(leader):
             self.ask()
         return "the option is not used yet"

@@ -30,8 +30,8 @@ class WaitsAreTrue(Check):
             if is_success(request, naming, answer):
                 self._answered.setdefault(naming.position, set()).add(request.service.name)
 
-    def buried(self, letter, burial, older):
-        if burial.state == "dead":
+    def buried(self, letter, letter_payload, older):
+        if letter_payload.state == "dead":
             self._dead.add((letter.consumer, letter.position))
 
     def rejected(self, position, index, as_letter):
@@ -40,13 +40,13 @@ class WaitsAreTrue(Check):
     def waited(self, process, consumer, position, ending):
         self.counts[ending.state] = self.counts.get(ending.state, 0) + 1
         told = self.truth.story.consumers[consumer]
-        if not self._is_so(told, position, ending.state):
+        if not self._is_true(told, position, ending.state):
             self.fail(
                 f"{process.name} tells that position {position} is {ending.state} for {told.name}; "
                 f"the log has it as {told.fates.get(position, 'nothing')}"
             )
 
-    def _is_so(self, told, position, state):
+    def _is_true(self, told, position, state):
         fate = told.fates.get(position)
         if state == "unknown":
             return True  # an error while the request is in flight claims nothing

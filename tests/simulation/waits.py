@@ -47,7 +47,7 @@ class Waits:
 
     def _wait(self, position, consumer):
         ended = self._waits.wait(position, consumer, WITHIN_S)
-        ended.addCallback(self._told, consumer, position)
+        ended.addCallback(self._on_result, consumer, position)
         ended.addErrback(self._process.broke)
         return ended
 
@@ -60,7 +60,7 @@ class Waits:
         process = self._process
         process.node.world.at(process.clock.look() + delay_s, call, *args, owner=process)
 
-    def _told(self, ending, consumer, position):
+    def _on_result(self, ending, consumer, position):
         if ending is not None:
             self._process.node.cluster.checks.waited(self._process, consumer, position, ending)
 

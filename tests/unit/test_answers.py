@@ -32,7 +32,7 @@ def fastapi(orders):
 
 
 @pytest.mark.parametrize("framework", [flask, fastapi])
-def test_an_order_is_answered_as_it_says(framework, tmp_path):
+def test_each_order_gets_its_scripted_response(framework, tmp_path):
     """Both frameworks respond identically and log the work that they did."""
     log = tmp_path / "log"
     post = framework(api.Orders(log))
@@ -46,7 +46,7 @@ def test_an_order_is_answered_as_it_says(framework, tmp_path):
     assert answers("500 twice", 1) == [(500, None), (500, None), (201, None)]
     assert answers("303 to a thank-you page", 2) == [(303, "/thanks")] * 3
     assert answers("302 to a login", 3) == [(302, "/login?next=/orders")] * 3
-    done = figures.doings(lines([str(log)]))
+    done = figures.processed_by_order(lines([str(log)]))
     assert {number: len(handlings) for number, handlings in done.items()} == {0: 3, 1: 1, 2: 3}
     assert done[0][0]["id"] == "m"
 
@@ -71,16 +71,16 @@ def test_an_expired_token_is_renewed_later(tmp_path):
         ("other", [(99.9, 100.2), (101, 101.1), (102, 102.1)], "aaa"),
     ],
 )  # fmt: skip
-def test_why_work_was_done_again(why, spans, ids):
+def test_duplicate_processing_is_classified_by_cause(why, spans, ids):
     handlings = [
         {"number": 7, "id": name, "began": began, "ended": ended, "done": True}
         for name, (began, ended) in zip(ids, spans, strict=True)
     ]
-    count = figures.done_again(figures.doings(handlings), KILL, timeout_s=15.0)
+    count = figures.done_again(figures.processed_by_order(handlings), KILL, timeout_s=15.0)
     assert count == {"other": 0, "timeout": 0, "kill": 0} | {why: 1}
 
 
-def test_without_a_kill_only_a_timeout_explains():
+def test_duplicate_without_a_kill_or_timeout_is_unexplained():
     once = {"number": 7, "id": "a", "began": 1.0, "ended": 1.1, "done": True}
-    done = figures.doings([once, once])
+    done = figures.processed_by_order([once, once])
     assert figures.done_again(done, None, timeout_s=15.0)["other"] == 1

@@ -33,7 +33,7 @@ def compose():
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="found no systemd-analyze")
-def test_systemd_takes_the_unit(tmp_path):
+def test_systemd_unit_is_valid(tmp_path):
     """Only the path of the executable differs from the unit as it is installed."""
     unit = (ROOT / "cluster/systemd/crowd.service").read_text()
     program = Path(sys.executable).with_name("twistd")
@@ -43,37 +43,37 @@ def test_systemd_takes_the_unit(tmp_path):
     assert run("systemd-analyze", "verify", str(file)) == ""
 
 
-def test_compose_takes_its_file():
+def test_compose_file_is_valid():
     command = compose()
     if command is None:
         pytest.skip("found no docker compose")
     run(*command, "--file", str(CONTAINERS / "compose.yaml"), "config", "--quiet")
 
 
-def test_kubernetes_takes_its_manifests():
+def test_kubernetes_manifests_are_valid():
     pytest.importorskip("kubernetes_validate", reason="found no kubernetes-validate")
     file = str(CONTAINERS / "kubernetes.yaml")
-    said = run(sys.executable, "-m", "kubernetes_validate", "--strict", file)
-    assert said.count(" passed for resource") == 4
+    output = run(sys.executable, "-m", "kubernetes_validate", "--strict", file)
+    assert output.count(" passed for resource") == 4
 
 
 @pytest.mark.parametrize(("host", "node"), [("crowd-0", "a"), ("crowd-2", "c")])
-def test_a_container_makes_its_own_file_of_the_one_that_all_share(tmp_path, host, node):
+def test_container_derives_its_configuration_from_the_shared_file(tmp_path, host, node):
     """`member` passes the file to twistd, replaced here by a script that prints its arguments."""
     program = tmp_path / "twistd"
     program.write_text('#!/bin/sh\necho twistd "$@"\n')
     program.chmod(0o755)
     path = f"{tmp_path}:/usr/bin:/bin"
     environment = {"PATH": path, "HOSTNAME": host, "TMPDIR": str(tmp_path)}
-    said = run(str(CONTAINERS / "member"), str(CONTAINERS / "node.toml"), env=environment)
-    assert said == f"twistd -n --pidfile= crowd --config {tmp_path}/node.toml\n"
+    output = run(str(CONTAINERS / "member"), str(CONTAINERS / "node.toml"), env=environment)
+    assert output == f"twistd -n --pidfile= crowd --config {tmp_path}/node.toml\n"
     configuration = load_file(tmp_path / "node.toml")
     assert configuration.node.name == node
     assert configuration.cluster.certificate == f"/etc/crowd-peers/{node}.pem"
     assert configuration.cluster.peers[node] == f"{host}.crowd:2105"
 
 
-def test_what_the_image_copies_is_there_and_not_ignored():
+def test_files_copied_into_the_image_exist_and_are_not_ignored():
     kept = re.findall(
         r"^!(\S+)", (CONTAINERS / "Dockerfile.dockerignore").read_text(), re.MULTILINE
     )

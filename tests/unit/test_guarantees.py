@@ -29,7 +29,7 @@ DEFAULTS = {  # key: (default, its spelling on the page)
 }
 
 
-def test_defaults_are_those_of_the_keys():
+def test_documented_defaults_match_the_configuration_keys():
     keys = read_keys()
     for key, (default, words) in DEFAULTS.items():
         assert keys[key][0].default == default, key
@@ -39,12 +39,12 @@ def test_defaults_are_those_of_the_keys():
 
 
 @pytest.mark.parametrize("problem", PROBLEMS, ids=lambda problem: problem.name)
-def test_each_refusal_has_its_row(problem):
+def test_each_producer_facing_503_is_documented(problem):
     is_refusal = problem.status == 503 and problem is not NOT_HERE  # only operators see NOT_HERE
     assert (f"\n| `{problem.name}` | " in PAGE) == is_refusal
 
 
-def test_each_invariant_that_code_names_has_its_row():
+def test_each_invariant_named_in_code_is_documented():
     sources = [*ROOT.glob("crowd/**/*.py"), *ROOT.glob("tests/**/*.py")]
     text = "".join(source.read_text("utf-8") for source in sources)
     rows = re.findall(r"^\| (I\d) \| \*\*", INVARIANTS, re.MULTILINE)

@@ -78,7 +78,7 @@ SEAMS = {
 def imports(path: Path) -> set[str]:
     """Every module that a file names in an import, wherever in the file."""
     names = set()
-    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+    for node in ast.cursor(ast.parse(path.read_text("utf-8"))):
         if isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}: a relative import"
             names.add(node.module)

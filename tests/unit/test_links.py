@@ -34,17 +34,17 @@ def headings(page):
     return found
 
 
-def test_links_lead_somewhere():
+def test_relative_links_and_anchors_resolve():
     lost = []
     for page in files(".md"):
         for target, heading in LINK.findall(BLOCK.sub("", page.read_text("utf-8"))):
-            aim = (page.parent / target).resolve() if target else page
-            if not aim.exists() or (heading and heading not in headings(aim)):
+            destination = (page.parent / target).resolve() if target else page
+            if not destination.exists() or (heading and heading not in headings(destination)):
                 lost.append(f"{page.relative_to(ROOT)}: {target}#{heading}")
     assert lost == []
 
 
-def test_pages_that_code_names_are_there():
+def test_doc_pages_named_in_code_exist():
     lost = [
         f"{path.relative_to(ROOT)}: {page}"
         for path in files(".py", ".js", ".html", ".toml", ".yml", ".yaml", ".service", ".json", "")

@@ -5,7 +5,7 @@ import json
 
 from twisted.logger import Logger, LogPublisher
 
-from crowd.logs import json_lines, log_from
+from crowd.logs import json_lines, set_log_level
 
 
 def test_an_event_is_one_line_with_its_fields():
@@ -30,12 +30,12 @@ def test_a_failure_carries_its_traceback():
     assert "ValueError: invalid literal" in json.loads(out.getvalue())["failure"]
 
 
-def test_a_level_holds_back_what_is_below_it(monkeypatch):
+def test_log_level_filters_out_lower_levels(monkeypatch):
     """The level applies to every logger in the process, including Twisted's legacy loggers."""
     out = io.StringIO()
     publisher = LogPublisher(json_lines(out))
     monkeypatch.setattr("crowd.logs.globalLogPublisher", publisher)
-    log_from("info")
+    set_log_level("info")
     log = Logger(namespace="crowd.test", observer=publisher)
     log.debug("as ever")
     log.info("new")

@@ -28,14 +28,14 @@ def asked(text):
 
 
 @pytest.mark.parametrize("file", ["alerts.yml", "dashboard.json"])
-def test_only_metrics_that_there_are_are_asked_for(file):
+def test_alerts_and_dashboard_use_only_existing_metrics(file):
     text = (MONITORING / file).read_text("utf-8")
     assert asked(text) <= BY_NAME.keys()
     for name in re.findall(r"(crowd_\w+)_bucket", text):
         assert BY_NAME[name].type is MetricType.HISTOGRAM
 
 
-def test_each_alert_leads_to_its_row():
+def test_each_alert_links_to_its_runbook_row():
     names = re.findall(r"alert: (\w+)", ALERTS)
     page = (ROOT / "docs/operate.md").read_text("utf-8")
     rows = re.findall(r'^\| <a id="(\w+)"></a>(\S+) \|', page, re.MULTILINE)
@@ -45,12 +45,12 @@ def test_each_alert_leads_to_its_row():
     assert links == [f"docs/operate.md#{name.lower()}" for name in names]
 
 
-def test_a_nodes_own_page_has_the_same_alerts_and_they_are_as_urgent():
+def test_builtin_alerts_match_prometheus_names_and_severities():
     severities = re.findall(r"alert: (\w+).*?severity: (\w+)", ALERTS, re.DOTALL)
     assert dict(severities) == SEVERITIES
 
 
-def test_the_dashboard_is_json_whose_panels_all_ask_something():
+def test_dashboard_panels_have_unique_ids_and_queries():
     panels = json.loads((MONITORING / "dashboard.json").read_text("utf-8"))["panels"]
     assert len({panel["id"] for panel in panels}) == len(panels)
     assert all(panel["type"] == "row" or panel["targets"] for panel in panels)

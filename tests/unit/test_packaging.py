@@ -41,7 +41,7 @@ def required(metadata):
 def imported():
     names = set()
     for path in (ROOT / "crowd").rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+        for node in ast.cursor(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.ImportFrom):
                 names.add(node.module.split(".")[0])
             elif isinstance(node, ast.Import):
@@ -49,7 +49,7 @@ def imported():
     return names - set(sys.stdlib_module_names) - {"crowd"}
 
 
-def test_every_import_is_required(metadata):
+def test_every_import_is_a_declared_dependency(metadata):
     """An optional dependency may be declared in an extra instead."""
     distributions = packages_distributions()
     extras = {
@@ -63,13 +63,13 @@ def test_every_import_is_required(metadata):
         assert wanted & (required(metadata) | extras), name
 
 
-def test_nothing_of_an_extra_is_imported_unasked():
+def test_optional_dependencies_are_not_imported_at_startup():
     unasked = {"jsonschema_rs", "asyncpg", "confluent_kafka", "pika"}
     code = f"import sys, crowd.service, crowd.cli; sys.exit(not {unasked}.isdisjoint(sys.modules))"
     assert subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=False).returncode == 0
 
 
-def test_the_engine_is_pinned_exactly(metadata):
+def test_pysyncobj_is_pinned_exactly(metadata):
     assert "pysyncobj==0.3.17" in metadata["install_requires"]
 
 
@@ -79,7 +79,7 @@ def test_version_and_commands(metadata):
     assert metadata["python_requires"] == ">=3.11"
 
 
-def test_the_lock_has_what_the_package_asks_for(metadata):
+def test_lock_file_satisfies_the_package_requirements(metadata):
     """Each pin is within the declared range, and the build's setuptools version matches too."""
     lines = (ROOT / "requirements.lock").read_text("utf-8").splitlines()
     pins = [Requirement(line) for line in lines if not line.startswith("#")]
@@ -92,7 +92,7 @@ def test_the_lock_has_what_the_package_asks_for(metadata):
     assert builds["requires"] == [f"setuptools=={pinned['setuptools']}"]
 
 
-def test_who_lacks_an_extra_is_told_what_to_install(metadata):
+def test_install_hint_names_the_schema_extras_own_package(metadata):
     """The hint names the dependency itself, because `crowd` on PyPI is an unrelated project."""
     (extra,) = metadata["extras_require"]["schema"]
     for place in ("crowd/config/schema.py", "docs/post.md", "docs/reference/configuration.md"):
@@ -105,7 +105,7 @@ def test_every_package_and_the_plugin_are_installed(metadata):
     assert set(metadata["packages"]) == packages | {"twisted.plugins"}
 
 
-def test_every_file_beside_the_modules_is_installed(metadata):
+def test_every_data_file_is_installed(metadata):
     patterns = metadata["package_data"]["crowd"]
     covered = {path for pattern in patterns for path in (ROOT / "crowd").glob(pattern)}
     others = {

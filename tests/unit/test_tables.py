@@ -8,7 +8,7 @@ from tests import tables
 
 
 @pytest.mark.parametrize("name", tables.PAGES)
-def test_the_tables_are_what_the_code_says(name):
+def test_reference_tables_match_the_code(name):
     """Regenerate the tables with `python -m tests.tables`."""
     page = (tables.REFERENCE / name).read_text("utf-8")
     assert page == tables.PAGES[name](page)
@@ -20,7 +20,7 @@ def test_each_command_has_its_table():
         assert tables.command_rows(name) in page
 
 
-def test_options_that_many_commands_have_stand_before_them():
+def test_shared_options_are_documented_before_the_commands():
     page = (tables.REFERENCE / "commands.md").read_text("utf-8")
     common, _ = page.split("\n## `twistd crowd`")
     rows = [line for line in common.splitlines() if line.startswith("| `--")]

@@ -44,7 +44,7 @@ def _url(value: Any) -> str:
     return destination.parse(value)
 
 
-def url_kind(text: str) -> Kind[str]:
+def url_type(text: str) -> Kind[str]:
     """Return the value type of a consumer URL, with an example that matches `text`'s scheme."""
     destination = destination_of(text)
     if destination is None:
@@ -65,10 +65,10 @@ def check(table: Table, consumer: ConsumerDefinition) -> None:
         foreign.append(PASS_HEADERS.name)
     for name in set_here.intersection(foreign):
         *tables, key = name.split(".")
-        place = table
+        subtable = table
         for each in tables:
-            place = place.table(each)
-        place.problem(key, f"nothing, as url begins with {scheme}:")
+            subtable = subtable.table(each)
+        subtable.problem(key, f"nothing, as url begins with {scheme}:")
     if destination is None:
         return
     for name in _HTTP_ONLY:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
 
 
-def _nothing_more(table: Table, consumer: ConsumerDefinition) -> None:
+def _no_check(table: Table, consumer: ConsumerDefinition) -> None:
     """Accept any consumer. This is the default `Destination.check`."""
 
 
@@ -33,7 +33,7 @@ class Destination(msgspec.Struct, frozen=True):
     url: str
     parse: Callable[[str], str]
     options: tuple[Option[Any], ...] = ()
-    check: Callable[[Table, ConsumerDefinition], None] = _nothing_more
+    check: Callable[[Table, ConsumerDefinition], None] = _no_check
     library: str = ""
     extra: str = ""
 

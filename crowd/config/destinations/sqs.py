@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from crowd.config.table import Table
     from crowd.model.definition import ConsumerDefinition
 
-PASSED_MAX: Final = 5
+PASSED_HEADERS_MAX: Final = 5
 """Maximum producer headers forwarded besides Content-Type. SQS allows 10 attributes per message,
 and crowd uses up to 4.
 """
@@ -61,9 +61,9 @@ def _check(table: Table, consumer: ConsumerDefinition) -> None:
             "form", "another one, as a message in SQS has too few attributes for this one"
         )
     passed = {name.lower() for name in options.PASS_HEADERS.of(consumer)} - {"content-type"}
-    if len(passed) > PASSED_MAX or not all(map(_ATTRIBUTE.match, passed)):
-        words = f"at most {PASSED_MAX} names beside Content-Type, of letters, digits, -, _ and ."
-        table.problem("pass_headers", words)
+    if len(passed) > PASSED_HEADERS_MAX or not all(map(_ATTRIBUTE.match, passed)):
+        expected = f"at most {PASSED_HEADERS_MAX} names beside Content-Type, of letters, digits, -, _ and ."
+        table.problem("pass_headers", expected)
     if consumer.proof != Proof() and (ENDPOINT.of(consumer) or "").startswith("http://"):
         table.table("sqs").problem("endpoint", "a url that begins with https://, as tls is set")
 

@@ -35,9 +35,9 @@ MEDIA_TYPES: Final = {
 def batch_body(form: str, items: Items) -> bytes:
     """Return the body for a non-empty batch, in the order of `items`."""
     if form == "bulk":
-        return b"".join([bulk.lines(message, naming) for message, naming in items])
+        return b"".join([bulk.lines(message, metadata) for message, metadata in items])
     if form == "cloudevents":
-        return b"[%b]" % b",\n".join([event_json(message, naming) for message, naming in items])
+        return b"[%b]" % b",\n".join([event_json(message, metadata) for message, metadata in items])
     values = [compact(message.body) or wrapped(message) for message, _ in items]
     if form == "json":
         return b"[%b]" % b",\n".join(values)
@@ -57,7 +57,7 @@ def batch_target(form: str, destination: HTTPAddress) -> bytes:
 
 def batch_id(items: Items) -> bytes:
     """Return a batch id that depends only on the message ids and their order."""
-    ids = "\n".join([naming.id for _, naming in items])
+    ids = "\n".join([metadata.id for _, metadata in items])
     return b"batch-" + hashlib.sha256(ids.encode("ascii")).hexdigest()[:32].encode("ascii")
 
 
@@ -71,8 +71,8 @@ def batch_head(
     encoding and signing. Replayed letters are batched separately and marked ``Crowd-Replay``. The
     position headers give the lowest and highest position, whatever the order of `items`.
     """
-    positions = [naming.position for _, naming in items]
-    replay = [b"Crowd-Replay: 1"] if all(naming.replay for _, naming in items) else []
+    positions = [metadata.position for _, metadata in items]
+    replay = [b"Crowd-Replay: 1"] if all(metadata.replay for _, metadata in items) else []
     lines = [
         b"POST %b HTTP/1.1" % batch_target(batch.form, destination),
         b"Host: " + destination.authority,
@@ -84,7 +84,7 @@ def batch_head(
         b"Crowd-Batch: %d" % len(items),
         b"Crowd-Position-First: %d" % min(positions),
         b"Crowd-Position-Last: %d" % max(positions),
-        b"Crowd-Attempt: %d\r\n\r\n" % max([naming.attempt for _, naming in items]),
+        b"Crowd-Attempt: %d\r\n\r\n" % max([metadata.attempt for _, metadata in items]),
     ]
     return b"\r\n".join(lines)
 

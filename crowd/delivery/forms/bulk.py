@@ -14,7 +14,7 @@ from msgspec import Meta
 from crowd.delivery.forms.document import compact, wrapped
 from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
-from crowd.model.command import WORDS_MAX
+from crowd.model.command import DETAIL_LENGTH_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -27,14 +27,14 @@ MEDIA_TYPE: Final = b"application/x-ndjson"
 
 PATH: Final = b"/_bulk"
 
-_ANSWER_HEAD_BYTES: Final = 64 << 10
-_ANSWER_ITEM_BYTES: Final = 2 << 10  # a success takes 200 bytes, an error rarely 1,000
-_ANSWER_BYTES_MAX: Final = 16 << 20
+_RESPONSE_BASE_BYTES: Final = 64 << 10
+_RESPONSE_ITEM_BYTES: Final = 2 << 10  # a success takes 200 bytes, an error rarely 1,000
+_RESPONSE_BYTES_MAX: Final = 16 << 20
 
 
 def answer_bytes_max(count: int) -> int:
     """Return the response size limit for a batch of `count` messages."""
-    return min(_ANSWER_HEAD_BYTES + count * _ANSWER_ITEM_BYTES, _ANSWER_BYTES_MAX)
+    return min(_RESPONSE_BASE_BYTES + count * _RESPONSE_ITEM_BYTES, _RESPONSE_BYTES_MAX)
 
 
 class _Item(msgspec.Struct, frozen=True, rename={"id": "_id"}):
@@ -51,7 +51,7 @@ class _BulkAnswer(msgspec.Struct, frozen=True):
 _decode = msgspec.json.Decoder(_BulkAnswer).decode
 
 
-def lines(message: Message, naming: Naming) -> bytes:
+def lines(message: Message, metadata: Naming) -> bytes:
     """Return a message's action line and document line, each ending in a newline.
 
     A document must be an object. A body that is a JSON object is compacted to one line, and any
@@ -60,7 +60,7 @@ def lines(message: Message, naming: Naming) -> bytes:
     document = compact(message.body)
     if document is None or not document.startswith(b"{"):
         document = wrapped(message)
-    return b'{"index":{"_id":"%b"}}\n%b\n' % (naming.id.encode("ascii"), document)
+    return b'{"index":{"_id":"%b"}}\n%b\n' % (metadata.id.encode("ascii"), document)
 
 
 def answers(items: Sequence[tuple[Message, Naming]], answer: Answered, body: bytes) -> list[Answer]:
@@ -72,20 +72,22 @@ def answers(items: Sequence[tuple[Message, Naming]], answer: Answered, body: byt
     try:
         bulk = _decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return _none(items, "no bulk answer, or one that is too long")
+        return _fail_all(items, "no bulk answer, or one that is too long")
     if not bulk.errors:
         return [answer] * len(items)
     if len(bulk.items) != len(items):
-        return _none(items, f"a bulk answer with {len(bulk.items)} items to {len(items)} messages")
+        return _fail_all(
+            items, f"a bulk answer with {len(bulk.items)} items to {len(items)} messages"
+        )
     found: list[Answer] = []
-    for (_, naming), results in zip(items, bulk.items, strict=True):
+    for (_, metadata), results in zip(items, bulk.items, strict=True):
         result = next(iter(results.values()), None)
-        if result is None or result.id not in {None, naming.id}:
-            return _none(items, "a bulk answer whose items are not the batch's")
-        piece = bytes(result.error)[:WORDS_MAX]
-        found.append(Answered(result.status, answer.retry_after_s, piece))
+        if result is None or result.id not in {None, metadata.id}:
+            return _fail_all(items, "a bulk answer whose items are not the batch's")
+        excerpt = bytes(result.error)[:DETAIL_LENGTH_MAX]
+        found.append(Answered(result.status, answer.retry_after_s, excerpt))
     return found
 
 
-def _none(items: Sequence[tuple[Message, Naming]], words: str) -> list[Answer]:
-    return [Failed(FailureKind.MALFORMED, words)] * len(items)
+def _fail_all(items: Sequence[tuple[Message, Naming]], reason: str) -> list[Answer]:
+    return [Failed(FailureKind.MALFORMED, reason)] * len(items)

@@ -24,7 +24,7 @@ than the 50 ms heartbeat interval. This is twice the default batch size.
 _GZIP: Final = 16 + zlib.MAX_WBITS  # a gzip member, not a zlib stream
 
 # These headers mean that the producer has encoded or checksummed the body, so it must not change.
-_NOT_OURS: Final = frozenset(
+_BLOCKING_HEADERS: Final = frozenset(
     {b"content-encoding", b"content-md5", b"content-digest", b"repr-digest", b"digest",
      b"content-range"}
 )  # fmt: skip
@@ -40,7 +40,7 @@ def gzipped(body: bytes) -> bytes | None:
 
 def as_gzipped(message: Message) -> Message:
     """Return the message with a compressed body, or unchanged if compression does not apply."""
-    if any(name.lower() in _NOT_OURS for name, _ in message.headers):
+    if any(name.lower() in _BLOCKING_HEADERS for name, _ in message.headers):
         return message
     body = gzipped(message.body)
     if body is None:

@@ -64,7 +64,7 @@ def content_coding(message: Message) -> bytes | None:
 
 
 @lru_cache(maxsize=256)  # bounded because producers control the value; few occur in practice
-def says_json(content_type: bytes) -> bool:
+def is_json_type(content_type: bytes) -> bool:
     """Return whether a printable ASCII Content-Type denotes UTF-8 JSON."""
     kind, _, parameters = content_type.decode("ascii").lower().partition(";")
     kind = kind.strip()

@@ -20,13 +20,13 @@ from crowd.delivery.forms.document import (
     compact,
     content_coding,
     header,
+    is_json_type,
     media_type,
     quoted,
-    says_json,
 )
-from crowd.delivery.forms.posted import data_of, posted_event
+from crowd.delivery.forms.posted import data_of, parse_event
 from crowd.http.client.request import origin_form
-from crowd.model.cloudevent import EVENT, to_field
+from crowd.model.cloudevent import EVENT, encode_header_value
 
 if TYPE_CHECKING:
     from crowd.http.client.request import Naming
@@ -38,7 +38,7 @@ their meaning.
 """
 
 # Headers that describe the body, and become wrong when it is replaced.
-_ABOUT_BODY: Final = frozenset(
+_BODY_HEADERS: Final = frozenset(
     {b"content-type", b"content-encoding", b"content-md5", b"content-digest", b"repr-digest",
      b"digest"}
 )  # fmt: skip
@@ -50,29 +50,29 @@ _NOT_IN_PATH = re.compile(rb"[^A-Za-z0-9._~!$&'()*+,;=:@/%-]|%(?![0-9A-Fa-f]{2})
 _NOT_VISIBLE = re.compile(rb"[^\x21-\x7e]")
 
 
-def attributes(message: Message, naming: Naming) -> list[tuple[bytes, bytes]]:
+def attributes(message: Message, metadata: Naming) -> list[tuple[bytes, bytes]]:
     """Return ASCII attributes, except datacontenttype, for a message that is not an event."""
     target = origin_form(message.target)
     found = [
         (b"specversion", b"1.0"),
-        (b"id", naming.id.encode("ascii")),
+        (b"id", metadata.id.encode("ascii")),
         (b"source", _source(message, target)),
         (b"type", TYPE),
-        (b"subject", _NOT_VISIBLE.sub(_percent, target)),
-        *_extensions(message, naming),
+        (b"subject", _NOT_VISIBLE.sub(_percent_encode, target)),
+        *_extensions(message, metadata),
     ]
     if 0 <= message.received_us < _YEAR_9999_US:
         seconds, micros = divmod(message.received_us, 1_000_000)
-        found.append((b"time", b"%b.%06dZ" % (_second(seconds), micros)))
+        found.append((b"time", b"%b.%06dZ" % (_format_second(seconds), micros)))
     return found
 
 
-def _extensions(message: Message, naming: Naming) -> list[tuple[bytes, bytes]]:
+def _extensions(message: Message, metadata: Naming) -> list[tuple[bytes, bytes]]:
     """Return crowd's extension attributes, which every event gets."""
-    return [(b"crowdposition", b"%d" % naming.position), (b"crowdmethod", message.method)]
+    return [(b"crowdposition", b"%d" % metadata.position), (b"crowdmethod", message.method)]
 
 
-def event_json(message: Message, naming: Naming) -> bytes:
+def event_json(message: Message, metadata: Naming) -> bytes:
     """Return the event in the JSON format, on one line.
 
     An event that was posted in this format only gains crowd's extensions. Otherwise a JSON body
@@ -80,14 +80,14 @@ def event_json(message: Message, naming: Naming) -> bytes:
     ``data_base64``. A body that the producer encoded stays encoded, and the ``contentencoding``
     extension names the encoding.
     """
-    event = posted_event(message)
+    event = parse_event(message)
     content_type, coding = media_type(message), content_coding(message)
     if event is None:
-        members = _members(attributes(message, naming))
+        members = _members(attributes(message, metadata))
     else:
         said = event.attributes if event.members is None else event.members
         members = [b"%b:%b" % (_encode(name), _encode(value)) for name, value in said.items()]
-        members += _members(_extensions(message, naming))
+        members += _members(_extensions(message, metadata))
         if event.members is not None:
             return b"{%b}" % b",".join(members)
     if content_type is not None:
@@ -114,35 +114,35 @@ def _members(pairs: list[tuple[bytes, bytes]]) -> list[bytes]:
     return [text]
 
 
-def as_structured(message: Message, naming: Naming) -> Message:
+def as_structured(message: Message, metadata: Naming) -> Message:
     """Return the message as a structured-mode POST, keeping its unrelated headers."""
     return msgspec.structs.replace(
         message,
         method=b"POST",
-        headers=(*_about_neither(message), (b"Content-Type", EVENT)),
-        body=event_json(message, naming),
+        headers=(*_unrelated_headers(message), (b"Content-Type", EVENT)),
+        body=event_json(message, metadata),
     )
 
 
-def as_binary(message: Message, naming: Naming) -> Message:
+def as_binary(message: Message, metadata: Naming) -> Message:
     """Return the message as a binary-mode POST: attributes in headers, body unchanged.
 
     For an event that was posted in structured mode, the body becomes the event's data.
     """
-    event = posted_event(message)
+    event = parse_event(message)
     if event is None:
-        pairs = attributes(message, naming)
+        pairs = attributes(message, metadata)
     else:
         pairs = [
             (name.encode("ascii"), text.encode("utf-8")) for name, text in event.attributes.items()
         ]
-        pairs += _extensions(message, naming)
-    added = [(b"ce-" + name, to_field(value)) for name, value in pairs]
+        pairs += _extensions(message, metadata)
+    added = [(b"ce-" + name, encode_header_value(value)) for name, value in pairs]
     if event is not None and event.members is not None:
         content_type, body = data_of(event.members)
         if content_type is not None:
             added.insert(0, (b"Content-Type", content_type.encode("ascii")))
-        headers = (*_about_neither(message), *added)
+        headers = (*_unrelated_headers(message), *added)
         return msgspec.structs.replace(message, method=b"POST", headers=headers, body=body)
     kept = (
         (name, value)
@@ -154,36 +154,36 @@ def as_binary(message: Message, naming: Naming) -> Message:
     return msgspec.structs.replace(message, method=b"POST", headers=(*kept, *added))
 
 
-def _about_neither(message: Message) -> list[tuple[bytes, bytes]]:
+def _unrelated_headers(message: Message) -> list[tuple[bytes, bytes]]:
     """Return the headers that neither describe the body nor carry event attributes."""
     return [
         (name, value)
         for name, value in message.headers
-        if (lowered := name.lower()) not in _ABOUT_BODY and not lowered.startswith(b"ce-")
+        if (lowered := name.lower()) not in _BODY_HEADERS and not lowered.startswith(b"ce-")
     ]
 
 
 def _may_be_json(message: Message, content_type: bytes | None) -> bool:
     if content_type is not None:
-        return says_json(content_type)
+        return is_json_type(content_type)
     return not header(message, b"content-type")  # an unprintable Content-Type is not JSON
 
 
 def _source(message: Message, target: bytes) -> bytes:
     """Return the URI that the message was posted to; only the path if Host is unusable."""
-    path = _NOT_IN_PATH.sub(_percent, target.partition(b"?")[0])
+    path = _NOT_IN_PATH.sub(_percent_encode, target.partition(b"?")[0])
     host = header(message, b"host")
     if host is not None and _AUTHORITY.match(host):
         return b"%b://%b%b" % (message.scheme, host, path)
     return b"/." + path if path.startswith(b"//") else path  # "//" would start an authority
 
 
-def _percent(match: re.Match[bytes]) -> bytes:
+def _percent_encode(match: re.Match[bytes]) -> bytes:
     return b"%%%02X" % match[0][0]
 
 
 @lru_cache(maxsize=64)  # the messages of a batch span only a few seconds
-def _second(seconds: int) -> bytes:
+def _format_second(seconds: int) -> bytes:
     """Format a Unix time before the year 10000 as ``1970-01-01T00:00:00``.
 
     Years start in March, so that the leap day comes last. They are grouped in eras of 400 years

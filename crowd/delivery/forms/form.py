@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
 
-from crowd.config.kinds import field_key
+from crowd.config.kinds import header_key
 from crowd.delivery.forms import batch as batches
 from crowd.delivery.forms import bulk
 from crowd.delivery.forms.compression import as_gzipped, gzipped
@@ -63,7 +63,7 @@ class Form:
         return self._event is None and self._batch is None
 
     @property
-    def is_told_by_body(self) -> bool:
+    def has_results_in_body(self) -> bool:
         """Whether the per-message results are in the response body."""
         return self._batch is not None and self._batch.form == "bulk"
 
@@ -75,7 +75,7 @@ class Form:
         return batches.batch_target(self._batch.form, self._destination)
 
     def request(
-        self, message: Message, naming: Naming, keys: Sequence[Key] = (), now_s: int = 0,
+        self, message: Message, metadata: Naming, keys: Sequence[Key] = (), now_s: int = 0,
         own: Fields = (),
     ) -> Outgoing:  # fmt: skip
         """Return the request for one message, signed with each of `keys`.
@@ -83,14 +83,14 @@ class Form:
         `now_s` is the Unix time for the signatures. `own` are crowd's credential headers.
         """
         if self._event is not None:
-            message = self._event(message, naming)
+            message = self._event(message, metadata)
         if self._gzip:
             message = as_gzipped(message)
         if keys:
-            message = as_signed(message, keys, naming.id.encode("ascii"), now_s)
+            message = as_signed(message, keys, metadata.id.encode("ascii"), now_s)
         if own:
-            message = with_own(message, own)
-        return Outgoing(request_head(message, self._destination, naming), message.body)
+            message = replace_headers(message, own)
+        return Outgoing(request_head(message, self._destination, metadata), message.body)
 
     def batch(
         self, items: Items, keys: Sequence[Key] = (), now_s: int = 0, own: Fields = ()
@@ -118,11 +118,11 @@ class Form:
         return batches.answers(self._batch, items, answer, body)
 
 
-def with_own(message: Message, own: Fields) -> Message:
+def replace_headers(message: Message, own: Fields) -> Message:
     """Return the message with the headers `own` replacing the producer's of the same names.
 
     `X_Api_Key` counts as `X-Api-Key`, since a server that conflates them might trust either.
     """
-    names = {field_key(name.decode("latin-1")) for name, _ in own}
-    kept = (pair for pair in message.headers if field_key(pair[0].decode("latin-1")) not in names)
+    names = {header_key(name.decode("latin-1")) for name, _ in own}
+    kept = (pair for pair in message.headers if header_key(pair[0].decode("latin-1")) not in names)
     return msgspec.structs.replace(message, headers=(*kept, *own))

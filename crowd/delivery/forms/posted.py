@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from crowd.delivery.forms.document import compact, content_coding, header, media_type, says_json
-from crowd.model.cloudevent import EVENT, from_field
+from crowd.delivery.forms.document import compact, content_coding, header, is_json_type, media_type
+from crowd.model.cloudevent import EVENT, decode_header_value
 from crowd.model.coding import TooLargeError, decode
 from crowd.model.message import EVENT_MARK
 
@@ -25,7 +25,7 @@ DECODED_BYTES_MAX: Final = 4 << 20
 """Maximum decompressed size of an event, limited because decoding blocks the reactor."""
 
 _NAME: Final = re.compile(r"[a-z0-9]+\Z")
-_OURS: Final = ("crowdposition", "crowdmethod")
+_CROWD_ATTRIBUTES: Final = ("crowdposition", "crowdmethod")
 _REQUIRED: Final = ("id", "source", "type")
 _DATA: Final = ("datacontenttype", "data", "data_base64")
 _TYPE: Final = re.compile(r"[\x21-\x7e](?:[\x20-\x7e]*[\x21-\x7e])?\Z")
@@ -43,13 +43,13 @@ class Posted(msgspec.Struct, frozen=True, gc=False):
     members: dict[str, msgspec.Raw] | None = None
 
 
-def posted_event(message: Message) -> Posted | None:
+def parse_event(message: Message) -> Posted | None:
     """Parse a message as an event, or return None if it is not one."""
     if EVENT_MARK not in message.headers:
         return None
     content_type = media_type(message)
     if content_type is not None and content_type.partition(b";")[0].strip().lower() == EVENT:
-        return _structured(message)
+        return _parse_structured(message)
     if header(message, b"ce-specversion") is None:
         return None
     found: dict[str, str] = {}
@@ -59,7 +59,7 @@ def posted_event(message: Message) -> Posted | None:
             found.setdefault(lowered[3:].decode("latin-1"), _text(value))
     if content_coding(message) is not None:
         found.pop("contentencoding", None)  # the Content-Encoding header takes precedence
-    return _checked(found, None)
+    return _validate(found, None)
 
 
 def data_of(members: dict[str, msgspec.Raw]) -> tuple[str | None, bytes]:
@@ -76,11 +76,11 @@ def data_of(members: dict[str, msgspec.Raw]) -> tuple[str | None, bytes]:
         return content_type, b""
     if content_type is None:  # defaults to JSON (JSON format, 3.1)
         return "application/json", bytes(data)
-    text = None if says_json(content_type.encode("ascii")) else _value(data)
+    text = None if is_json_type(content_type.encode("ascii")) else _value(data)
     return content_type, text.encode("utf-8") if isinstance(text, str) else bytes(data)
 
 
-def _structured(message: Message) -> Posted | None:
+def _parse_structured(message: Message) -> Posted | None:
     body, coding = message.body, (content_coding(message) or b"identity").strip().lower()
     try:
         if coding != b"identity":
@@ -94,15 +94,15 @@ def _structured(message: Message) -> Posted | None:
         if isinstance(value, str) or (isinstance(value, int) and name not in _REQUIRED):
             # Use the JSON text, so that a boolean (an int in Python) becomes `true`.
             found[name] = value if isinstance(value, str) else bytes(raw).decode("ascii")
-    return _checked(found, {n: raw for n, raw in members.items() if n not in _OURS})
+    return _validate(found, {n: raw for n, raw in members.items() if n not in _CROWD_ATTRIBUTES})
 
 
-def _checked(found: dict[str, str], members: dict[str, msgspec.Raw] | None) -> Posted | None:
+def _validate(found: dict[str, str], members: dict[str, msgspec.Raw] | None) -> Posted | None:
     if found.get("specversion") != "1.0":
         return None
     if not all(map(found.get, _REQUIRED)):
         return None
-    left_out = (*_DATA, *_OURS)
+    left_out = (*_DATA, *_CROWD_ATTRIBUTES)
     attributes = {n: v for n, v in found.items() if _NAME.match(n) and n not in left_out}
     return Posted(attributes, members)
 
@@ -110,7 +110,7 @@ def _checked(found: dict[str, str], members: dict[str, msgspec.Raw] | None) -> P
 def _text(value: bytes) -> str:
     """Decode an attribute from a header value, keeping it verbatim if it is not UTF-8."""
     try:
-        return from_field(value)
+        return decode_header_value(value)
     except UnicodeDecodeError:
         return value.decode("latin-1")
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 FAILED_MAX: Final = 2_000
 """Most recently failed messages kept: about 5 MB with their attempts."""
 
-EACH_MAX: Final = 5
+PER_MESSAGE_MAX: Final = 5
 """Attempts kept per message. Repeated failures are mostly alike."""
 
 PIECE_BYTES_MAX: Final = 200
@@ -31,7 +31,7 @@ PIECE_BYTES_MAX: Final = 200
 DELIVERED_MAX: Final = 10_000
 """Deliveries kept: about 2 MB, or ten seconds at 1,000 per second."""
 
-ANSWERS_MAX: Final = 12
+RECENT_ATTEMPTS_MAX: Final = 12
 """Recent attempts shown in each consumer's status."""
 
 SPAN_S: Final = 10.0
@@ -60,7 +60,7 @@ class Attempts:
             return
         key = consumer, position
         before = self._failed.pop(key, ())
-        self._failed[key] = (*before[1 - EACH_MAX :], tried)
+        self._failed[key] = (*before[1 - PER_MESSAGE_MAX :], tried)
         if len(self._failed) > FAILED_MAX:
             self._failed.popitem(last=False)
 
@@ -85,7 +85,7 @@ class Attempts:
         self._delivered.clear()
 
 
-def tried_of(answer: Answer, now_s: float, *, is_done: bool) -> Tried:
+def make_attempt_record(answer: Answer, now_s: float, *, is_done: bool) -> Tried:
     """Return the record of an attempt that just ended, with the response body truncated."""
     if isinstance(answer, Answered) and (
         answer.whole is not None or len(answer.piece) > PIECE_BYTES_MAX
@@ -102,7 +102,7 @@ class Lately:
 
     def __init__(self, now_s: float) -> None:
         self.since_s = now_s
-        self.tried: deque[Tried] = deque(maxlen=ANSWERS_MAX)
+        self.tried: deque[Tried] = deque(maxlen=RECENT_ATTEMPTS_MAX)
         self._older = self._newer = (now_s, 0)
 
     @property

@@ -4,7 +4,7 @@ Selects the next message among new messages, retries that are due, and dead lett
 key. `Plan` decides whether an attempt may start and interprets its result.
 
 Each loaded position is either with `Plan` or in exactly one place here: queued behind an earlier
-message of its key, `fresh`, `leapt` (skipped by a probe), or `waiting` for a retry. Letters have
+message of its key, `fresh`, `probe_skipped` (skipped by a probe), or `waiting` for a retry. Letters have
 their own queue.
 
 Invariant: cursor - watermark <= WINDOW, and the key queues hold at most LINES_MAX positions, so
@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from crowd.delivery.planning.letter_lines import LetterLines
 from crowd.delivery.planning.order import ALL, Lines
 from crowd.delivery.planning.trial import Trial, letter_number, letter_place
-from crowd.model.command import TRIALS_MAX
+from crowd.model.command import RETRY_STATES_MAX
 from crowd.model.message import Passed, Position
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ letters, so that the log can be compacted (docs/internals/delivery.md).
 FRESH_MAX: Final = 256
 """Positions per ledger query: enough to amortize the query, few enough to keep in memory."""
 
-LEAPT_MAX: Final = 100_000
+PROBE_SKIPPED_MAX: Final = 100_000
 """Maximum messages skipped by probes, about 4 MB. Beyond it, probes advance one by one."""
 
 RECENT_MAX: Final = 8_192
@@ -60,7 +60,7 @@ LINES_MAX: Final = 500_000
 READ_MAX: Final = 64
 """Positions per query if messages must be read for their keys: typically about 0.5 ms."""
 
-_BEFORE_S: Final = 1e-3
+_PRIORITY_LEAD_S: Final = 1e-3
 """How much earlier than the other letters a prioritized letter is due."""
 
 RECALLED_S: Final = -1.0
@@ -74,35 +74,35 @@ this is exceeded only when many messages are rejected individually.
 LETTERS_MAX: Final = 10_000
 """Maximum letters loaded for delivery, about 2 MB; the rest stay in the ledger."""
 
-LEARNT_MAX: Final = 500
+LETTER_LOOKUPS_MAX: Final = 500
 """Letters whose original positions are looked up per call, in a few milliseconds."""
 
 LETTER_EVERY: Final = 8
 """While messages are due, letters get at most one in `LETTER_EVERY` + 1 attempts."""
 
-REFUSED_AGAIN: Final = 2
+POISON_FAILURES: Final = 2
 """Message-specific failures after which a message is treated as a poison message."""
 
-REFUSED_LATER_S: Final = 1.0
+POISON_DELAY_S: Final = 1.0
 """Extra delay for a poison message while new messages wait, except for one in `LETTER_EVERY` + 1
 attempts. Poison messages thus get at most a ninth of a busy consumer's attempts.
 """
 
-LATER_MAX: Final = 64
+POISON_DEFERRED_MAX: Final = 64
 """Poison messages deferred per call, at a few microseconds each."""
 
 PARK_SPAN: Final = 10_000
 """Only retries within this many positions of the watermark are parked."""
 
-REMEMBERED_MAX: Final = 2_000
+SAVED_RETRIES_MAX: Final = 2_000
 """Maximum retry states per report: at worst about 60 KB per second. The oldest are chosen, and the
 next leader treats the other messages as new.
 """
 
-REMEMBERED_LOOK: Final = 10_000
+SAVED_RETRIES_SCAN_MAX: Final = 10_000
 """Retries examined for one report, which limits it to a few milliseconds."""
 
-assert REMEMBERED_MAX <= TRIALS_MAX
+assert SAVED_RETRIES_MAX <= RETRY_STATES_MAX
 
 
 class Backlog:
@@ -114,9 +114,9 @@ class Backlog:
         self.watermark = watermark
         self.lines = Lines() if order.any else None
         self.fresh: deque[Position] = deque()
-        self.leapt: deque[Position] = deque()
+        self.probe_skipped: deque[Position] = deque()
         """Unattempted messages that probes skipped. All precede those in `fresh`."""
-        self.refused_to = watermark
+        self.probe_failed_through = watermark
         """The highest position that failed as a probe."""
         self.waiting: list[Trial] = []  # a heap
         self.letters: list[Trial] = []  # a heap
@@ -125,13 +125,13 @@ class Backlog:
         self.holding: set[Position] = set()
         """Dead-lettered messages that block their keys, anywhere in a key queue."""
         # Load in full portions: a single free slot is not worth a query.
-        self._portion = READ_MAX if order.reads else FRESH_MAX
-        self._known = {trial.position: trial for trial in known}  # not loaded yet
+        self._load_size = READ_MAX if order.reads else FRESH_MAX
+        self._inherited = {retry.position: retry for retry in known}  # not loaded yet
         self._beyond = watermark  # the next pending position, if it was found past the window
         self._fresh_went = False
-        self._in_turns = False  # whether `leapt` alternates with new messages
+        self._in_turns = False  # whether `probe_skipped` alternates with new messages
         self._since_letter = 0
-        self._since_refused = 0
+        self._since_poison = 0
         self.passed = Passed()
         """Positions that an operator skipped. They are dropped if they return to the queue."""
 
@@ -147,16 +147,16 @@ class Backlog:
             leap = 0
         elif self.fresh:
             return 0
-        if self.full_of:
+        if self.limit_reached:
             return 0
-        return min(leap or self._portion, self._portion, self.watermark + WINDOW - self.cursor)
+        return min(leap or self._load_size, self._load_size, self.watermark + WINDOW - self.cursor)
 
     @property
-    def full_of(self) -> str:
+    def limit_reached(self) -> str:
         """A description of the limit that prevents loading more messages, or ""."""
         if len(self.waiting) >= WAITING_MAX:
             return f"{WAITING_MAX} messages that failed"
-        if self.lines is not None and len(self.lines) + self._portion > LINES_MAX:
+        if self.lines is not None and len(self.lines) + self._load_size > LINES_MAX:
             return f"{LINES_MAX} messages behind others of their key"
         # The window may have positions left after the cursor, but no pending ones.
         if max(self.cursor + 1, self._beyond) > self.watermark + WINDOW:
@@ -167,13 +167,13 @@ class Backlog:
     def is_crowded(self) -> bool:
         """Whether retries pin too much of the log, and no ordering prevents parking them."""
         behind = max(self.cursor + 1, self._beyond) - self.watermark
-        held_up = behind > PARK_AT and not self.leapt
+        held_up = behind > PARK_AT and not self.probe_skipped
         return held_up and bool(self.waiting) and self.lines is None
 
     @property
     def has_new(self) -> bool:
         """Whether any queued message has not been attempted yet."""
-        return bool(self.fresh or self.leapt)
+        return bool(self.fresh or self.probe_skipped)
 
     def take(
         self, positions: Iterable[Position], keys: Sequence[bytes | None] = (),
@@ -193,11 +193,11 @@ class Backlog:
             if position in others:
                 continue
             if self.lines is None or self.lines.enter(position, keys[number] if keys else ALL):
-                self._ready(position)
+                self._enqueue(position)
 
-    def _ready(self, position: Position) -> None:
+    def _enqueue(self, position: Position) -> None:
         """Queue a position as new, or as a retry if it has an inherited retry state."""
-        known = self._known.pop(position, None) if self._known else None
+        known = self._inherited.pop(position, None) if self._inherited else None
         if known is not None:
             heappush(self.waiting, known)
         else:
@@ -208,39 +208,41 @@ class Backlog:
         if self.lines is not None:
             for position in positions:
                 if position < 0:
-                    self._leave_letter(position)
+                    self._remove_letter(position)
                     continue
                 head = self.lines.leave(position)
                 if head is not None and head not in self.holding:
-                    self._ready(head)
+                    self._enqueue(head)
 
-    def _leave_letter(self, place: Position) -> None:
+    def _remove_letter(self, place: Position) -> None:
         assert self.letter_lines is not None
-        while (trial := self.letter_lines.leave(place)) is not None:
-            place = trial.position
+        while (retry := self.letter_lines.leave(place)) is not None:
+            place = retry.position
             if letter_number(place) in self.letters_known:
-                heappush(self.letters, trial)
+                heappush(self.letters, retry)
                 return
 
-    def pass_over(self, passed: Passed) -> None:
+    def skip_through(self, passed: Passed) -> None:
         """Drop all messages that an operator skipped. Letters are not affected.
 
         Takes a few milliseconds when the queues are full.
         """
         self.passed = passed
         if self.lines is not None:
-            self.lines.pass_over(passed, self.holding)
-        gone = [position for position in (*self.leapt, *self.fresh) if position in passed]
-        gone += [trial.position for trial in self.waiting if trial.position in passed]
+            self.lines.skip_through(passed, self.holding)
+        gone = [position for position in (*self.probe_skipped, *self.fresh) if position in passed]
+        gone += [retry.position for retry in self.waiting if retry.position in passed]
         self.fresh = deque(position for position in self.fresh if position not in passed)
-        self.leapt = deque(position for position in self.leapt if position not in passed)
-        self.waiting = [trial for trial in self.waiting if trial.position not in passed]
+        self.probe_skipped = deque(
+            position for position in self.probe_skipped if position not in passed
+        )
+        self.waiting = [retry for retry in self.waiting if retry.position not in passed]
         heapify(self.waiting)
-        known = self._known.items()
-        self._known = {place: trial for place, trial in known if place not in passed}
+        known = self._inherited.items()
+        self._inherited = {place: retry for place, retry in known if place not in passed}
         self.leave(gone)
 
-    def take_letters(
+    def sync_letters(
         self, numbers: Iterable[int], now_s: float, in_flight: Container[Position],
         position_of: Callable[[int], Position],
     ) -> bool:  # fmt: skip
@@ -261,19 +263,19 @@ class Backlog:
             self.leave(place for place in map(letter_place, gone) if place not in in_flight)
         new = sorted(there - self.letters_known)
         if self.letter_lines is not None:
-            self.letter_lines.is_whole = len(new) <= LEARNT_MAX
-            new = new[:LEARNT_MAX]
+            self.letter_lines.is_whole = len(new) <= LETTER_LOOKUPS_MAX
+            new = new[:LETTER_LOOKUPS_MAX]
         for number in new:
             position = letter_place(number)
             if position in in_flight:
                 continue  # removed and added again while in flight: load it later
             self.letters_known.add(number)
-            trial = self._known.pop(position, None)
-            trial = trial or Trial(now_s, position, 0, 0, now_s, 0.0)
+            retry = self._inherited.pop(position, None)
+            retry = retry or Trial(now_s, position, 0, 0, now_s, 0.0)
             if self.letter_lines is None:
-                heappush(self.letters, trial)
+                heappush(self.letters, retry)
             else:
-                self.letter_lines.add(position_of(number), trial)
+                self.letter_lines.add(position_of(number), retry)
         return self.letter_lines is None or self.letter_lines.is_whole
 
     def open_letter(self, key: bytes | None) -> None:
@@ -290,10 +292,10 @@ class Backlog:
 
         New messages and retries alternate so that neither starves. Letters get an occasional turn.
         """
-        if self.is_recalled:
-            return self._next_old(now_s, aged_s)
-        self._put_off_refused(now_s)
-        due = _is_due(self.waiting, now_s) or bool(self.leapt)
+        if self.has_priority_retries:
+            return self._pop_oldest_due(now_s, aged_s)
+        self._defer_poison(now_s)
+        due = _is_due(self.waiting, now_s) or bool(self.probe_skipped)
         letter_next = self._since_letter >= LETTER_EVERY or not (due or self.fresh)
         if letter_next and _is_due(self.letters, now_s):
             return self._next_letter(now_s, aged_s)
@@ -303,28 +305,28 @@ class Backlog:
             return Trial(now_s, self.fresh.popleft(), 0, 0, now_s, aged_s)
         if due:
             self._fresh_went = False
-            return self._next_old(now_s, aged_s)
+            return self._pop_oldest_due(now_s, aged_s)
         return None
 
-    def _next_old(self, now_s: float, aged_s: float) -> Trial:
+    def _pop_oldest_due(self, now_s: float, aged_s: float) -> Trial:
         """Pop the first due retry or probe-skipped message, whichever is older."""
         due = _is_due(self.waiting, now_s)
-        if not self.leapt or (due and self.waiting[0].position < self.leapt[0]):
+        if not self.probe_skipped or (due and self.waiting[0].position < self.probe_skipped[0]):
             return heappop(self.waiting)
-        return Trial(now_s, self.leapt.popleft(), 0, 0, now_s, aged_s)
+        return Trial(now_s, self.probe_skipped.popleft(), 0, 0, now_s, aged_s)
 
-    def _put_off_refused(self, now_s: float) -> None:
+    def _defer_poison(self, now_s: float) -> None:
         """Defer poison messages while new messages wait, except for an occasional turn."""
         if not self.fresh:
             return
-        self._since_refused += 1
-        for _ in range(LATER_MAX) if self.waiting else ():
-            if not _is_due(self.waiting, now_s) or self.waiting[0].own < REFUSED_AGAIN:
+        self._since_poison += 1
+        for _ in range(POISON_DEFERRED_MAX) if self.waiting else ():
+            if not _is_due(self.waiting, now_s) or self.waiting[0].own < POISON_FAILURES:
                 return
-            if self._since_refused > LETTER_EVERY:
-                self._since_refused = 0
+            if self._since_poison > LETTER_EVERY:
+                self._since_poison = 0
                 return
-            later = replace(self.waiting[0], due_s=now_s + REFUSED_LATER_S)
+            later = replace(self.waiting[0], due_s=now_s + POISON_DELAY_S)
             heapreplace(self.waiting, later)
 
     def choose_oldest(self, now_s: float, aged_s: float) -> Trial | None:
@@ -332,13 +334,13 @@ class Backlog:
 
         A message that failed repeatedly while others were delivered is the last choice.
         """
-        ready = [trial for trial in self.waiting if trial.not_before_s <= now_s]
-        oldest = min(ready, key=lambda t: (t.own >= REFUSED_AGAIN, t.position), default=None)
-        new = self.leapt or self.fresh
-        if new and (oldest is None or oldest.own >= REFUSED_AGAIN or new[0] < oldest.position):
+        ready = [retry for retry in self.waiting if retry.not_before_s <= now_s]
+        oldest = min(ready, key=lambda t: (t.own >= POISON_FAILURES, t.position), default=None)
+        new = self.probe_skipped or self.fresh
+        if new and (oldest is None or oldest.own >= POISON_FAILURES or new[0] < oldest.position):
             return Trial(now_s, new.popleft(), 0, 0, now_s, aged_s)
         if oldest is not None:
-            return self._take_waiting(oldest)
+            return self._remove_retry(oldest)
         if not self.letters or self.letters[0].not_before_s > now_s:
             return None
         return self._next_letter(now_s, aged_s)
@@ -349,21 +351,23 @@ class Backlog:
         It is the `leap`-th new message, or else the retry that has been due longest.
         """
         if self.has_new:
-            if len(self.leapt) < LEAPT_MAX:
-                self.leapt += [self.fresh.popleft() for _ in range(min(leap, len(self.fresh)) - 1)]
-            return Trial(now_s, (self.fresh or self.leapt).popleft(), 0, 0, now_s, aged_s)
+            if len(self.probe_skipped) < PROBE_SKIPPED_MAX:
+                self.probe_skipped += [
+                    self.fresh.popleft() for _ in range(min(leap, len(self.fresh)) - 1)
+                ]
+            return Trial(now_s, (self.fresh or self.probe_skipped).popleft(), 0, 0, now_s, aged_s)
         others = (t for t in self.waiting if t.position != tried and t.not_before_s <= now_s)
         other = min(others, default=None)
-        return None if other is None else self._take_waiting(other)
+        return None if other is None else self._remove_retry(other)
 
-    def _take_waiting(self, trial: Trial) -> Trial:
-        self.waiting = [each for each in self.waiting if each is not trial]
+    def _remove_retry(self, retry: Trial) -> Trial:
+        self.waiting = [each for each in self.waiting if each is not retry]
         heapify(self.waiting)
-        return trial
+        return retry
 
-    def take_new(self, position: Position) -> bool:
+    def remove_new(self, position: Position) -> bool:
         """Remove a recently loaded, unattempted message; return whether it was found."""
-        for queue in (self.fresh, self.leapt):
+        for queue in (self.fresh, self.probe_skipped):
             for back, found in enumerate(islice(reversed(queue), RECENT_MAX), 1):
                 if found == position:
                     del queue[-back]
@@ -389,13 +393,13 @@ class Backlog:
         if turn:
             self._since_letter += 1
             self._fresh_went = not self._fresh_went
-            self._put_off_refused(now_s)
+            self._defer_poison(now_s)
         while True:
-            due = _is_due(self.waiting, now_s) or bool(self.leapt)
-            if self.fresh and not self.is_recalled and not (due and self._fresh_went):
+            due = _is_due(self.waiting, now_s) or bool(self.probe_skipped)
+            if self.fresh and not self.has_priority_retries and not (due and self._fresh_went):
                 yield Trial(now_s, self.fresh.popleft(), 0, 0, now_s, aged_s)
             elif due:
-                yield self._next_old(now_s, aged_s)
+                yield self._pop_oldest_due(now_s, aged_s)
             else:
                 return
 
@@ -410,8 +414,8 @@ class Backlog:
     def _next_letter(self, now_s: float, aged_s: float) -> Trial:
         """Pop the first letter. Its age counts from its first attempt, not from loading."""
         self._since_letter = 0
-        trial = heappop(self.letters)
-        return trial if trial.attempts else replace(trial, first_s=now_s, aged_s=aged_s)
+        retry = heappop(self.letters)
+        return retry if retry.attempts else replace(retry, first_s=now_s, aged_s=aged_s)
 
     def key_of(self, position: Position) -> bytes | None:
         """Return the key of a message or letter at the head of a key queue, or None."""
@@ -435,43 +439,43 @@ class Backlog:
             return -math.inf
         return self.waiting[0].due_s if self.waiting else math.inf
 
-    def put_back(self, trials: Sequence[Trial]) -> None:
+    def put_back(self, retries: Sequence[Trial]) -> None:
         """Requeue messages that were chosen in this order but not sent."""
-        self.leave(trial.position for trial in trials if trial.position in self.passed)
-        left = [trial for trial in trials if trial.position not in self.passed]
-        new = [trial.position for trial in left if not trial.attempts]
-        is_old = bool(new and self.leapt) and new[0] < self.leapt[0]
-        (self.leapt if is_old else self.fresh).extendleft(reversed(new))
-        for trial in left:
-            if trial.attempts:
-                heappush(self.waiting, trial)
+        self.leave(retry.position for retry in retries if retry.position in self.passed)
+        left = [retry for retry in retries if retry.position not in self.passed]
+        new = [retry.position for retry in left if not retry.attempts]
+        is_old = bool(new and self.probe_skipped) and new[0] < self.probe_skipped[0]
+        (self.probe_skipped if is_old else self.fresh).extendleft(reversed(new))
+        for retry in left:
+            if retry.attempts:
+                heappush(self.waiting, retry)
 
-    def wait(self, trial: Trial) -> None:
+    def wait(self, retry: Trial) -> None:
         """Queue a retry, unless the message was skipped or the letter no longer exists."""
-        if trial.position > 0 and trial.position not in self.passed:
-            heappush(self.waiting, trial)
-        elif trial.position > 0:
-            self.leave((trial.position,))
-        elif letter_number(trial.position) in self.letters_known:
-            heappush(self.letters, trial)
+        if retry.position > 0 and retry.position not in self.passed:
+            heappush(self.waiting, retry)
+        elif retry.position > 0:
+            self.leave((retry.position,))
+        elif letter_number(retry.position) in self.letters_known:
+            heappush(self.letters, retry)
         else:
-            self.leave((trial.position,))
+            self.leave((retry.position,))
 
-    def hasten(self, places: Container[Position], now_s: float) -> None:
+    def prioritize_letters(self, places: Container[Position], now_s: float) -> None:
         """Move the letters at `places` to the front, now that their payloads are available.
 
         They go first so that the payloads are still available when they are attempted.
         """
-        first_s = min([now_s, *(trial.due_s for trial in self.letters)]) - _BEFORE_S
+        first_s = min([now_s, *(retry.due_s for retry in self.letters)]) - _PRIORITY_LEAD_S
         self.letters = [
-            replace(trial, due_s=first_s, not_before_s=first_s)
-            if trial.position in places
-            else trial
-            for trial in self.letters
+            replace(retry, due_s=first_s, not_before_s=first_s)
+            if retry.position in places
+            else retry
+            for retry in self.letters
         ]
         heapify(self.letters)
 
-    def recall(self, now_s: float, *, in_turns: bool) -> None:
+    def prioritize_retries(self, now_s: float, *, in_turns: bool) -> None:
         """Put retries before all other messages, in log order, after the consumer recovers.
 
         With `in_turns`, used if the last recovery made no progress, they alternate with new
@@ -479,39 +483,41 @@ class Backlog:
         poison messages: ten of those in a row would reopen the breaker after every delivery.
         """
         self._in_turns = in_turns
-        while in_turns and self.leapt and self.leapt[-1] > self.refused_to:
-            self.fresh.appendleft(self.leapt.pop())  # the rejected run ends among these
+        while (
+            in_turns and self.probe_skipped and self.probe_skipped[-1] > self.probe_failed_through
+        ):
+            self.fresh.appendleft(self.probe_skipped.pop())  # the rejected run ends among these
         due_s = now_s if in_turns else RECALLED_S
         self.waiting[:RECALL_MAX] = [
-            trial
-            if trial.not_before_s > now_s or trial.own >= REFUSED_AGAIN
-            else replace(trial, due_s=due_s)
-            for trial in self.waiting[:RECALL_MAX]
+            retry
+            if retry.not_before_s > now_s or retry.own >= POISON_FAILURES
+            else replace(retry, due_s=due_s)
+            for retry in self.waiting[:RECALL_MAX]
         ]
         heapify(self.waiting)
 
     @property
-    def is_recalled(self) -> bool:
+    def has_priority_retries(self) -> bool:
         """Whether messages delayed by an outage currently go before all others."""
-        if self.leapt and not self._in_turns:
+        if self.probe_skipped and not self._in_turns:
             return True
         return bool(self.waiting) and self.waiting[0].due_s <= RECALLED_S
 
-    def take_away(self, most: int) -> list[Trial]:
+    def pop_oldest_retries(self, most: int) -> list[Trial]:
         """Remove up to `most` of the oldest retries within `PARK_SPAN` of the watermark."""
         limit = self.watermark + PARK_SPAN
         low = nsmallest(
             most, (t for t in self.waiting if t.position <= limit), key=lambda t: t.position
         )
-        gone = {trial.position for trial in low}
-        self.waiting = [trial for trial in self.waiting if trial.position not in gone]
+        gone = {retry.position for retry in low}
+        self.waiting = [retry for retry in self.waiting if retry.position not in gone]
         heapify(self.waiting)
         return low
 
     def trials(self) -> Iterator[Trial]:
         """Yield the retry states of all queued letters and previously attempted messages."""
         in_line = () if self.letter_lines is None else self.letter_lines.trials()
-        yield from chain(self.waiting, self.letters, in_line, self._known.values())
+        yield from chain(self.waiting, self.letters, in_line, self._inherited.values())
 
     # --- For the next leader ----------------------------------------------------------------------
 
@@ -519,10 +525,14 @@ class Backlog:
         """Return the retry states of attempted messages, including `in_flight`, oldest first."""
         in_line = () if self.letter_lines is None else self.letter_lines.trials()
         seen = chain(
-            in_flight, self.waiting[:REMEMBERED_LOOK], self.letters, in_line, self._known.values()
+            in_flight,
+            self.waiting[:SAVED_RETRIES_SCAN_MAX],
+            self.letters,
+            in_line,
+            self._inherited.values(),
         )
-        tried = (trial for trial in seen if trial.attempts)
-        return tuple(nsmallest(REMEMBERED_MAX, tried, key=lambda trial: trial.position))
+        tried = (retry for retry in seen if retry.attempts)
+        return tuple(nsmallest(SAVED_RETRIES_MAX, tried, key=lambda retry: retry.position))
 
 
 def _is_due(heap: list[Trial], now_s: float) -> bool:

@@ -17,7 +17,7 @@ import msgspec
 if TYPE_CHECKING:
     from crowd.model.definition import Retry
 
-FOR_US: Final = 86_400_000_000
+DEFAULT_MAX_AGE_US: Final = 86_400_000_000
 """The default of `retry.for`. The log does not record whether it was set explicitly."""
 
 Spent: TypeAlias = Literal["attempts", "age"]
@@ -58,7 +58,7 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
             min(bounds, default=0),
             retry.for_us / 1e6,
             retry.asked_most_us / 1e6,
-            bool(bounds) or retry.for_us != FOR_US,
+            bool(bounds) or retry.for_us != DEFAULT_MAX_AGE_US,
         )
 
     @property
@@ -79,16 +79,16 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
             return self.most_s
         return min(self.most_s, self.first_s * self.factor ** (failures - 1))
 
-    def delay_s(self, failures: int, chance: float) -> float:
+    def delay_s(self, failures: int, draw: float) -> float:
         """Return the jittered delay after `failures` failures (at least 1).
 
-        `chance` is a random number in [0, 1).
+        `draw` is a random number in [0, 1).
         """
-        return self.ceiling_s(failures) * (1.0 - self.jitter * (1.0 - chance))
+        return self.ceiling_s(failures) * (1.0 - self.jitter * (1.0 - draw))
 
-    def honoured_s(self, asked_s: float) -> float:
+    def capped_retry_after_s(self, retry_after_s: float) -> float:
         """Return a Retry-After delay, capped at `asked_most_s`."""
-        return min(asked_s, self.asked_most_s)
+        return min(retry_after_s, self.asked_most_s)
 
     def spent(self, attempts: int, age_s: float) -> Spent | None:
         """Return the retry limit that a failed message has reached, or None.

@@ -30,10 +30,10 @@ from crowd.delivery.planning.gathering import Gathering
 from crowd.delivery.planning.outcome import (
     Answered,
     Outcome,
-    asks_for_less,
     is_final,
     is_overload,
     is_shared,
+    is_throttling,
     outcome_of,
 )
 from crowd.delivery.planning.plan import Plan
@@ -55,46 +55,46 @@ class BatchPlan(Plan):
 
     def __init__(
         self,
-        rules: Rules,
+        settings: Rules,
         watermark: Position,
         rate: AttemptRate | None = None,
         now_s: float = 0.0,
         remembered: Remembered | None = None,
     ) -> None:
         """Initialize as `Plan` does; `rules.batch` must be set."""
-        super().__init__(rules, watermark, rate, now_s, remembered)
-        self._gathered: dict[Position, Trial] = {}
-        self._over: tuple[Trial, int] | None = None  # did not fit; starts the next batch
+        super().__init__(settings, watermark, rate, now_s, remembered)
+        self._batched: dict[Position, Trial] = {}
+        self._carried: tuple[Trial, int] | None = None  # did not fit; starts the next batch
         self.is_full = False
         """Whether the current batch is full and only waits until a request may start."""
         self._begin_batch()
 
     def _begin_batch(self) -> None:
         assert self.rules.batch is not None
-        self._gathering = Gathering(self.rules.batch)
-        self._company = self.rules.batch.count  # the smallest size limit of any member
+        self._batcher = Gathering(self.rules.batch)
+        self._batch_limit = self.rules.batch.count  # the smallest size limit of any member
         self.is_full = False
 
     @property
     def gathered(self) -> int:
         """The number of messages waiting for their batch to be sent."""
-        return len(self._gathered) + (self._over is not None)
+        return len(self._batched) + (self._carried is not None)
 
     @property
     def has_room(self) -> bool:
         """Whether the current batch can take a message or another request may start."""
         return not self.is_full or super().has_room
 
-    def follow(self, rules: Rules) -> None:
+    def follow(self, settings: Rules) -> None:
         """Apply new settings, which must also use batches."""
-        self._give_back()
-        super().follow(rules)
+        self._requeue_batch()
+        super().follow(settings)
         self._begin_batch()
 
-    def pass_over(self, passed: Passed) -> None:
+    def skip_through(self, passed: Passed) -> None:
         """Drop messages that an operator skipped, including those in the current batch."""
-        self._give_back()
-        super().pass_over(passed)
+        self._requeue_batch()
+        super().skip_through(passed)
 
     # --- Batching ---------------------------------------------------------------------------------
 
@@ -102,49 +102,49 @@ class BatchPlan(Plan):
         """Yield messages for the current batch until it is full or none is due.
 
         The caller owns each message and must dispose of it before requesting the next: with
-        `gather`, or, if it cannot be sent, with `set_out` and then `postpone`, `drop` or
+        `gather`, or, if it cannot be sent, with `start_alone` and then `postpone`, `drop` or
         `answered`.
         """
-        if self.hold.held or now_s < self._begins_s or self._stands or self.is_full:
+        if self.hold.held or now_s < self._suspended_until_s or self._is_stopped or self.is_full:
             return
-        aged_s = self._aged.aged_s(now_s)
-        for trial in self.backlog.choose_messages(now_s, aged_s, turn=not self._gathered):
-            yield trial
+        aged_s = self._age_clock.aged_s(now_s)
+        for retry in self.backlog.choose_messages(now_s, aged_s, turn=not self._batched):
+            yield retry
             if self.is_full or self.endings.is_full:
                 return
 
-    def gather(self, trial: Trial, size: int, now_s: float) -> None:
+    def gather(self, retry: Trial, size: int, now_s: float) -> None:
         """Add a chosen message with a body of `size` bytes to this batch or the next."""
-        alone_enough = self._gathered and 0 < trial.company <= len(self._gathered)
-        if alone_enough or not self._gathering.add(size, now_s):
-            self._over = trial, size
+        alone_enough = self._batched and 0 < retry.batch_limit <= len(self._batched)
+        if alone_enough or not self._batcher.add(size, now_s):
+            self._carried = retry, size
             self.is_full = True
         else:
-            self._keep(trial)
+            self._add_to_batch(retry)
 
-    def _keep(self, trial: Trial) -> None:
-        self._gathered[trial.position] = trial
-        if trial.company:
-            self._company = min(self._company, trial.company)
-        self.is_full = len(self._gathered) >= self._company or self._gathering.is_full
+    def _add_to_batch(self, retry: Trial) -> None:
+        self._batched[retry.position] = retry
+        if retry.batch_limit:
+            self._batch_limit = min(self._batch_limit, retry.batch_limit)
+        self.is_full = len(self._batched) >= self._batch_limit or self._batcher.is_full
 
-    def set_out(self, trial: Trial, now_s: float) -> None:
+    def start_alone(self, retry: Trial, now_s: float) -> None:
         """Mark a chosen message as in flight on its own."""
-        self._in_flight[trial.position] = Flight(trial, now_s, False, (), self.hold.delivered)
+        self._in_flight[retry.position] = Flight(retry, now_s, False, (), self.hold.delivered)
 
-    def _give_back(self) -> None:
+    def _requeue_batch(self) -> None:
         """Return the current batch's messages to the queue."""
-        if self._gathered:
-            trials = list(self._gathered.values())
-            if self._over is not None:
-                trials.append(self._over[0])
-            self._gathered, self._over = {}, None
+        if self._batched:
+            retries = list(self._batched.values())
+            if self._carried is not None:
+                retries.append(self._carried[0])
+            self._batched, self._carried = {}, None
             self._begin_batch()
-            self.backlog.put_back(trials)
+            self.backlog.put_back(retries)
 
-    def _kept_apart(self) -> Iterable[Trial]:
-        over = [self._over[0]] if self._over is not None else []
-        return [*super()._kept_apart(), *self._gathered.values(), *over]
+    def _unqueued_retries(self) -> Iterable[Trial]:
+        over = [self._carried[0]] if self._carried is not None else []
+        return [*super()._unqueued_retries(), *self._batched.values(), *over]
 
     # --- Attempts -----------------------------------------------------------------------------------
 
@@ -155,57 +155,57 @@ class BatchPlan(Plan):
 
         Messages that `settled_of` reports as settled are omitted, so the batch may be empty.
         """
-        if not (self.is_full or self._gathering.ready(now_s) or self._holds_up):
+        if not (self.is_full or self._batcher.ready(now_s) or self._linger_blocks_keys):
             return None
         if not self._may_start(now_s):
             return None
-        gathered, over = self._gathered, self._over
-        self._gathered, self._over = {}, None
+        gathered, over = self._batched, self._carried
+        self._batched, self._carried = {}, None
         self._begin_batch()
         if over is not None:
-            trial, size = over
-            self._gathering.add(size, now_s)  # the first message always fits
-            self._keep(trial)
+            retry, size = over
+            self._batcher.add(size, now_s)  # the first message always fits
+            self._add_to_batch(retry)
         settled = settled_of(gathered)
         for position in settled:
             del gathered[position]
         self.backlog.leave(settled)
-        gathered = {p: trial for p, trial in gathered.items() if not self._stands_beside(trial)}
+        gathered = {p: retry for p, retry in gathered.items() if not self._defer_if_key_busy(retry)}
         if gathered:
             if self.rate is not None:
                 self.rate.take(now_s, len(gathered))
             # Age counts from the first attempt, not from joining a batch.
-            aged_s = self._aged.aged_s(now_s)
-            first, *mates = (
-                trial if trial.attempts else replace(trial, first_s=now_s, aged_s=aged_s)
-                for trial in gathered.values()
+            aged_s = self._age_clock.aged_s(now_s)
+            first, *batch_members = (
+                retry if retry.attempts else replace(retry, first_s=now_s, aged_s=aged_s)
+                for retry in gathered.values()
             )
             self._in_flight[first.position] = Flight(
-                first, now_s, False, tuple(mates), self.hold.delivered
+                first, now_s, False, tuple(batch_members), self.hold.delivered
             )
-        return [Attempt(trial.position, trial.attempts + 1) for trial in gathered.values()]
+        return [Attempt(retry.position, retry.attempts + 1) for retry in gathered.values()]
 
     @property
-    def _holds_up(self) -> bool:
+    def _linger_blocks_keys(self) -> bool:
         """Whether nothing is in flight and lingering would delay messages with a batched key."""
         lines = self.backlog.lines
         if lines is None or not lines.waiting or self._in_flight:
             return False
-        return any(map(lines.has_behind, self._gathered))
+        return any(map(lines.has_successor, self._batched))
 
     def next_letter(self, now_s: float) -> Attempt | None:
         """Return a letter to send alone now, or None. Call only with the breaker closed."""
         if not self.backlog.letters or not self._may_start(now_s):
             return None
-        aged_s = self._aged.aged_s(now_s)
-        while (trial := self.backlog.choose_letter(now_s, aged_s)) is not None:
-            if not self._stands_beside(trial):
-                return self._start(trial, now_s)
+        aged_s = self._age_clock.aged_s(now_s)
+        while (retry := self.backlog.choose_letter(now_s, aged_s)) is not None:
+            if not self._defer_if_key_busy(retry):
+                return self._start(retry, now_s)
         return None
 
     def next_due_s(self) -> float | None:
         """Return when to select or send next, or None to wait for an event."""
-        if self._stands:
+        if self._is_stopped:
             return None
         if self.hold.held:
             return super().next_due_s()
@@ -217,67 +217,67 @@ class BatchPlan(Plan):
             if self.rate is not None:
                 start_s = max(start_s, self.rate.due_s())
             due_s = min(due_s, start_s)
-        return None if due_s == math.inf else max(due_s, self._begins_s)
+        return None if due_s == math.inf else max(due_s, self._suspended_until_s)
 
     def _batch_due_s(self) -> float:
         """Return when the current batch is due."""
-        if self.is_full or self._holds_up:
+        if self.is_full or self._linger_blocks_keys:
             return -math.inf
-        due_s = self._gathering.due_s
+        due_s = self._batcher.due_s
         return math.inf if due_s is None else due_s
 
     # --- Responses --------------------------------------------------------------------------------
 
     def answered(
-        self, position: Position, answer: Answer, now_s: float, chance: float,
+        self, position: Position, answer: Answer, now_s: float, draw: float,
         *, told: bool = False, given: bool = False, repeatable: bool = True,
     ) -> Outcome:  # fmt: skip
         """Complete a single-message attempt, as `Plan.answered` does."""
         outcome = super().answered(
-            position, answer, now_s, chance, told=told, given=given, repeatable=repeatable
+            position, answer, now_s, draw, told=told, given=given, repeatable=repeatable
         )
         if self.hold.held:
-            self._give_back()
+            self._requeue_batch()
         return outcome
 
-    def answered_batch(
-        self, first: Position, answers: Sequence[Answer], now_s: float, chance: float
+    def complete_batch(
+        self, first: Position, answers: Sequence[Answer], now_s: float, draw: float
     ) -> list[Outcome]:
         """Complete the request that starts at `first`; return each message's outcome.
 
-        `answers` has one result per message, in order. All share the random number `chance`, so
+        `answers` has one result per message, in order. All share the random number `draw`, so
         messages with equal backoff are retried together.
         """
         if len(answers) == 1:
             repeatable = self.rules.idempotent
-            return [self.answered(first, answers[0], now_s, chance, repeatable=repeatable)]
+            return [self.answered(first, answers[0], now_s, draw, repeatable=repeatable)]
         flight = self._end(first)
-        trials = (flight.trial, *flight.mates)
-        shared, count = is_shared(answers), len(trials)
+        retries = (flight.trial, *flight.batch_members)
+        shared, count = is_shared(answers), len(retries)
         if not isinstance(answers[0], Answered) and answers[0].kind is FailureKind.FENCED:
-            self.backlog.put_back(trials)  # nothing was sent
+            self.backlog.put_back(retries)  # nothing was sent
             return [Outcome.RETRY] * count
         outcomes = self._outcomes(answers, shared=shared)
         was_held = self.hold.held
-        self._hear_all(answers, outcomes, flight, now_s)
-        company = (count + 1) // 2 if shared else 0
-        for trial, answer, outcome in zip(trials, answers, outcomes, strict=True):
+        self._report_batch(answers, outcomes, flight, now_s)
+        batch_limit = (count + 1) // 2 if shared else 0
+        for retry, answer, outcome in zip(retries, answers, outcomes, strict=True):
             if outcome is Outcome.DELIVERED:
-                self._done(trial.position, trial)
+                self._done(retry.position, retry)
             else:
                 self._failed(
                     flight,
-                    trial,
+                    retry,
                     answer,
                     outcome,
                     now_s,
-                    chance,
+                    draw,
                     was_held=was_held,
-                    company=company,
+                    batch_limit=batch_limit,
                     repeatable=self.rules.idempotent,
                 )
         if self.hold.held:
-            self._give_back()
+            self._requeue_batch()
         return outcomes
 
     def _outcomes(self, answers: Sequence[Answer], *, shared: bool) -> list[Outcome]:
@@ -285,18 +285,18 @@ class BatchPlan(Plan):
 
         If the response accepts some messages, a final status for another dead-letters that message.
         """
-        rules = self.rules.answers
+        settings = self.rules.answers
         if shared:
-            return [outcome_of(answers[0], rules)] * len(answers)
-        outcomes = [outcome_of(answer, rules) for answer in answers]
+            return [outcome_of(answers[0], settings)] * len(answers)
+        outcomes = [outcome_of(answer, settings) for answer in answers]
         if Outcome.DELIVERED not in outcomes:
             return outcomes
         return [
-            Outcome.DEAD if is_final(answer, rules) else outcome
+            Outcome.DEAD if is_final(answer, settings) else outcome
             for answer, outcome in zip(answers, outcomes, strict=True)
         ]
 
-    def _hear_all(
+    def _report_batch(
         self, answers: Sequence[Answer], outcomes: Sequence[Outcome], flight: Flight, now_s: float
     ) -> None:
         """Report a batch to the breaker and the concurrency limiter as a single result.
@@ -305,10 +305,10 @@ class BatchPlan(Plan):
         """
         heard = list(zip(answers, outcomes, strict=True))
         if Outcome.DELIVERED in outcomes:
-            self._lived(flight, now_s)
+            self._record_success(flight, now_s)
             over = [a for a, o in heard if o is not Outcome.DELIVERED and is_overload(a)]
             if over:
-                asked = any(map(asks_for_less, over))
+                asked = any(map(is_throttling, over))
                 self.pace.overloaded(now_s, flight.started_s, asked=asked)
             else:
                 self.pace.succeeded(now_s, flight.started_s, len(self._in_flight))

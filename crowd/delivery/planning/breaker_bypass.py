@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.planning.outcome import Answered, Outcome, is_for_any, is_ours
+from crowd.delivery.planning.outcome import Answered, Outcome, is_consumer_wide, is_local_failure
 
 if TYPE_CHECKING:
     from crowd.delivery.planning.outcome import Answer
@@ -78,10 +78,10 @@ class BreakerBypass:
 
     def record_failure(self, client: bytes, answer: Answer, outcome: Outcome, now_s: float) -> None:
         """Record a failed attempt."""
-        if is_ours(answer):
+        if is_local_failure(answer):
             return
         streak = self._streak = self._streak or _FailureStreak(now_s)
-        streak.is_unreachable = is_for_any(answer) or outcome is Outcome.HOLD
+        streak.is_unreachable = is_consumer_wide(answer) or outcome is Outcome.HOLD
         if streak.is_unreachable:
             return
         if not isinstance(answer, Answered) or answer.status in _UNAVAILABLE:

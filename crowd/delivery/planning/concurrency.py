@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 WINDOW_MIN: Final = 8
 """Minimum successes per window: the mean latency of fewer is too noisy."""
 
-SLOWER: Final = 3.0
+SLOW_FACTOR: Final = 3.0
 """A window is slow above this multiple of the lowest mean latency, plus `SLACK_S`."""
 
 SLACK_S: Final = 0.05
@@ -32,18 +32,18 @@ ALONE: Final = 1 / 4
 limit of 1, where our own queueing cannot be the cause.
 """
 
-SEEN_MIN: Final = 50
+SAMPLES_MIN: Final = 50
 """Minimum sample for an overload rate, the same as the breaker's. A true rate of 0.3 then measures
 below 0.15 or above 0.5 less than 1% of the time.
 """
 
-MORE: Final = 0.2
+OVERLOAD_MARGIN: Final = 0.2
 """Excess over the baseline overload rate that starts an experiment."""
 
-USUAL_MAX: Final = 0.5
+BASELINE_MAX: Final = 0.5
 """Maximum baseline, so a rate above 0.7 keeps starting experiments. At 0.9 the breaker opens."""
 
-FADES: Final = 0.98
+BASELINE_DECAY: Final = 0.98
 """Baseline decay per sample. An experiment's result may be noise or go stale, so it is repeated:
 after about 50 samples for a baseline of 0.3, and about 25 for 0.5.
 """
@@ -69,40 +69,40 @@ class Concurrency:
 
     def __init__(self, bound: int, *, adaptive: bool) -> None:
         """Start at `bound`, the configured concurrency (at least 1)."""
-        self.limit = self._bound = bound
+        self.limit = self._limit_max = bound
         self._slow_start = False
-        self._quickest_s: float | None = None
-        self._usual = 0.0
-        self._trial: _Trial | None = None
+        self._latency_min_s: float | None = None
+        self._baseline = 0.0
+        self._experiment: _Trial | None = None
         self._since_s = float("-inf")  # earlier attempts ran under another limit
         self.follow(bound, adaptive=adaptive)
         self._begin_window()
 
-    def follow(self, bound: int, *, adaptive: bool) -> None:
+    def follow(self, limit_max: int, *, adaptive: bool) -> None:
         """Set a new maximum. Without `adaptive`, the limit is lower only during slow start."""
-        assert bound >= 1
-        below = (adaptive or self._slow_start) and self.limit < self._bound
-        self.limit = min(self.limit, bound) if below else bound
-        self._bound = bound
+        assert limit_max >= 1
+        below = (adaptive or self._slow_start) and self.limit < self._limit_max
+        self.limit = min(self.limit, limit_max) if below else limit_max
+        self._limit_max = limit_max
         self._adaptive = adaptive
-        self._double_to = bound
-        self._trial = None
-        self._seen = self._over = 0
+        self._double_to = limit_max
+        self._experiment = None
+        self._samples = self._overloads = 0
 
     def restart(self, now_s: float) -> None:
         """Enter slow start after an outage: double from 1, if adaptive to half the old limit."""
-        was = self.limit if self._trial is None else self._trial.limit
-        self._double_to = max(1, was // 2) if self._adaptive else self._bound
-        self._set(1, now_s)
+        was = self.limit if self._experiment is None else self._experiment.limit
+        self._double_to = max(1, was // 2) if self._adaptive else self._limit_max
+        self._set_limit(1, now_s)
         self._slow_start = True
         self._begin_window()
 
-    def _set(self, limit: int, now_s: float) -> None:
+    def _set_limit(self, limit: int, now_s: float) -> None:
         """Set the limit and reset the statistics."""
-        self.limit = max(1, min(limit, self._bound))
-        self._trial = None
+        self.limit = max(1, min(limit, self._limit_max))
+        self._experiment = None
         self._since_s = now_s
-        self._seen = self._over = 0
+        self._samples = self._overloads = 0
         self._begin_window()
 
     # --- Successes: latency and increase ----------------------------------------------------------
@@ -122,35 +122,40 @@ class Concurrency:
             self._full = True
         if self._count >= self._window:
             self._end_window(now_s)
-        self._see(now_s, started_s, over=False)
+        self._add_sample(now_s, started_s, over=False)
 
     def _end_window(self, now_s: float) -> None:
         mean_s = self._sum_s / self._count
-        quickest_s = self._quickest_s
+        quickest_s = self._latency_min_s
         if quickest_s is None or mean_s < quickest_s:
             quickest_s = mean_s
         elif self.limit == 1:
             quickest_s += (mean_s - quickest_s) * ALONE
-        self._quickest_s = quickest_s
-        if self._adaptive and mean_s > SLOWER * quickest_s + SLACK_S:
+        self._latency_min_s = quickest_s
+        if self._adaptive and mean_s > SLOW_FACTOR * quickest_s + SLACK_S:
             self._slow_start = False
-            self._set(self.limit * 4 // 5, now_s)
-        elif self._full and self.limit < self._bound and self._trial is None and not self._fails:
-            self._raise()
+            self._set_limit(self.limit * 4 // 5, now_s)
+        elif (
+            self._full
+            and self.limit < self._limit_max
+            and self._experiment is None
+            and not self._exceeds_baseline
+        ):
+            self._raise_limit()
         self._begin_window()
 
     @property
-    def _fails(self) -> bool:
-        """Whether this window's overload rate exceeds the baseline by more than `MORE`."""
-        return self._failed > (self._usual + MORE) * (self._failed + self._count)
+    def _exceeds_baseline(self) -> bool:
+        """Whether this window's overload rate exceeds the baseline by more than `OVERLOAD_MARGIN`."""
+        return self._failed > (self._baseline + OVERLOAD_MARGIN) * (self._failed + self._count)
 
-    def _raise(self) -> None:
+    def _raise_limit(self) -> None:
         if self._slow_start and self.limit < self._double_to:
-            self.limit = min(self._bound, self._double_to, self.limit * 2)
+            self.limit = min(self._limit_max, self._double_to, self.limit * 2)
         else:
             self._slow_start = False
             self.limit += 1
-        if not self._adaptive and self.limit >= self._bound:
+        if not self._adaptive and self.limit >= self._limit_max:
             self._slow_start = False
 
     # --- Overload: decrease -----------------------------------------------------------------------
@@ -163,33 +168,33 @@ class Concurrency:
         """
         self._failed += 1
         if not asked:
-            self._see(now_s, started_s, over=True)
+            self._add_sample(now_s, started_s, over=True)
         elif self._adaptive and started_s >= self._since_s:
             self._slow_start = False
-            self._set(self.limit // 2, now_s)
+            self._set_limit(self.limit // 2, now_s)
 
-    def _see(self, now_s: float, started_s: float, *, over: bool) -> None:
+    def _add_sample(self, now_s: float, started_s: float, *, over: bool) -> None:
         """Add an attempt to the overload rate sample."""
         if not self._adaptive or started_s < self._since_s:
             return
-        self._seen += 1
-        self._over += over
-        if self._seen >= max(SEEN_MIN, self.limit):
-            share = self._over / self._seen
-            self._seen = self._over = 0
-            self._judge(share, now_s)
+        self._samples += 1
+        self._overloads += over
+        if self._samples >= max(SAMPLES_MIN, self.limit):
+            share = self._overloads / self._samples
+            self._samples = self._overloads = 0
+            self._evaluate_overload(share, now_s)
 
-    def _judge(self, share: float, now_s: float) -> None:
-        trial = self._trial
-        if trial is not None:
-            if trial.helped(share):
+    def _evaluate_overload(self, share: float, now_s: float) -> None:
+        experiment = self._experiment
+        if experiment is not None:
+            if experiment.helped(share):
                 self._slow_start = False
-                self._trial = None
+                self._experiment = None
             else:
-                self._usual = min(USUAL_MAX, max(share, trial.share))
-                self._set(trial.limit, now_s)
-        elif share > self._usual + MORE and self.limit > 1:
+                self._baseline = min(BASELINE_MAX, max(share, experiment.share))
+                self._set_limit(experiment.limit, now_s)
+        elif share > self._baseline + OVERLOAD_MARGIN and self.limit > 1:
             limit = self.limit
-            self._set(limit // 2, now_s)
-            self._trial = _Trial(limit, share)
-        self._usual *= FADES
+            self._set_limit(limit // 2, now_s)
+            self._experiment = _Trial(limit, share)
+        self._baseline *= BASELINE_DECAY

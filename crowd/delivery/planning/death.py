@@ -11,13 +11,13 @@ from crowd.delivery.planning.outcome import (
     REFUSALS,
     Answered,
     Outcome,
-    is_for_any,
+    is_consumer_wide,
+    is_local_failure,
     is_misplaced,
-    is_ours,
     is_there,
     refused_for_s,
 )
-from crowd.delivery.planning.trial import FROM_BEFORE
+from crowd.delivery.planning.trial import FROM_EARLIER_LEADER
 
 if TYPE_CHECKING:
     from crowd.delivery.planning.outcome import Answer
@@ -33,7 +33,7 @@ class Failure(NamedTuple):
 
 
 def judged(
-    rules: Rules, flight: Flight, trial: Trial, answer: Answer, outcome: Outcome,
+    settings: Rules, flight: Flight, retry: Trial, answer: Answer, outcome: Outcome,
     *, delivered: int, was_held: bool,
 ) -> Failure:  # fmt: skip
     """Classify a failure for its message.
@@ -44,20 +44,20 @@ def judged(
     responses also count while the breaker is closed, except for the first failure of an inherited
     retry, for which a new leader has no history.
     """
-    if outcome is Outcome.HOLD or is_for_any(answer) or is_ours(answer):
+    if outcome is Outcome.HOLD or is_consumer_wide(answer) or is_local_failure(answer):
         return Failure(is_own=False, counts=False)
-    before = trial.delivered if trial.attempts else flight.delivered
-    is_own = trial.position < 0 or delivered > max(0, before)
+    before = retry.delivered if retry.attempts else flight.delivered
+    is_own = retry.position < 0 or delivered > max(0, before)
     if is_misplaced(answer):
         return Failure(is_own, counts=False)
-    if is_own or was_held or not rules.backoff.is_bounded:
+    if is_own or was_held or not settings.backoff.is_bounded:
         return Failure(is_own, counts=is_own)
-    heard_before = trial.attempts > 0 and before == FROM_BEFORE
+    heard_before = retry.attempts > 0 and before == FROM_EARLIER_LEADER
     return Failure(is_own, counts=is_there(answer) and not heard_before)
 
 
-def end_of(
-    rules: Rules, trial: Trial, answer: Answer, outcome: Outcome, failure: Failure,
+def dead_letter_reason(
+    settings: Rules, retry: Trial, answer: Answer, outcome: Outcome, failure: Failure,
     *, counted: int, age_s: float,
 ) -> DeathReason | None:  # fmt: skip
     """Return the reason to dead-letter a failed message, or None to retry it.
@@ -68,8 +68,8 @@ def end_of(
         return "answer" if isinstance(answer, Answered) else "undeliverable"
     if not any(failure):
         return None
-    least_s = refused_for_s(answer, rules.answers, letter=trial.position < 0)
+    least_s = refused_for_s(answer, settings.answers, letter=retry.position < 0)
     is_refused = failure.is_own and least_s is not None and age_s >= least_s
-    if is_refused and (trial.own >= REFUSALS or not least_s):
+    if is_refused and (retry.own >= REFUSALS or not least_s):
         return "answer"
-    return rules.backoff.spent(counted, age_s)
+    return settings.backoff.spent(counted, age_s)

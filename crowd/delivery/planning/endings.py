@@ -29,7 +29,7 @@ SETTLE_MAX: Final = 4_096
 DEAD_MAX: Final = 1_024
 """Unproposed dead messages at which attempts stop. Each holds up to 4 KiB of error text."""
 
-LETTER_ENDS_S: Final = 5.0
+LETTER_RESULT_TIMEOUT_S: Final = 5.0
 """A letter still pending this long after its result was proposed is attempted again: it was
 reassigned and then assigned back, or there was no capacity. A commit takes milliseconds.
 """
@@ -48,7 +48,7 @@ class Endings:
         self.concluded: list[int] = []
         """Delivered letters that are not proposed yet."""
         self._proposed: deque[tuple[Position, ...]] = deque()
-        self._buried: dict[Position, Dead] = {}  # proposed as dead letters
+        self._proposed_letters: dict[Position, Dead] = {}  # proposed as dead letters
         self._letters: dict[int, float] = {}  # letter number -> time of proposal
 
     @property
@@ -61,7 +61,7 @@ class Endings:
         """Whether unproposed dead messages have reached `DEAD_MAX`."""
         return len(self.dead) >= DEAD_MAX
 
-    def die(self, dead: Dead) -> None:
+    def add_dead(self, dead: Dead) -> None:
         """Queue a dead-letter result. Existing letters go first: they need no new capacity."""
         if dead.position < 0:
             self.dead.insert(0, dead)
@@ -82,7 +82,7 @@ class Endings:
         self._proposed.append(tuple(self.delivered[:SETTLE_MAX]))
         del self.delivered[:SETTLE_MAX]
 
-    def bury_proposed(self, count: int, now_s: float) -> None:
+    def on_letters_proposed(self, count: int, now_s: float) -> None:
         """Record that the first `count` items of `dead` were appended to the log.
 
         They are backlog messages, or letters, which get a new number.
@@ -90,12 +90,12 @@ class Endings:
         buried = {dead.position: dead for dead in self.dead[:count] if dead.position > 0}
         if buried:
             self._proposed.append(tuple(sorted(buried)))  # the order the ledger uses
-            self._buried.update(buried)
+            self._proposed_letters.update(buried)
         letters = (letter_number(dead.position) for dead in self.dead[:count])
         self._letters |= {number: now_s for number in letters if number}
         del self.dead[:count]
 
-    def conclude_proposed(self, count: int, now_s: float) -> None:
+    def delivered_letters_proposed(self, count: int, now_s: float) -> None:
         """Record that the first `count` items of `concluded` were appended to the log."""
         self._letters |= dict.fromkeys(self.concluded[:count], now_s)
         del self.concluded[:count]
@@ -107,32 +107,32 @@ class Endings:
         buried: list[Position] = []
         while self._proposed and is_settled(self._proposed[0][-1]):
             positions = self._proposed.popleft()
-            if self._buried and positions[-1] in self._buried:
+            if self._proposed_letters and positions[-1] in self._proposed_letters:
                 buried += positions
         for position in buried:
-            del self._buried[position]
+            del self._proposed_letters[position]
         if len(self._proposed) > 1 and is_settled(self._proposed[1][-1]):
             # A later proposal took effect, so this one lacked capacity. Propose it again.
-            buried += self.bury_again(is_settled)
+            buried += self.retry_dead_letter_proposal(is_settled)
         return buried
 
     def buries(self, position: Position) -> bool:
         """Return whether a message is in a dead-letter proposal that is not applied yet."""
-        return position in self._buried
+        return position in self._proposed_letters
 
-    def bury_again(self, is_settled: Callable[[Position], bool]) -> list[Position]:
+    def retry_dead_letter_proposal(self, is_settled: Callable[[Position], bool]) -> list[Position]:
         """Requeue the unsettled messages of the oldest proposal, if it is for dead letters.
 
         Return the positions that did become letters.
         """
-        if not self._proposed or self._proposed[0][-1] not in self._buried:
+        if not self._proposed or self._proposed[0][-1] not in self._proposed_letters:
             return []
         positions = self._proposed.popleft()
-        dead = {position: self._buried.pop(position) for position in positions}
+        dead = {position: self._proposed_letters.pop(position) for position in positions}
         self.dead.extend(dead[position] for position in positions if not is_settled(position))
         return [position for position in positions if is_settled(position)]
 
-    def pass_over(self, passed: Passed) -> list[Position]:
+    def skip_through(self, passed: Passed) -> list[Position]:
         """Drop the results of skipped messages; return the positions of the dead ones."""
         self.delivered = [position for position in self.delivered if position not in passed]
         gone = [dead.position for dead in self.dead if dead.position in passed]
@@ -153,16 +153,16 @@ class Endings:
             del self.dead[0]
 
     def letters_due_s(self) -> float | None:
-        """Return when `letters_without_end` will have a result, or None for never."""
-        return min(self._letters.values()) + LETTER_ENDS_S if self._letters else None
+        """Return when `overdue_letters` will have a result, or None for never."""
+        return min(self._letters.values()) + LETTER_RESULT_TIMEOUT_S if self._letters else None
 
-    def letters_without_end(self, there: Collection[int], now_s: float) -> list[int]:
-        """Return the letters still in `there` `LETTER_ENDS_S` after their result was proposed."""
+    def overdue_letters(self, existing: Collection[int], now_s: float) -> list[int]:
+        """Return the letters still in `existing` `LETTER_RESULT_TIMEOUT_S` after their result was proposed."""
         if not self._letters:
             return []
-        known = set(there)
+        known = set(existing)
         self._letters = {n: at_s for n, at_s in self._letters.items() if n in known}
-        left = [n for n, at_s in self._letters.items() if at_s + LETTER_ENDS_S <= now_s]
+        left = [n for n, at_s in self._letters.items() if at_s + LETTER_RESULT_TIMEOUT_S <= now_s]
         for number in left:
             del self._letters[number]
         return left

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-BEGINS_AT: Final = 10
+BURST_MIN: Final = 10
 """Dead letters within `SPAN_S` that start a burst."""
 
 SPAN_S: Final = 60.0
@@ -22,16 +22,16 @@ class Flood:
         self.count = 0
         self.since_s = 0.0
         self.why = ""
-        self._died_s: deque[float] = deque(maxlen=BEGINS_AT)
+        self._died_s: deque[float] = deque(maxlen=BURST_MIN)
 
     def died(self, count: int, now_s: float, why: str) -> None:
         """Record `count` dead letters, and the error text of the last one."""
-        self._died_s.extend([now_s] * min(count, BEGINS_AT))
+        self._died_s.extend([now_s] * min(count, BURST_MIN))
         self.why = why
         if self.count:
             self.count += count
-        elif len(self._died_s) == BEGINS_AT and self._died_s[0] >= now_s - SPAN_S:
-            self.count, self.since_s = max(count, BEGINS_AT), self._died_s[0]
+        elif len(self._died_s) == BURST_MIN and self._died_s[0] >= now_s - SPAN_S:
+            self.count, self.since_s = max(count, BURST_MIN), self._died_s[0]
 
     def due_s(self) -> float | None:
         """Return the earliest time at which the burst can end, or None if there is none."""

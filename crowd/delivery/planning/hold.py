@@ -28,15 +28,15 @@ if TYPE_CHECKING:
     from crowd.model.definition import Breaker
     from crowd.model.message import Position
 
-IN_LINE: Final = 2
+ORDERED_THRESHOLD: Final = 2
 """Consecutive failures that open the breaker of a totally ordered consumer. No other message can be
 tried, so more would add no information; a single failure may be transient.
 """
 
-SEEN_MAX: Final = 50
+RATIO_SAMPLES: Final = 50
 """Sample size for the failure ratio, if `breaker.ratio` is configured."""
 
-LEAP_MAX: Final = 256
+PROBE_SKIP_MAX: Final = 256
 """Maximum number of messages by which a second probe advances."""
 
 PAUSE_SHARE: Final = 1 / 4
@@ -45,15 +45,15 @@ PAUSE_SHARE: Final = 1 / 4
 PATIENCE_S: Final = 60.0
 """For this long, timeouts and Retry-After indicate an outage, and 500 a bad message."""
 
-USUAL_MAX: Final = 256
+ADAPTIVE_THRESHOLD_MAX: Final = 256
 """Maximum adaptive threshold, for a consumer that rejects many messages but accepts the rest."""
 
-USUAL_S: Final = 300.0
+REOPEN_WINDOW_S: Final = 300.0
 """If the consumer's own responses reopen the breaker within this time, the threshold doubles. This
 is also the half-life of the raised threshold.
 """
 
-SACRIFICED_AT: Final = 10
+EVICT_HEAD_REJECTIONS: Final = 10
 """Consecutive rejections before a message that blocks a key queue is dead-lettered."""
 
 SACRIFICED_S: Final = 300.0
@@ -87,8 +87,8 @@ class Hold:
     is due at `until_s`, or at `new_s` if an unattempted message is queued.
     """
 
-    def __init__(self, definition: Breaker, *, all_in_line: bool = False) -> None:
-        """Start closed. `all_in_line` means that the consumer is totally ordered."""
+    def __init__(self, definition: Breaker, *, is_totally_ordered: bool = False) -> None:
+        """Start closed. `is_totally_ordered` means that the consumer is totally ordered."""
         self.held = False
         self.probing = False
         self.why = ""
@@ -101,20 +101,20 @@ class Hold:
         """Index, from 1, of the unattempted message to use as the next second probe."""
         self.skips_ahead = False
         """Whether the next probe is the second of its round, with another message than the oldest."""
-        self.was_in_vain = False
+        self.reopened_at_once = False
         """Whether the breaker reopened soon after closing, with no further delivery."""
-        self._back_s = -math.inf  # when the breaker last closed
-        self._back_delivered = 0  # `delivered` at that time
-        self._usual = 0.0  # the adaptive failure threshold
-        self._usual_s = 0.0  # when it was last raised
-        self._all_in_line = all_in_line
+        self._closed_s = -math.inf  # when the breaker last closed
+        self._delivered_at_close = 0  # `delivered` at that time
+        self._adaptive_threshold = 0.0  # the adaptive failure threshold
+        self._adaptive_threshold_s = 0.0  # when it was last raised
+        self._is_totally_ordered = is_totally_ordered
         self._failed: set[Position] = set()
         self._run = 0
         self._all_ask = True  # every failure since the last delivery had a Retry-After
-        self._seen: list[bool] = []  # recent attempts; True for a failure
+        self._samples: list[bool] = []  # recent attempts; True for a failure
         self._refusals = 0
         self._refused_since_s = math.inf
-        self._has_sacrificed = False
+        self._has_evicted = False
         self.follow(definition)
 
     def follow(self, definition: Breaker) -> None:
@@ -124,12 +124,12 @@ class Hold:
         cannot distinguish it from an explicit setting of the same value.
         """
         self._counts_all = definition.failures != _DEFAULT_FAILURES
-        self._enough = definition.failures
-        if self._all_in_line and not self._counts_all:
-            self._enough = IN_LINE
+        self._threshold = definition.failures
+        if self._is_totally_ordered and not self._counts_all:
+            self._threshold = ORDERED_THRESHOLD
         self._ratio = definition.ratio if definition.ratio != _DEFAULT_RATIO else math.inf
         self._first_s = definition.first_us / 1e6
-        self._most_s = definition.most_us / 1e6
+        self._max_s = definition.most_us / 1e6
 
     @property
     def has_default_threshold(self) -> bool:
@@ -145,7 +145,7 @@ class Hold:
 
     # --- Results ----------------------------------------------------------------------------------
 
-    def lived(self, now_s: float) -> bool:
+    def record_delivery(self, now_s: float) -> bool:
         """Record a delivery; return whether it closed the breaker."""
         was_held = self.held
         self.delivered += 1
@@ -153,69 +153,78 @@ class Hold:
         self.was_held = False
         self._run = self._refusals = 0
         self._all_ask = True
-        self._has_sacrificed = False
+        self._has_evicted = False
         if self._failed:
             self._failed.clear()
         if self._ratio < math.inf:
-            self._see(failed=False)
+            self._add_sample(failed=False)
         if was_held:
-            self._seen.clear()
-            self.since_s = self._back_s = now_s
-            self._back_delivered = self.delivered
+            self._samples.clear()
+            self.since_s = self._closed_s = now_s
+            self._delivered_at_close = self.delivered
         return was_held
 
     def failed(
-        self, position: Position, now_s: float, why: str, asked_s: float | None = None,
-        *, for_any: bool = False, at_once: bool = False, is_stray: bool = False, is_there: bool = False,
+        self, position: Position, now_s: float, why: str, retry_after_s: float | None = None,
+        *, for_any: bool = False, at_once: bool = False, is_poison: bool = False, is_there: bool = False,
     ) -> bool:  # fmt: skip
         """Record a failure; return whether it opened the breaker.
 
-        - `asked_s`: the Retry-After delay, if any.
+        - `retry_after_s`: the Retry-After delay, if any.
         - `for_any`: any message would have failed, or no other could be tried, so repeats count.
         - `at_once`: this failure alone opens the breaker.
-        - `is_stray`: the message failed earlier while others succeeded, so it adds no evidence.
+        - `is_poison`: the message failed earlier while others succeeded, so it adds no evidence.
         - `is_there`: the response came from the consumer itself.
         """
         if self.held:
             return False
-        self._all_ask = self._all_ask and asked_s is not None
-        is_new = position not in self._failed and not is_stray
-        if for_any or self._counts_all or self._all_in_line or is_new:
+        self._all_ask = self._all_ask and retry_after_s is not None
+        is_new = position not in self._failed and not is_poison
+        if for_any or self._counts_all or self._is_totally_ordered or is_new:
             self._run += 1
         self._failed.add(position)
         if self._ratio < math.inf:
-            self._see(failed=True)
+            self._add_sample(failed=True)
         at_once = at_once or self.was_held
-        enough = self._enough_at(now_s)
-        if not (at_once or self._run >= enough or self._fails_often):
+        enough = self._threshold_at(now_s)
+        if not (at_once or self._run >= enough or self._ratio_reached):
             return False
-        was_back = now_s < self._back_s + USUAL_S
+        was_back = now_s < self._closed_s + REOPEN_WINDOW_S
         if was_back and is_there:
-            self._usual, self._usual_s = min(2.0 * enough, USUAL_MAX), now_s
+            self._adaptive_threshold, self._adaptive_threshold_s = (
+                min(2.0 * enough, ADAPTIVE_THRESHOLD_MAX),
+                now_s,
+            )
         self.held, self.why, self.since_s, self.leap = True, why, now_s, 1
-        self.was_in_vain = was_back and self.delivered == self._back_delivered
-        self._pause(now_s, asked_s, is_quick=True)
+        self.reopened_at_once = was_back and self.delivered == self._delivered_at_close
+        self._pause(now_s, retry_after_s, is_quick=True)
         return True
 
-    def _enough_at(self, now_s: float) -> float:
+    def _threshold_at(self, now_s: float) -> float:
         """Return the current threshold of consecutive failures."""
-        if self._counts_all or self._all_in_line or not self._usual:
-            return self._enough
-        return max(self._enough, self._usual * 0.5 ** ((now_s - self._usual_s) / USUAL_S))
+        if self._counts_all or self._is_totally_ordered or not self._adaptive_threshold:
+            return self._threshold
+        return max(
+            self._threshold,
+            self._adaptive_threshold
+            * 0.5 ** ((now_s - self._adaptive_threshold_s) / REOPEN_WINDOW_S),
+        )
 
-    def _see(self, *, failed: bool) -> None:
-        self._seen = [*self._seen[1 - SEEN_MAX :], failed]
+    def _add_sample(self, *, failed: bool) -> None:
+        self._samples = [*self._samples[1 - RATIO_SAMPLES :], failed]
 
     @property
-    def _fails_often(self) -> bool:
+    def _ratio_reached(self) -> bool:
         """Whether the failure ratio has reached the configured one."""
-        seen = len(self._seen)
-        return seen >= min(self._enough, SEEN_MAX) and sum(self._seen) >= self._ratio * seen
+        seen = len(self._samples)
+        return (
+            seen >= min(self._threshold, RATIO_SAMPLES) and sum(self._samples) >= self._ratio * seen
+        )
 
     # --- Probes -----------------------------------------------------------------------------------
 
     def probe_failed(
-        self, now_s: float, why: str, asked_s: float | None = None,
+        self, now_s: float, why: str, retry_after_s: float | None = None,
         *, blames: Blame = Blame.CONSUMER, has_other: bool = False,
     ) -> None:  # fmt: skip
         """Record a failed probe, and schedule the next one.
@@ -226,14 +235,14 @@ class Hold:
         if not self.held:
             return
         self.why = why
-        self._all_ask = self._all_ask and asked_s is not None
+        self._all_ask = self._all_ask and retry_after_s is not None
         is_second, is_young = self.skips_ahead, now_s < self.since_s + PATIENCE_S
         if blames is Blame.CONSUMER:
             self.leap = 1
         elif is_second:
-            self.leap = min(2 * self.leap, LEAP_MAX)
+            self.leap = min(2 * self.leap, PROBE_SKIP_MAX)
         is_quick = blames is Blame.MESSAGE or (blames is Blame.HANDLER and is_young)
-        self._pause(now_s, asked_s, is_quick=is_quick)
+        self._pause(now_s, retry_after_s, is_quick=is_quick)
         if is_second or not has_other or blames is Blame.CONSUMER:
             return
         if self._all_ask and blames is Blame.CLIENT:
@@ -242,21 +251,21 @@ class Hold:
             self.skips_ahead = True
             self.new_s = self.until_s = now_s
 
-    def _pause(self, now_s: float, asked_s: float | None, *, is_quick: bool) -> None:
+    def _pause(self, now_s: float, retry_after_s: float | None, *, is_quick: bool) -> None:
         """Schedule the next round of probes, after a share of the time that the breaker has been open.
 
         `is_quick`: particular messages are probably at fault, so with new messages waiting the
         round starts after the shortest interval. A Retry-After in every failure is honoured.
         """
-        pause_s = max(self._first_s, min(self._most_s, (now_s - self.since_s) * PAUSE_SHARE))
-        least_s = asked_s if self._all_ask and asked_s is not None else 0.0
+        pause_s = max(self._first_s, min(self._max_s, (now_s - self.since_s) * PAUSE_SHARE))
+        least_s = retry_after_s if self._all_ask and retry_after_s is not None else 0.0
         self.skips_ahead = False
         self.until_s = now_s + max(pause_s, least_s)
         self.new_s = now_s + max(self._first_s, least_s) if is_quick else self.until_s
 
     # --- Head-of-line blocking --------------------------------------------------------------------
 
-    def sacrifices(self, now_s: float, *, refused: bool) -> bool:
+    def evicts_head(self, now_s: float, *, refused: bool) -> bool:
         """Return whether to dead-letter a failed message so that its successor can probe.
 
         Call only if others are queued behind it and no other message can be tried. `refused` means
@@ -269,9 +278,12 @@ class Hold:
         if not self._refusals:
             self._refused_since_s = now_s
         self._refusals += 1
-        is_over = self._refusals >= SACRIFICED_AT and now_s >= self._refused_since_s + SACRIFICED_S
-        if is_over and not self._has_sacrificed:
-            self._has_sacrificed = True
+        is_over = (
+            self._refusals >= EVICT_HEAD_REJECTIONS
+            and now_s >= self._refused_since_s + SACRIFICED_S
+        )
+        if is_over and not self._has_evicted:
+            self._has_evicted = True
             self.new_s = min(self.new_s, now_s + self._first_s)  # the next message probes soon
             return True
         return False

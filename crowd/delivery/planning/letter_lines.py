@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from crowd.delivery.planning.trial import Trial
     from crowd.model.message import Position
 
-BEHIND_MAX: Final = 1_000
+QUEUED_MAX: Final = 1_000
 """Letters queued behind their keys at which opening stops. Each letter is read twice: for its key,
 and for the attempt.
 """
@@ -37,24 +37,24 @@ class LetterLines:
         self.is_whole = True
         """Whether all letters have been added. Until then the next one is unknown."""
 
-    def add(self, position: Position, trial: Trial) -> None:
+    def add(self, position: Position, retry: Trial) -> None:
         """Add a letter with its original `position`, unless it is already in a key queue."""
-        if trial.position not in self._behind:
-            heappush(self._unopened, (position, trial))
+        if retry.position not in self._behind:
+            heappush(self._unopened, (position, retry))
 
     @property
     def next(self) -> Position | None:
         """The pseudo-position of the next letter whose key is needed, or None."""
-        if not self._unopened or not self.is_whole or len(self._behind) >= BEHIND_MAX:
+        if not self._unopened or not self.is_whole or len(self._behind) >= QUEUED_MAX:
             return None
         return self._unopened[0][1].position
 
     def open(self, key: bytes | None) -> Trial | None:
         """Put the next letter in the queue for `key`; return it if it is the head."""
-        _, trial = heappop(self._unopened)
-        if self._lines.enter(trial.position, key):
-            return trial
-        self._behind[trial.position] = trial
+        _, retry = heappop(self._unopened)
+        if self._lines.enter(retry.position, key):
+            return retry
+        self._behind[retry.position] = retry
         return None
 
     def key_of(self, place: Position) -> bytes | None:
@@ -75,5 +75,5 @@ class LetterLines:
 
     def trials(self) -> Iterator[Trial]:
         """Yield the retry states of all letters stored here."""
-        yield from (trial for _, trial in self._unopened)
+        yield from (retry for _, retry in self._unopened)
         yield from self._behind.values()

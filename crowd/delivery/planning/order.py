@@ -134,10 +134,10 @@ class Lines:
             self._lines[key] = None
             self._key_of[position] = key
             return True
-        line = self._lines[key]
-        if line is None:
-            line = self._lines[key] = deque()
-        line.append(position)
+        queue = self._lines[key]
+        if queue is None:
+            queue = self._lines[key] = deque()
+        queue.append(position)
         self.waiting += 1
         return False
 
@@ -150,12 +150,12 @@ class Lines:
 
         Scans all heads: about 10 ms at the maximum size.
         """
-        line = None if key is None else self._lines.get(key)
-        if not line or position not in line:
+        queue = None if key is None else self._lines.get(key)
+        if not queue or position not in queue:
             return None
         return next(head for head, of in self._key_of.items() if of == key)
 
-    def has_behind(self, position: Position) -> bool:
+    def has_successor(self, position: Position) -> bool:
         """Return whether other positions are queued behind this head."""
         key = self._key_of.get(position)
         return key is not None and bool(self._lines[key])
@@ -164,15 +164,15 @@ class Lines:
         """Return whether a position is the head of a queue."""
         return position in self._key_of
 
-    def pass_over(self, passed: Passed, holding: Container[Position]) -> None:
+    def skip_through(self, passed: Passed, holding: Container[Position]) -> None:
         """Remove queued positions that are in `passed`, except those `holding` their key.
 
         Heads stay until `leave` is called.
         """
-        for key, line in self._lines.items():
-            if line:
-                left = deque(p for p in line if p not in passed or p in holding)
-                self.waiting -= len(line) - len(left)
+        for key, queue in self._lines.items():
+            if queue:
+                left = deque(p for p in queue if p not in passed or p in holding)
+                self.waiting -= len(queue) - len(left)
                 self._lines[key] = left
 
     def leave(self, position: Position) -> Position | None:
@@ -180,11 +180,11 @@ class Lines:
         key = self._key_of.pop(position, None)
         if key is None:
             return None
-        line = self._lines[key]
-        if not line:
+        queue = self._lines[key]
+        if not queue:
             del self._lines[key]
             return None
         self.waiting -= 1
-        head = line.popleft()
+        head = queue.popleft()
         self._key_of[head] = key
         return head

@@ -16,7 +16,7 @@ import msgspec
 from crowd.config import options
 from crowd.delivery.planning.redirect import is_login_page
 from crowd.http.client.failure import FailureKind
-from crowd.model.command import WORDS_MAX
+from crowd.model.command import DETAIL_LENGTH_MAX
 from crowd.model.definition import Answers
 
 if TYPE_CHECKING:
@@ -81,16 +81,18 @@ CONFIRMED: Final = Answered(200)
 _MAY_HAVE_ARRIVED: Final = frozenset(
     {FailureKind.TIMEOUT, FailureKind.BROKEN, FailureKind.MALFORMED, FailureKind.STOPPED}
 )
-_OURS: Final = frozenset({FailureKind.FENCED, FailureKind.STOPPED, FailureKind.UNDELIVERABLE})
-_FOR_ANY: Final = frozenset(
+_LOCAL_FAILURES: Final = frozenset(
+    {FailureKind.FENCED, FailureKind.STOPPED, FailureKind.UNDELIVERABLE}
+)
+_CONSUMER_WIDE: Final = frozenset(
     {FailureKind.CONNECT, FailureKind.TLS, FailureKind.UNSIGNED, FailureKind.MISPLACED}
 )
-_ENDS: Final = frozenset({FailureKind.UNDELIVERABLE, FailureKind.REFUSED})
-_HOLDS: Final = frozenset({FailureKind.UNSIGNED, FailureKind.MISPLACED})
-_NOT_NOW: Final = frozenset({408, 425, 429})  # Request Timeout, Too Early, Too Many Requests
+_PERMANENT: Final = frozenset({FailureKind.UNDELIVERABLE, FailureKind.REFUSED})
+_OPENS_BREAKER: Final = frozenset({FailureKind.UNSIGNED, FailureKind.MISPLACED})
+_TRY_LATER: Final = frozenset({408, 425, 429})  # Request Timeout, Too Early, Too Many Requests
 _AFTER_A_WRITE: Final = frozenset({302, 303})
-_TOO_MUCH: Final = frozenset({429, 503})
-_NOT_THERE: Final = _NOT_NOW | {502, 503, 504}  # plus gateway errors
+_OVERLOAD: Final = frozenset({429, 503})
+_UNAVAILABLE: Final = _TRY_LATER | {502, 503, 504}  # plus gateway errors
 
 REFUSED: Final = frozenset({400, 409, 410, 413, 415, 422})
 """Statuses that usually concern the message's content, though one replica may be at fault."""
@@ -122,10 +124,10 @@ class Meanings(Answers, frozen=True):
         return cls(said.retry, said.hold, said.dead, options.DONE.of(definition))
 
 
-_BY_TABLE: Final = Meanings()
+_NO_OVERRIDES: Final = Meanings()
 
 
-def outcome_of(answer: Answer, answers: Meanings = _BY_TABLE) -> Outcome:
+def outcome_of(answer: Answer, answers: Meanings = _NO_OVERRIDES) -> Outcome:
     """Return the outcome of an attempt for its message.
 
     The overrides in `answers` take precedence over the defaults, but a 2xx always delivers.
@@ -133,20 +135,20 @@ def outcome_of(answer: Answer, answers: Meanings = _BY_TABLE) -> Outcome:
     if isinstance(answer, Answered):
         if 200 <= answer.status <= 299:
             return Outcome.DELIVERED
-        named = _named(answer.status, answers)
+        named = _override_for(answer.status, answers)
         if named is Outcome.DELIVERED and answer.takes_none:
             return Outcome.RETRY
         return named or (Outcome.DELIVERED if answer.is_done else Outcome.RETRY)
-    if answer.kind in _ENDS:
+    if answer.kind in _PERMANENT:
         return Outcome.DEAD
-    if answer.kind in _HOLDS:
+    if answer.kind in _OPENS_BREAKER:
         return Outcome.HOLD  # affects every message alike
     return Outcome.UNKNOWN if answer.kind in _MAY_HAVE_ARRIVED else Outcome.RETRY
 
 
-def _named(status: int, answers: Meanings) -> Outcome | None:
+def _override_for(status: int, answers: Meanings) -> Outcome | None:
     """Return the override for a status, if any. An exact match takes precedence over a class."""
-    if answers is _BY_TABLE:
+    if answers is _NO_OVERRIDES:
         return None
     exact = str(status)
     for text in (exact, exact[0] + "xx"):
@@ -167,7 +169,7 @@ def refused_for_s(answer: Answer, answers: Meanings, *, letter: bool) -> float |
     A `letter` has failed before, and the operator wants a quick result: it fails at once on a
     content error, and after a minute on an authentication or routing error.
     """
-    if not isinstance(answer, Answered) or _named(answer.status, answers) is Outcome.RETRY:
+    if not isinstance(answer, Answered) or _override_for(answer.status, answers) is Outcome.RETRY:
         return None
     if answer.status in REFUSED:
         return 0.0 if letter else REFUSED_S
@@ -184,8 +186,8 @@ def is_final(answer: Answer, answers: Meanings) -> bool:
     return (
         isinstance(answer, Answered)
         and 300 <= answer.status <= 499
-        and answer.status not in _NOT_NOW
-        and _named(answer.status, answers) is None
+        and answer.status not in _TRY_LATER
+        and _override_for(answer.status, answers) is None
     )
 
 
@@ -208,31 +210,31 @@ def may_have_been_processed(answer: Answer, answers: Meanings) -> bool:
     """
     if not isinstance(answer, Answered):
         return answer.kind in _MAY_HAVE_ARRIVED
-    if _named(answer.status, answers) is not None:
+    if _override_for(answer.status, answers) is not None:
         return False
     if answer.status in _AFTER_A_WRITE:
         return not is_login_page(answer.leads_to)
     return answer.status >= 500 and answer.status not in {502, 503}
 
 
-def is_for_any(answer: Answer) -> bool:
+def is_consumer_wide(answer: Answer) -> bool:
     """Return whether any message would have failed this way: nothing reached the consumer."""
-    return isinstance(answer, Failed) and answer.kind in _FOR_ANY
+    return isinstance(answer, Failed) and answer.kind in _CONSUMER_WIDE
 
 
-def is_ours(answer: Answer) -> bool:
+def is_local_failure(answer: Answer) -> bool:
     """Return whether a failure is local, and so no evidence of the consumer's health."""
-    return isinstance(answer, Failed) and answer.kind in _OURS
+    return isinstance(answer, Failed) and answer.kind in _LOCAL_FAILURES
 
 
 def is_overload(answer: Answer) -> bool:
     """Return whether a result indicates that the consumer is overloaded."""
     if isinstance(answer, Answered):
-        return answer.status in _TOO_MUCH
+        return answer.status in _OVERLOAD
     return answer.kind in {FailureKind.TIMEOUT, FailureKind.BUSY}
 
 
-def asks_for_less(answer: Answer) -> bool:
+def is_throttling(answer: Answer) -> bool:
     """Return whether a response explicitly requests less load: 429, or 503 with Retry-After.
 
     A plain 503 or a timeout may have other causes.
@@ -245,22 +247,22 @@ def asks_for_less(answer: Answer) -> bool:
 def is_there(answer: Answer) -> bool:
     """Return whether the consumer itself responded, with no gateway error or "try later"."""
     if isinstance(answer, Answered):
-        return answer.status not in _NOT_THERE
+        return answer.status not in _UNAVAILABLE
     return answer.kind is FailureKind.REFUSED
 
 
-def is_of_message(answer: Answer, answers: Meanings) -> bool:
+def is_message_specific(answer: Answer, answers: Meanings) -> bool:
     """Return whether a response is probably specific to the request's content."""
     return is_final(answer, answers) and not is_misplaced(answer)
 
 
-def is_of_content(answer: Answer) -> bool:
+def may_be_content_error(answer: Answer) -> bool:
     """Return whether a batch may have failed because of one of its messages.
 
     False for "try later", authentication and routing errors, and requests that never arrived.
     """
     if isinstance(answer, Answered):
-        return answer.status not in _NOT_NOW | _TOO_MUCH and not is_misplaced(answer)
+        return answer.status not in _TRY_LATER | _OVERLOAD and not is_misplaced(answer)
     return answer.kind in _MAY_HAVE_ARRIVED or answer.kind is FailureKind.REFUSED
 
 
@@ -285,7 +287,7 @@ def in_words(answer: Answer) -> str:
 def last_words(answer: Answer) -> str:
     """Return the error text to store with a dead letter.
 
-    This is the start of the response body or the failure reason, in at most `WORDS_MAX` printable
+    This is the start of the response body or the failure reason, in at most `DETAIL_LENGTH_MAX` printable
     characters.
     """
     if isinstance(answer, Answered):
@@ -297,10 +299,10 @@ def printable(text: str) -> str:
     """Return `text` as one line without control characters, safe for display.
 
     Each run of whitespace and unprintable characters becomes one space. The result is truncated to
-    `WORDS_MAX` characters.
+    `DETAIL_LENGTH_MAX` characters.
     """
     shown = "".join(character if character.isprintable() else " " for character in text)
-    return " ".join(shown.split())[:WORDS_MAX]
+    return " ".join(shown.split())[:DETAIL_LENGTH_MAX]
 
 
 def retry_after_s(value: bytes | None, date: bytes | None) -> float | None:

@@ -64,13 +64,13 @@ class TimeBudget:
         """
         self._left_s = max(-self._burst_s, self._left_s - seconds)
 
-    def slice_s(self, now_s: float, others_s: float) -> float:
+    def slice_s(self, now_s: float, other_work_s: float) -> float:
         """Return how long delivery may work now; 0 or less for not at all.
 
-        `others_s` is the time spent on other work since delivery last ran or was deferred.
+        `other_work_s` is the time spent on other work since delivery last ran or was deferred.
         """
         self._accrue(now_s)
-        return max(self._left_s, TURN_S - others_s)
+        return max(self._left_s, TURN_S - other_work_s)
 
     def wait_s(self, now_s: float) -> float:
         """Return the delay until the next check: one turn, or until half a burst has accrued."""

@@ -34,30 +34,30 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from crowd.delivery.planning.backlog import RECALLED_S, REFUSED_AGAIN, REMEMBERED_MAX, Backlog
+from crowd.delivery.planning.backlog import POISON_FAILURES, RECALLED_S, SAVED_RETRIES_MAX, Backlog
 from crowd.delivery.planning.backoff import AnsweringClock
 from crowd.delivery.planning.concurrency import Concurrency
-from crowd.delivery.planning.death import end_of, judged
+from crowd.delivery.planning.death import dead_letter_reason, judged
 from crowd.delivery.planning.endings import DEAD_MAX, Endings
 from crowd.delivery.planning.hold import Blame, Hold
 from crowd.delivery.planning.outcome import (
     Answered,
     Outcome,
-    asks_for_less,
     in_words,
+    is_consumer_wide,
     is_final,
-    is_for_any,
-    is_of_content,
-    is_of_message,
-    is_ours,
+    is_local_failure,
+    is_message_specific,
     is_overload,
     is_there,
+    is_throttling,
     last_words,
+    may_be_content_error,
     may_have_been_processed,
     outcome_of,
 )
 from crowd.delivery.planning.trial import (
-    FROM_BEFORE,
+    FROM_EARLIER_LEADER,
     Attempt,
     Dead,
     Flight,
@@ -96,10 +96,10 @@ class Plan:
         """Start after `watermark`, with the state `remembered` from the previous leader."""
         self.rules = rules
         self.rate = rate
-        trials = _inherited(remembered, now_s) if remembered is not None else []
-        self.backlog = Backlog(rules.order, watermark, trials)
+        retries = _inherited(remembered, now_s) if remembered is not None else []
+        self.backlog = Backlog(rules.order, watermark, retries)
         self.endings = Endings()
-        self.hold = Hold(rules.breaker, all_in_line=rules.order.by == "all")
+        self.hold = Hold(rules.breaker, is_totally_ordered=rules.order.by == "all")
         self.hold.was_held = remembered is not None and remembered.held
         self.pace = Concurrency(rules.concurrency, adaptive=rules.adaptive)
         self.aside: set[Position] = set()
@@ -114,16 +114,16 @@ class Plan:
         self.revision = 0
         """Incremented on every change to the state saved for the next leader."""
         self._in_flight: dict[Position, Flight] = {}
-        self._beside: list[Trial] = []  # deferred while their key is in flight
+        self._deferred: list[Trial] = []  # deferred while their key is in flight
         self._too_much: set[Position] = set()  # up to two overloads since the last delivery
-        self._unburied: list[Dead] = []  # not repeatable, and awaiting letter capacity
+        self._overflow: list[Dead] = []  # not repeatable, and awaiting letter capacity
         self._probed = Position(0)  # the last probe's message
-        self._probe_asked_s: float | None = None  # and its Retry-After
+        self._probe_retry_after_s: float | None = None  # and its Retry-After
         self._is_unreachable = False  # the last attempt got no connection
-        self._begins_s = -math.inf
-        self._begins_why = ""
-        self._aged = AnsweringClock(remembered.aged_s if remembered else 0.0)
-        self._count_time(now_s)
+        self._suspended_until_s = -math.inf
+        self._suspend_reason = ""
+        self._age_clock = AnsweringClock(remembered.aged_s if remembered else 0.0)
+        self._update_age_clock(now_s)
 
     # --- State ------------------------------------------------------------------------------------
 
@@ -153,7 +153,7 @@ class Plan:
         lines = self.backlog.lines
         return 0 if lines is None else lines.waiting
 
-    def line_of(self, position: Position) -> bytes | None:
+    def queue_key_of(self, position: Position) -> bytes | None:
         """Return the key of the queue that this message heads, or None."""
         lines = self.backlog.lines
         return None if lines is None else lines.key_of(position)
@@ -165,40 +165,40 @@ class Plan:
 
     def aged_s(self, now_s: float) -> float:
         """Return the consumer's accumulated active time, by which messages age."""
-        return self._aged.aged_s(now_s)
+        return self._age_clock.aged_s(now_s)
 
     def held(self, now_s: float) -> tuple[str, float | None]:
         """Return why delivery is suspended ("" if it is not) and until when, if known."""
         if self.hold.held:
             until_s = self.backlog.probe_due_s(self.hold.new_s, self.hold.until_s)
-            return self.hold.why, max(until_s or self.hold.until_s, self._begins_s)
-        if now_s < self._begins_s:
-            return self._begins_why, self._begins_s
-        if len(self._unburied) >= DEAD_MAX:
+            return self.hold.why, max(until_s or self.hold.until_s, self._suspended_until_s)
+        if now_s < self._suspended_until_s:
+            return self._suspend_reason, self._suspended_until_s
+        if len(self._overflow) >= DEAD_MAX:
             return "gets nothing: there is no room for its dead letters", None
         if self.is_stuck:
-            return f"takes nothing new: it has {self.backlog.full_of}", None
+            return f"takes nothing new: it has {self.backlog.limit_reached}", None
         return "", None
 
     @property
     def is_stuck(self) -> bool:
         """Whether no new message is queued and a limit prevents loading more."""
-        return not self.backlog.has_new and bool(self.backlog.full_of)
+        return not self.backlog.has_new and bool(self.backlog.limit_reached)
 
-    def is_under_way(self, place: Position) -> bool:
+    def is_in_flight(self, place: Position) -> bool:
         """Return whether this message or letter is in flight."""
         return any(
             trial.position == place
             for flight in self._in_flight.values()
-            for trial in (flight.trial, *flight.mates)
+            for trial in (flight.trial, *flight.batch_members)
         )
 
-    def trial_of(self, place: Position) -> Trial | None:
+    def retry_state_of(self, place: Position) -> Trial | None:
         """Return the retry state of a queued message or letter, or None.
 
         Scans all queues: about 10 ms at the maximum size.
         """
-        waits = chain(self.backlog.trials(), self._kept_apart())
+        waits = chain(self.backlog.trials(), self._unqueued_retries())
         return next((trial for trial in waits if trial.position == place), None)
 
     # --- Operator actions -------------------------------------------------------------------------
@@ -214,17 +214,17 @@ class Plan:
         """Pause or resume delivery. Messages do not age while it is paused."""
         if paused != self.paused:
             self.paused = paused
-            self._count_time(now_s)
+            self._update_age_clock(now_s)
 
-    def begin_at(self, until_s: float, why: str, now_s: float) -> None:
+    def suspend_until(self, until_s: float, why: str, now_s: float) -> None:
         """Suspend delivery until `until_s`."""
-        self._begins_s, self._begins_why = until_s, why
-        self._count_time(now_s)
+        self._suspended_until_s, self._suspend_reason = until_s, why
+        self._update_age_clock(now_s)
 
-    def _count_time(self, now_s: float) -> None:
+    def _update_age_clock(self, now_s: float) -> None:
         """Run the age clock only while delivery is active."""
         stands = self.paused or self.hold.held
-        self._aged.run_from(math.inf if stands else self._begins_s, now_s)
+        self._age_clock.run_from(math.inf if stands else self._suspended_until_s, now_s)
 
     # --- From the ledger --------------------------------------------------------------------------
 
@@ -241,7 +241,7 @@ class Plan:
         before = self.cursor
         self.backlog.take(positions, keys, others)
         if self._is_unreachable and self.cursor > before and not self.hold.held:
-            self.backlog.recall(
+            self.backlog.prioritize_retries(
                 now_s, in_turns=False
             )  # new messages must not overtake the failed ones
         self.endings.delivered += [position for position in others if position <= self.cursor]
@@ -249,13 +249,13 @@ class Plan:
     def applied(self, watermark: Position, is_settled: Callable[[Position], bool]) -> None:
         """Update the watermark and drop the results that the ledger has applied."""
         self.backlog.watermark = watermark
-        self._are_letters(self.endings.applied(is_settled))
+        self._on_became_letters(self.endings.applied(is_settled))
 
-    def bury_again(self, is_settled: Callable[[Position], bool]) -> None:
+    def retry_dead_letter_proposal(self, is_settled: Callable[[Position], bool]) -> None:
         """Requeue the oldest dead-letter proposal if it had no effect."""
-        self._are_letters(self.endings.bury_again(is_settled))
+        self._on_became_letters(self.endings.retry_dead_letter_proposal(is_settled))
 
-    def _are_letters(self, positions: Sequence[Position]) -> None:
+    def _on_became_letters(self, positions: Sequence[Position]) -> None:
         """Release positions that have become letters, or make them block their keys."""
         self.aside.difference_update(positions)
         backlog = self.backlog
@@ -264,15 +264,15 @@ class Plan:
         else:
             backlog.leave(positions)
 
-    def pass_over(self, passed: Passed) -> None:
+    def skip_through(self, passed: Passed) -> None:
         """Drop messages that an operator skipped. Attempts in flight finish first."""
         self.revision += 1
-        self.backlog.pass_over(passed)
+        self.backlog.skip_through(passed)
         self.aside = {position for position in self.aside if position not in passed}
-        self.bury_unburied()
-        self.backlog.leave(self.endings.pass_over(passed))
+        self.requeue_overflow()
+        self.backlog.leave(self.endings.skip_through(passed))
 
-    def hold_key(self, position: Position, key: bytes | None) -> None:
+    def block_key(self, position: Position, key: bytes | None) -> None:
         """Make an existing dead letter block its key. Call before loading any position."""
         assert self.backlog.lines is not None
         if key is not None:
@@ -289,25 +289,25 @@ class Plan:
         """The positions of dead letters that block their keys, ascending."""
         return sorted(self.backlog.holding)
 
-    def release_key(self, position: Position) -> None:
+    def unblock_key(self, position: Position) -> None:
         """Unblock the key of a dead letter that no longer exists."""
         self.backlog.holding.discard(position)
         self.backlog.leave((position,))
 
     @property
-    def knows_letters(self) -> bool:
+    def has_letters(self) -> bool:
         """Whether any letter is loaded."""
         return bool(self.backlog.letters_known)
 
-    def take_letters(
+    def sync_letters(
         self, numbers: Collection[int], now_s: float,
         position_of: Callable[[int], Position] = Position,
     ) -> bool:  # fmt: skip
-        """Call `Backlog.take_letters`, also reloading letters whose result had no effect."""
-        left = self.endings.letters_without_end(numbers, now_s)
+        """Call `Backlog.sync_letters`, also reloading letters whose result had no effect."""
+        left = self.endings.overdue_letters(numbers, now_s)
         self.backlog.letters_known.difference_update(left)
         self.backlog.leave(map(letter_place, left))
-        return self.backlog.take_letters(numbers, now_s, self._in_flight, position_of)
+        return self.backlog.sync_letters(numbers, now_s, self._in_flight, position_of)
 
     @property
     def letter_to_open(self) -> int:
@@ -319,7 +319,7 @@ class Plan:
         """Set the key of `letter_to_open`, which is attempted once it is first for that key."""
         self.backlog.open_letter(key)
 
-    def park(self, now_s: float, most: int) -> None:
+    def park(self, now_s: float, limit: int) -> None:
         """Park the oldest retries as letters if they hold back the watermark.
 
         This keeps a straggler from pinning the log or the window. Parked letters are still retried.
@@ -327,47 +327,47 @@ class Plan:
         """
         may = not (self.hold.held or self.endings.dead or self.aside)
         if may and self.backlog.is_crowded:
-            for trial in self.backlog.take_away(most):
+            for retry in self.backlog.pop_oldest_retries(limit):
                 parked = Dead(
-                    trial.position, "window", 0, "", trial.attempts, trial.first_s, now_s,
-                    trial.spared, trial.aged_s, trial.not_before_s,
+                    retry.position, "window", 0, "", retry.attempts, retry.first_s, now_s,
+                    retry.spared, retry.aged_s, retry.not_before_s,
                 )  # fmt: skip
-                self.endings.die(parked)
+                self.endings.add_dead(parked)
 
     # --- Attempts -----------------------------------------------------------------------------------
 
     def next_attempt(self, now_s: float) -> Attempt | None:
         """Return an attempt to start now and mark it as in flight, or return None."""
-        if self.urgent and (trial := self._choose_urgent(now_s)) is not None:
-            return self._start(trial, now_s, urgent=True)
+        if self.urgent and (retry := self._choose_urgent(now_s)) is not None:
+            return self._start(retry, now_s, urgent=True)
         if not self._may_start(now_s):
             return None
-        while (trial := self._choose(now_s)) is not None:
-            if not self._stands_beside(trial):
-                return self._start(trial, now_s)
+        while (retry := self._choose(now_s)) is not None:
+            if not self._defer_if_key_busy(retry):
+                return self._start(retry, now_s)
         return None
 
     def _choose(self, now_s: float) -> Trial | None:
-        aged_s, hold = self._aged.aged_s(now_s), self.hold
+        aged_s, hold = self._age_clock.aged_s(now_s), self.hold
         if not hold.held:
             return self.backlog.choose(now_s, aged_s)
         if now_s < (hold.new_s if self.backlog.has_new else hold.until_s):
             return None
         if not hold.skips_ahead:
             return self.backlog.choose_oldest(now_s, aged_s)
-        trial = self.backlog.choose_ahead(now_s, aged_s, hold.leap, self._probed)
-        if trial is None:
-            hold.probe_failed(now_s, hold.why, self._probe_asked_s)  # the round is over
-        return trial
+        retry = self.backlog.choose_ahead(now_s, aged_s, hold.leap, self._probed)
+        if retry is None:
+            hold.probe_failed(now_s, hold.why, self._probe_retry_after_s)  # the round is over
+        return retry
 
     def _choose_urgent(self, now_s: float) -> Trial | None:
         """Return the next waiting client's message, if concurrency and rate allow an attempt."""
         while now_s >= self._urgent_due_s():
             position = self.urgent.popleft()
-            if self.backlog.take_new(position):
-                trial = Trial(now_s, position, 0, 0, now_s, self._aged.aged_s(now_s))
-                if not self._stands_beside(trial):
-                    return trial
+            if self.backlog.remove_new(position):
+                retry = Trial(now_s, position, 0, 0, now_s, self._age_clock.aged_s(now_s))
+                if not self._defer_if_key_busy(retry):
+                    return retry
         return None
 
     def _urgent_due_s(self) -> float:
@@ -376,73 +376,81 @@ class Plan:
         Urgent attempts have the adaptive limit to themselves: retries of other clients' messages must
         not use it up. `concurrency` limits all attempts together.
         """
-        if not self.urgent or self._stands or len(self._in_flight) >= self.rules.concurrency:
+        if not self.urgent or self._is_stopped or len(self._in_flight) >= self.rules.concurrency:
             return math.inf
-        if self.urgent[0] > self.cursor and not self.backlog.full_of:
+        if self.urgent[0] > self.cursor and not self.backlog.limit_reached:
             return math.inf
         if sum(flight.urgent for flight in self._in_flight.values()) >= self.pace.limit:
             return math.inf
-        return self._begins_s if self.rate is None else max(self._begins_s, self.rate.due_s())
+        return (
+            self._suspended_until_s
+            if self.rate is None
+            else max(self._suspended_until_s, self.rate.due_s())
+        )
 
-    def _stands_beside(self, trial: Trial) -> bool:
+    def _defer_if_key_busy(self, retry: Trial) -> bool:
         """Defer a message or letter whose key is in flight or replaying; return whether so.
 
         One deferred for a key in flight is requeued when any attempt ends. A deferred letter gets
         the next turn.
         """
         backlog = self.backlog
-        if self.is_blocked is not None and self._waits_for_replay(trial):
-            self.blocked[trial.position] = trial
+        if self.is_blocked is not None and self._waits_for_replay(retry):
+            self.blocked[retry.position] = retry
             return True
-        key = backlog.key_of(trial.position) if backlog.letters_known else None
+        key = backlog.key_of(retry.position) if backlog.letters_known else None
         if key is None or all(
             backlog.key_of(each.position) != key
             for flight in self._in_flight.values()
-            for each in (flight.trial, *flight.mates)
+            for each in (flight.trial, *flight.batch_members)
         ):
             return False
-        self._beside.append(trial)
-        if trial.position < 0:
+        self._deferred.append(retry)
+        if retry.position < 0:
             backlog.prefer_letter()
         return True
 
-    def _waits_for_replay(self, trial: Trial) -> bool:
-        key = self.backlog.key_of(trial.position)
+    def _waits_for_replay(self, retry: Trial) -> bool:
+        key = self.backlog.key_of(retry.position)
         return key is not None and self.is_blocked is not None and bool(self.is_blocked(key))
 
     def unblock(self) -> None:
         """Examine some messages that wait for a replay, and requeue those now unblocked."""
         for position in list(islice(self.blocked, UNBLOCK_MAX)):
-            trial = self.blocked.pop(position)
-            if position not in self.backlog.passed and self._waits_for_replay(trial):
-                self.blocked[position] = trial
+            retry = self.blocked.pop(position)
+            if position not in self.backlog.passed and self._waits_for_replay(retry):
+                self.blocked[position] = retry
             else:
-                self.backlog.wait(trial)
+                self.backlog.wait(retry)
 
     def _end(self, position: Position) -> Flight:
         """Remove an attempt from those in flight, and requeue the deferred messages."""
         flight = self._in_flight.pop(position)
-        beside, self._beside = self._beside, []
-        for trial in beside:
-            self.backlog.wait(trial)
+        beside, self._deferred = self._deferred, []
+        for retry in beside:
+            self.backlog.wait(retry)
         return flight
 
-    def _start(self, trial: Trial, now_s: float, *, urgent: bool = False) -> Attempt:
+    def _start(self, retry: Trial, now_s: float, *, urgent: bool = False) -> Attempt:
         """Mark a single message as in flight."""
-        if not trial.attempts and trial.first_s != now_s:
+        if not retry.attempts and retry.first_s != now_s:
             # Nothing was sent last time, and age counts from the first attempt.
-            trial = replace(trial, first_s=now_s, aged_s=self._aged.aged_s(now_s))
+            retry = replace(retry, first_s=now_s, aged_s=self._age_clock.aged_s(now_s))
         if self.rate is not None:
             self.rate.take(now_s)
         probe = self.hold.held and not urgent
         if not urgent:
             self.hold.probing = probe
-        flight = Flight(trial, now_s, probe, (), self.hold.delivered, urgent)
-        self._in_flight[trial.position] = flight
-        return Attempt(trial.position, trial.attempts + 1)
+        flight = Flight(retry, now_s, probe, (), self.hold.delivered, urgent)
+        self._in_flight[retry.position] = flight
+        return Attempt(retry.position, retry.attempts + 1)
 
     def _may_start(self, now_s: float) -> bool:
-        if len(self._in_flight) >= self._limit or now_s < self._begins_s or self._stands:
+        if (
+            len(self._in_flight) >= self._limit
+            or now_s < self._suspended_until_s
+            or self._is_stopped
+        ):
             return False
         return self.rate is None or self.rate.available(now_s)
 
@@ -454,17 +462,17 @@ class Plan:
         return 0 if self.hold.probing else self.rules.concurrency
 
     @property
-    def _stands(self) -> bool:
+    def _is_stopped(self) -> bool:
         """Whether delivery is stopped until an event, as opposed to a time."""
-        return self.paused or self.endings.is_full or len(self._unburied) >= DEAD_MAX
+        return self.paused or self.endings.is_full or len(self._overflow) >= DEAD_MAX
 
     def postpone(self, position: Position, due_s: float) -> None:
         """Requeue an attempt that was not sent, to be due at `due_s`."""
         self._put_back(self._end(position), due_s)
 
-    def hasten(self, places: Container[Position], now_s: float) -> None:
+    def prioritize_letters(self, places: Container[Position], now_s: float) -> None:
         """Prioritize the letters at `places`, whose missing payloads have arrived."""
-        self.backlog.hasten(places, now_s)
+        self.backlog.prioritize_letters(places, now_s)
 
     def _put_back(self, flight: Flight, due_s: float) -> None:
         if flight.probe:
@@ -497,22 +505,22 @@ class Plan:
         return due_s
 
     def _regular_due_s(self) -> float | None:
-        if self._stands or len(self._in_flight) >= self._limit:
+        if self._is_stopped or len(self._in_flight) >= self._limit:
             return None
         hold, backlog = self.hold, self.backlog
         due_s = backlog.probe_due_s(hold.new_s, hold.until_s) if hold.held else backlog.due_s()
         if due_s is None:
             return None
-        due_s = max(due_s, self._begins_s)
+        due_s = max(due_s, self._suspended_until_s)
         return due_s if self.rate is None else max(due_s, self.rate.due_s())
 
     # --- Responses --------------------------------------------------------------------------------
 
     def answered(
-        self, position: Position, answer: Answer, now_s: float, chance: float,
+        self, position: Position, answer: Answer, now_s: float, draw: float,
         *, told: bool = False, given: bool = False, repeatable: bool = True,
     ) -> Outcome:  # fmt: skip
-        """Complete an attempt and return its outcome. `chance` is random in [0, 1).
+        """Complete an attempt and return its outcome. `draw` is random in [0, 1).
 
         `told`: a waiting producer receives this response, so a final one ends the message. `given`:
         the response is that producer's own, so a final one counts as a delivery, without affecting
@@ -533,7 +541,7 @@ class Plan:
             self._done(position, flight.trial)
             return Outcome.DELIVERED
         if outcome is Outcome.DELIVERED:
-            self._lived(flight, now_s)
+            self._record_success(flight, now_s)
             self.pace.succeeded(now_s, flight.started_s, len(self._in_flight))
             self._done(position, flight.trial)
             return outcome
@@ -541,22 +549,22 @@ class Plan:
         if told and is_final(answer, self.rules.answers):
             outcome = Outcome.DEAD
         self._failed(
-            flight, flight.trial, answer, outcome, now_s, chance, was_held=was_held,
+            flight, flight.trial, answer, outcome, now_s, draw, was_held=was_held,
             repeatable=repeatable,
         )  # fmt: skip
         return outcome
 
-    def _lived(self, flight: Flight, now_s: float) -> None:
+    def _record_success(self, flight: Flight, now_s: float) -> None:
         """Report a success to the breaker, and start recovery if it closes."""
         if flight.probe:
             self.hold.probing = False
         self._too_much.clear()
         self._is_unreachable = False
-        if self.hold.lived(now_s):
+        if self.hold.record_delivery(now_s):
             self.revision += 1
             self.pace.restart(now_s)
-            self.backlog.recall(now_s, in_turns=self.hold.was_in_vain)
-            self._count_time(now_s)
+            self.backlog.prioritize_retries(now_s, in_turns=self.hold.reopened_at_once)
+            self._update_age_clock(now_s)
 
     def _hear(self, answer: Answer, outcome: Outcome, flight: Flight, now_s: float) -> None:
         """Report a failure to the breaker and the concurrency limiter.
@@ -565,39 +573,39 @@ class Plan:
         rejected before. A status configured to dead-letter counts as a success.
         """
         position = flight.trial.position
-        if is_ours(answer):
+        if is_local_failure(answer):
             if flight.probe:
                 self.hold.probing = False
             return
         if outcome is Outcome.DEAD:
-            self._lived(flight, now_s)
+            self._record_success(flight, now_s)
             return
         why, asked_s = in_words(answer), self._asked_s(answer)
         if asked_s is not None:
             why += f", and asked for {asked_s:g} s"
         is_default = self.hold.has_default_threshold and not self.rules.order.any
-        self._is_unreachable = is_default and is_for_any(answer)
+        self._is_unreachable = is_default and is_consumer_wide(answer)
         if flight.probe:
-            self._probed, self._probe_asked_s = position, asked_s
+            self._probed, self._probe_retry_after_s = position, asked_s
             has_other = self.backlog.has_new or bool(self.backlog.waiting)
-            blames = self._blame(answer)
-            self.hold.probe_failed(now_s, why, asked_s, blames=blames, has_other=has_other)
-            self.backlog.refused_to = max(self.backlog.refused_to, position)
+            cause = self._probe_failure_cause(answer)
+            self.hold.probe_failed(now_s, why, asked_s, blames=cause, has_other=has_other)
+            self.backlog.probe_failed_through = max(self.backlog.probe_failed_through, position)
         elif position > 0:
-            for_any = is_for_any(answer) or self._is_alone
+            for_any = is_consumer_wide(answer) or self._has_no_alternative
             at_once = outcome is Outcome.HOLD
-            is_stray = all(trial.own for trial in (flight.trial, *flight.mates))
+            is_poison = all(trial.own for trial in (flight.trial, *flight.batch_members))
             if self.hold.failed(
                 position, now_s, why, asked_s,
-                for_any=for_any, at_once=at_once, is_stray=is_stray, is_there=is_there(answer),
+                for_any=for_any, at_once=at_once, is_poison=is_poison, is_there=is_there(answer),
             ):  # fmt: skip
-                self._count_time(now_s)
+                self._update_age_clock(now_s)
         if position > 0 and is_overload(answer):
-            self._slow_down(answer, flight, now_s)
+            self._report_overload(answer, flight, now_s)
 
-    def _blame(self, answer: Answer) -> Blame:
+    def _probe_failure_cause(self, answer: Answer) -> Blame:
         """Return the probable cause of a failed probe."""
-        if is_for_any(answer):
+        if is_consumer_wide(answer):
             return Blame.CONSUMER
         if not isinstance(answer, Answered):
             return Blame.SILENCE if answer.kind is FailureKind.TIMEOUT else Blame.OVERLOAD
@@ -609,26 +617,26 @@ class Plan:
         return Blame.HANDLER if self.rules.idempotent else Blame.OVERLOAD
 
     @property
-    def _is_alone(self) -> bool:
+    def _has_no_alternative(self) -> bool:
         """Whether messages are queued behind keys and no other message can be tried."""
         return self.in_line > 0 and not (self.backlog.has_new or self.blocked)
 
     def _asked_s(self, answer: Answer) -> float | None:
         """Return the response's capped Retry-After delay, or None."""
         asked_s = answer.retry_after_s if isinstance(answer, Answered) else None
-        return None if asked_s is None else self.rules.backoff.honoured_s(asked_s)
+        return None if asked_s is None else self.rules.backoff.capped_retry_after_s(asked_s)
 
-    def _slow_down(self, answer: Answer, flight: Flight, now_s: float) -> None:
+    def _report_overload(self, answer: Answer, flight: Flight, now_s: float) -> None:
         """Report an overload to the limiter, unless one message causes it repeatedly."""
         if len(self._too_much) < 2:
             self._too_much.add(flight.trial.position)
-        asked = asks_for_less(answer) and len(self._too_much) > 1
+        asked = is_throttling(answer) and len(self._too_much) > 1
         if asked or not flight.trial.attempts:
             self.pace.overloaded(now_s, flight.started_s, asked=asked)
 
-    def _done(self, position: Position, trial: Trial) -> None:
+    def _done(self, position: Position, retry: Trial) -> None:
         """Record a delivery."""
-        if trial.attempts:
+        if retry.attempts:
             self.revision += 1
         if position < 0:
             number = letter_number(position)
@@ -641,78 +649,78 @@ class Plan:
         self._leave(position)
 
     def _failed(  # noqa: PLR0913  the last three are keywords
-        self, flight: Flight, trial: Trial, answer: Answer, outcome: Outcome, now_s: float,
-        chance: float, *, was_held: bool, company: int = 0, repeatable: bool = True,
+        self, flight: Flight, retry: Trial, answer: Answer, outcome: Outcome, now_s: float,
+        draw: float, *, was_held: bool, batch_limit: int = 0, repeatable: bool = True,
     ) -> None:  # fmt: skip
         """Schedule a retry for a failed message, or dead-letter it.
 
-        `company` is positive if a batch shared the response. The message is then not dead-lettered,
-        and if one member may be at fault, `company` limits the size of its next batch.
+        `batch_limit` is positive if a batch shared the response. The message is then not dead-lettered,
+        and if one member may be at fault, `batch_limit` limits the size of its next batch.
         """
         self.revision += 1
         failure = judged(
             self.rules,
             flight,
-            trial,
+            retry,
             answer,
             outcome,
             delivered=self.hold.delivered,
             was_held=was_held,
         )
-        is_split = company > 0 and not was_held
+        is_split = batch_limit > 0 and not was_held
         is_split = is_split and (
-            outcome is Outcome.DEAD or is_of_message(answer, self.rules.answers)
+            outcome is Outcome.DEAD or is_message_specific(answer, self.rules.answers)
         )
-        attempts, spared = trial.attempts + 1, trial.spared + (is_split or not failure.counts)
-        trial = replace(trial, own=trial.own + (failure.is_own and not is_split))
-        if trial.position in self.backlog.passed:
-            self._leave(trial.position)
+        attempts, uncounted = retry.attempts + 1, retry.spared + (is_split or not failure.counts)
+        retry = replace(retry, own=retry.own + (failure.is_own and not is_split))
+        if retry.position in self.backlog.passed:
+            self._leave(retry.position)
             return
         reason: DeathReason | None
         may_repeat = repeatable or not may_have_been_processed(answer, self.rules.answers)
         if not may_repeat:
-            reason, company = "answer" if isinstance(answer, Answered) else "attempts", 0
-        elif not company and self._gives_up(answer, outcome, now_s):
+            reason, batch_limit = "answer" if isinstance(answer, Answered) else "attempts", 0
+        elif not batch_limit and self._evicts_head(answer, outcome, now_s):
             reason = "answer"
         else:
-            counted, age_s = attempts - spared, self._aged.aged_s(now_s) - trial.aged_s
-            reason = end_of(
-                self.rules, trial, answer, outcome, failure, counted=counted, age_s=age_s
+            counted, age_s = attempts - uncounted, self._age_clock.aged_s(now_s) - retry.aged_s
+            reason = dead_letter_reason(
+                self.rules, retry, answer, outcome, failure, counted=counted, age_s=age_s
             )
-        if reason is not None and not company:
-            if trial.position > 0 or letter_number(trial.position) in self.backlog.letters_known:
+        if reason is not None and not batch_limit:
+            if retry.position > 0 or letter_number(retry.position) in self.backlog.letters_known:
                 status = answer.status if isinstance(answer, Answered) else 0
                 dead = Dead(
-                    trial.position, reason, status, last_words(answer), attempts, trial.first_s,
-                    now_s, spared, trial.aged_s, now_s + (self._asked_s(answer) or 0.0), may_repeat,
+                    retry.position, reason, status, last_words(answer), attempts, retry.first_s,
+                    now_s, uncounted, retry.aged_s, now_s + (self._asked_s(answer) or 0.0), may_repeat,
                 )  # fmt: skip
-                self.endings.die(dead)
+                self.endings.add_dead(dead)
             else:
-                self.backlog.leave((trial.position,))
+                self.backlog.leave((retry.position,))
             return
-        before = trial.delivered if trial.attempts else flight.delivered
+        before = retry.delivered if retry.attempts else flight.delivered
         not_before_s = now_s + (self._asked_s(answer) or 0.0)
-        wait_s = 0.0 if is_split else self.rules.backoff.delay_s(attempts, chance)
-        if reason is None and (was_held or not is_of_content(answer)):
-            company = 0
+        wait_s = 0.0 if is_split else self.rules.backoff.delay_s(attempts, draw)
+        if reason is None and (was_held or not may_be_content_error(answer)):
+            batch_limit = 0
         self.backlog.wait(
             replace(
-                trial,
+                retry,
                 due_s=max(not_before_s, now_s + wait_s),
                 attempts=attempts,
-                spared=spared,
-                company=company or trial.company,
-                delivered=before if is_ours(answer) else self.hold.delivered,
+                spared=uncounted,
+                batch_limit=batch_limit or retry.batch_limit,
+                delivered=before if is_local_failure(answer) else self.hold.delivered,
                 not_before_s=not_before_s,
             )
         )
 
-    def _gives_up(self, answer: Answer, outcome: Outcome, now_s: float) -> bool:
+    def _evicts_head(self, answer: Answer, outcome: Outcome, now_s: float) -> bool:
         """Return whether to dead-letter a rejected message that blocks all other attempts."""
-        if outcome is Outcome.DEAD or not self._is_alone:
+        if outcome is Outcome.DEAD or not self._has_no_alternative:
             return False
         refused = outcome is Outcome.RETRY and is_there(answer)
-        return self.hold.sacrifices(now_s, refused=refused)
+        return self.hold.evicts_head(now_s, refused=refused)
 
     def set_aside(self, dead: Dead, now_s: float) -> None:
         """Keep a message waiting because there is no capacity for its dead letter.
@@ -722,7 +730,7 @@ class Plan:
         if dead.position > 0:
             self.aside.add(dead.position)
         if not dead.repeatable:
-            self._unburied.append(dead)
+            self._overflow.append(dead)
             return
         due_s = now_s + min(self.rules.backoff.longest_s, 1.0 + len(self.aside))
         due_s = max(due_s, dead.not_before_s)
@@ -734,24 +742,24 @@ class Plan:
         )  # fmt: skip
 
     @property
-    def has_unburied(self) -> bool:
+    def has_overflow(self) -> bool:
         """Whether a message that must not be repeated is waiting for letter capacity."""
-        return bool(self._unburied)
+        return bool(self._overflow)
 
-    def bury_unburied(self) -> None:
+    def requeue_overflow(self) -> None:
         """Try again to dead-letter the messages that must not be repeated."""
-        unburied, self._unburied = self._unburied, []
+        unburied, self._overflow = self._overflow, []
         for dead in unburied:
-            self.endings.die(dead)
+            self.endings.add_dead(dead)
 
     # --- For the next leader ----------------------------------------------------------------------
 
     def remember(self, now_s: float) -> Remembered:
         """Return the state to replicate for the next leader."""
-        under_way = [
+        running = [
             replace(trial, due_s=now_s)
             for flight in self._in_flight.values()
-            for trial in (flight.trial, *flight.mates)
+            for trial in (flight.trial, *flight.batch_members)
             if trial.attempts
         ]
         # Include unproposed dead messages: their letters may find no capacity.
@@ -767,33 +775,33 @@ class Plan:
             )
             for each in self.endings.dead
         ]
-        tried = self.backlog.tried([*under_way, *self._kept_apart(), *dead])
+        tried = self.backlog.tried([*running, *self._unqueued_retries(), *dead])
         if self.hold.held:
             tried = tuple(_without_backoff(trial, now_s) for trial in tried)
         held = self.hold.held or self.hold.was_held
-        return Remembered(self._aged.aged_s(now_s), tried, held)
+        return Remembered(self._age_clock.aged_s(now_s), tried, held)
 
-    def _kept_apart(self) -> Iterable[Trial]:
+    def _unqueued_retries(self) -> Iterable[Trial]:
         """Return the messages that are neither in the backlog nor in flight."""
-        return chain(self._beside, islice(self.blocked.values(), REMEMBERED_MAX))
+        return chain(self._deferred, islice(self.blocked.values(), SAVED_RETRIES_MAX))
 
 
-def _without_backoff(trial: Trial, now_s: float) -> Trial:
+def _without_backoff(retry: Trial, now_s: float) -> Trial:
     """Return a message's retry state for the next leader while the circuit breaker is open.
 
     The backoff grew because the consumer is down, so only a Retry-After is passed on. Letters and
     poison messages keep their backoff.
     """
-    if trial.position < 0 or trial.own >= REFUSED_AGAIN:
-        return trial
-    return replace(trial, due_s=max(now_s, trial.not_before_s))
+    if retry.position < 0 or retry.own >= POISON_FAILURES:
+        return retry
+    return replace(retry, due_s=max(now_s, retry.not_before_s))
 
 
 def _inherited(remembered: Remembered, now_s: float) -> list[Trial]:
     """Return the previous leader's retry states. After an outage, due messages go before new ones."""
     return [
-        replace(trial, delivered=FROM_BEFORE, due_s=RECALLED_S)
+        replace(trial, delivered=FROM_EARLIER_LEADER, due_s=RECALLED_S)
         if remembered.held and trial.position > 0 and trial.due_s <= now_s
-        else replace(trial, delivered=FROM_BEFORE)
+        else replace(trial, delivered=FROM_EARLIER_LEADER)
         for trial in remembered.trials
     ]

@@ -88,16 +88,16 @@ def read_redirect(
     base = f"{destination.scheme}://{_text(destination.authority)}{_text(target)}"
     try:
         place = urlsplit(urljoin(base, places.pop().replace("\\", "/")))  # as browsers read it
-        leads_to = _shown(place)
+        leads_to = _format_url(place)
     except ValueError:
         return Redirect("", "where it leads is no address")
     if status not in _DONE:
         return Redirect(leads_to, "only a 302 or 303 says that a request was done")
     if message is None or not _is_form(message):
         return Redirect(leads_to, "only a form is answered with a page")
-    asked = [_AskedAddress(destination.scheme, _bare(destination.host), _text(target))]
-    asked += _asked_by_producer(message)
-    return Redirect(leads_to, _why_not_done(place, asked))
+    requested = [_AskedAddress(destination.scheme, _bare(destination.host), _text(target))]
+    requested += _requested_urls(message)
+    return Redirect(leads_to, _failure_reason(place, requested))
 
 
 def is_login_page(leads_to: str) -> bool:
@@ -106,26 +106,26 @@ def is_login_page(leads_to: str) -> bool:
     return _LOGIN.search(unquote(path).lower()) is not None
 
 
-def _why_not_done(place: SplitResult, asked: Sequence[_AskedAddress]) -> str:
-    """Return why a redirect to `place` is not a success, or "" if it is.
+def _failure_reason(location: SplitResult, requested: Sequence[_AskedAddress]) -> str:
+    """Return why a redirect to `location` is not a success, or "" if it is.
 
     Ports are ignored, because the producer, a proxy and the application may each see a different
     one.
     """
-    same = [one for one in asked if one.host == _bare(place.hostname or "")]
-    if place.scheme not in _PORTS or not same:
+    same = [one for one in requested if one.host == _bare(location.hostname or "")]
+    if location.scheme not in _PORTS or not same:
         return "that is another host"
-    page = unquote(f"{place.path}?{place.query}").lower()
+    page = unquote(f"{location.path}?{location.query}").lower()
     if _LOGIN.search(page):
         return "that is a login page"
-    if _ERROR.search(page) or _STATUS_PAGE.fullmatch(place.path.lower()):
+    if _ERROR.search(page) or _STATUS_PAGE.fullmatch(location.path.lower()):
         return "that page tells of an error"
     # A server normalizes the URL this way before the application sees the request.
-    if any(place.path == one.target.partition("?")[0] + "/" for one in same):
+    if any(location.path == one.target.partition("?")[0] + "/" for one in same):
         return "that is the same address with a slash behind it"
     # A proxy enforces TLS this way before the application sees the request.
-    if place.scheme == "https" and any(
-        one.scheme == "http" and _adds_nothing(place, one.target) for one in same
+    if location.scheme == "https" and any(
+        one.scheme == "http" and _adds_nothing(location, one.target) for one in same
     ):
         return "that is the same address over https"
     return ""
@@ -137,12 +137,12 @@ def _is_form(message: Message) -> bool:
     return any(value.strip().lower().startswith(_FORMS) for value in types)
 
 
-def _adds_nothing(place: SplitResult, target: str) -> bool:
+def _adds_nothing(location: SplitResult, target: str) -> bool:
     path, _, query = target.partition("?")
-    return place.path == path and place.query in {"", query}
+    return location.path == path and location.query in {"", query}
 
 
-def _asked_by_producer(message: Message) -> Iterator[_AskedAddress]:
+def _requested_urls(message: Message) -> Iterator[_AskedAddress]:
     """Yield the URLs that the producer requested, from Host and X-Forwarded-* headers."""
     scheme, hosts = message.scheme, []
     for name, value in message.headers:
@@ -162,15 +162,15 @@ def _asked_by_producer(message: Message) -> Iterator[_AskedAddress]:
             )
 
 
-def _shown(place: SplitResult) -> str:
+def _format_url(location: SplitResult) -> str:
     """Format a URL without user, query and fragment; raise ValueError if it is invalid."""
-    host, port = place.hostname or "", place.port
-    if place.scheme not in _PORTS or not host:
-        return f"{place.scheme}:"
+    host, port = location.hostname or "", location.port
+    if location.scheme not in _PORTS or not host:
+        return f"{location.scheme}:"
     host = f"[{host}]" if ":" in host else host
-    at = "" if port in {None, _PORTS[place.scheme]} else f":{port}"
-    path = quote(place.path, safe="/%:@!$&'()*+,;=~")
-    return f"{place.scheme}://{quote(host, safe='[]:%')}{at}{path or '/'}"[:LEADS_TO_MAX]
+    at = "" if port in {None, _PORTS[location.scheme]} else f":{port}"
+    path = quote(location.path, safe="/%:@!$&'()*+,;=~")
+    return f"{location.scheme}://{quote(host, safe='[]:%')}{at}{path or '/'}"[:LEADS_TO_MAX]
 
 
 def _bare(host: str) -> str:

@@ -15,7 +15,7 @@ from crowd.model.message import Position
 
 _LETTERS: Final = -(2**62)  # larger in magnitude than any letter number
 
-FROM_BEFORE: Final = -1
+FROM_EARLIER_LEADER: Final = -1
 """Sentinel for `Trial.delivered`: the last failure happened under an earlier leader."""
 
 DeathReason: TypeAlias = Literal["answer", "attempts", "age", "undeliverable", "window"]
@@ -48,7 +48,7 @@ class Trial(msgspec.Struct, order=True, frozen=True, gc=False):
 
     - `attempts`: attempts made, of which `spared` do not count towards a limit.
     - `first_s`, `aged_s`: the time of the first attempt, and the age clock's reading then.
-    - `company`: maximum size of the message's next batch; 0 for no limit.
+    - `batch_limit`: maximum size of the message's next batch; 0 for no limit.
     - `own`: message-specific failures seen by this leader.
     - `delivered`: the consumer's delivery count at the last non-local failure.
     - `not_before_s`: hard lower limit on the next attempt, from Retry-After or a missing resource.
@@ -60,7 +60,7 @@ class Trial(msgspec.Struct, order=True, frozen=True, gc=False):
     spared: int
     first_s: float
     aged_s: float
-    company: int = 0
+    batch_limit: int = 0
     own: int = 0
     delivered: int = 0
     not_before_s: float = -math.inf
@@ -69,14 +69,14 @@ class Trial(msgspec.Struct, order=True, frozen=True, gc=False):
 class Flight(msgspec.Struct, frozen=True, gc=False):
     """An attempt in flight, with the message's prior retry state.
 
-    `mates` are the other messages in the batch. `delivered` is the consumer's delivery count at the
+    `batch_members` are the other messages in the batch. `delivered` is the consumer's delivery count at the
     start. It is `urgent` if it went ahead of the breaker or the backlog for a waiting client.
     """
 
     trial: Trial
     started_s: float
     probe: bool
-    mates: tuple[Trial, ...] = ()
+    batch_members: tuple[Trial, ...] = ()
     delivered: int = 0
     urgent: bool = False
 

@@ -36,7 +36,7 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.reach import ReachNetworks
 from crowd.http.client.tls import ConsumerTLS, words_of
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
-from crowd.sockets.words import reason_words
+from crowd.sockets.words import describe_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -74,23 +74,27 @@ _FENCED: Final = Failed(FailureKind.FENCED, "this node may no longer lead")
 _FULL: Final = Failed(FailureKind.BUSY, "the queue takes no more for now")
 
 
-def properties_of(parcel: Parcel) -> BasicProperties:
+def properties_of(queue_record: Parcel) -> BasicProperties:
     """Return the AMQP properties and headers of a record."""
     headers: dict[str, Any] = {}
     content_type = None
-    for field, value in parcel.headers:
+    for field, value in queue_record.headers:
         if field.lower() == "content-type" and value.isascii() and len(value) <= _SHORT_MAX:
             content_type = value
             continue
         name, text = _EVENT.sub("cloudEvents_", field.lower()), _text(value.encode("latin-1"))
         headers[name] = f"{headers[name]}, {text}" if name in headers else text  # RFC 9110, 5.3
-    headers["crowd-position"] = parcel.position
-    if parcel.replay:
+    headers["crowd-position"] = queue_record.position
+    if queue_record.replay:
         headers["crowd-replay"] = 1
-    if parcel.key is not None:
-        is_long = len(parcel.key) > _SHORT_MAX
-        headers["crowd-key"] = blake2b(parcel.key).hexdigest() if is_long else _text(parcel.key)
-    return BasicProperties(content_type, headers=headers, delivery_mode=2, message_id=parcel.id)
+    if queue_record.key is not None:
+        is_long = len(queue_record.key) > _SHORT_MAX
+        headers["crowd-key"] = (
+            blake2b(queue_record.key).hexdigest() if is_long else _text(queue_record.key)
+        )
+    return BasicProperties(
+        content_type, headers=headers, delivery_mode=2, message_id=queue_record.id
+    )
 
 
 def _text(octets: bytes) -> str:
@@ -104,9 +108,9 @@ class _Channel:
     delivery tag, until it has a result. Both are empty once `is_over` is true.
     """
 
-    def __init__(self, courier: AMQPCourier, login: tuple[str, str]) -> None:
+    def __init__(self, sender: AMQPCourier, login: tuple[str, str]) -> None:
         """Start connecting."""
-        self._courier = courier
+        self._sender = sender
         self._channel: Any = None
         self._waiting: list[Shipment[Parcel]] = []
         self._unconfirmed: dict[int, tuple[Shipment[Parcel], int]] = {}
@@ -115,16 +119,16 @@ class _Channel:
         self._blocked = ""  # the broker's reason while it blocks the connection
         self._is_last = False
         self._end: Failed | None = None
-        self._made_s = courier.reactor.seconds()
-        call_later = courier.reactor.callLater
-        self._timer: Any = call_later(min(CONNECT_S, courier.timeout_s), self._late)
-        self._connection = courier.connection(login, self._opened, self._lost)
+        self._made_s = sender.reactor.seconds()
+        call_later = sender.reactor.callLater
+        self._timer: Any = call_later(min(CONNECT_S, sender.timeout_s), self._on_timeout)
+        self._connection = sender.connection(login, self._on_connection_open, self._on_closed)
         self._connection.add_on_connection_blocked_callback(self._block)
         self._connection.add_on_connection_unblocked_callback(self._unblock)
         factory = Factory.forProtocol(lambda: self._connection)  # type: ignore[type-var]  # a protocol by its methods
         factory.noisy = False
-        self._connecting = courier.endpoint.connect(factory)
-        self._connecting.addErrback(self._unconnected)
+        self._connecting = sender.endpoint.connect(factory)
+        self._connecting.addErrback(self._on_connect_failed)
 
     @property
     def is_over(self) -> bool:
@@ -137,16 +141,16 @@ class _Channel:
 
         Never while blocked: the broker would read more messages before blocking the new one too.
         """
-        return not self._blocked and self._made_s <= self._courier.reactor.seconds() - AGE_S
+        return not self._blocked and self._made_s <= self._sender.reactor.seconds() - AGE_S
 
-    def send(self, shipment: Shipment[Parcel]) -> None:
+    def send(self, pending_batch: Shipment[Parcel]) -> None:
         """Publish a batch now, or when the channel opens."""
         if self._end is not None:  # the egress filter can fail the connection immediately
-            shipment.answer_all(self._end)
+            pending_batch.answer_all(self._end)
         elif self._channel is None:
-            self._waiting.append(shipment)
+            self._waiting.append(pending_batch)
         else:
-            self._publish(shipment)
+            self._publish(pending_batch)
 
     def finish(self) -> None:
         """Close the connection once no message is in flight."""
@@ -167,62 +171,62 @@ class _Channel:
             self._connection.abort()  # discards unsent data
         else:
             self._connection.close()  # a clean close avoids a warning in the broker's log
-        self._answer_all(answer)
+        self._resolve_all(answer)
 
-    def _answer_all(self, answer: Failed) -> None:
+    def _resolve_all(self, answer: Failed) -> None:
         waiting, self._waiting = self._waiting, []
-        for shipment in waiting:
-            shipment.answer_all(answer)
+        for pending_batch in waiting:
+            pending_batch.answer_all(answer)
         unconfirmed, self._unconfirmed = self._unconfirmed, {}
-        for shipment, number in unconfirmed.values():
-            shipment.answer(number, answer)
+        for pending_batch, number in unconfirmed.values():
+            pending_batch.answer(number, answer)
 
     # --- Messages -----------------------------------------------------------------------------------
 
-    def _publish(self, shipment: Shipment[Parcel]) -> None:
-        courier = self._courier
-        if not courier.may_send():  # the lease may expire during a connect or a process pause
-            shipment.answer_all(_FENCED)
+    def _publish(self, pending_batch: Shipment[Parcel]) -> None:
+        sender = self._sender
+        if not sender.may_send():  # the lease may expire during a connect or a process pause
+            pending_batch.answer_all(_FENCED)
             return
         if self._blocked:
-            shipment.answer_all(Failed(FailureKind.BUSY, self._blocked))
+            pending_batch.answer_all(Failed(FailureKind.BUSY, self._blocked))
             return
-        shipment.due_s = courier.reactor.seconds() + courier.timeout_s
+        pending_batch.due_s = sender.reactor.seconds() + sender.timeout_s
         if self._timer is None:
-            self._timer = courier.reactor.callLater(courier.timeout_s, self._late)
-        for number, parcel in enumerate(shipment.items):
+            self._timer = sender.reactor.callLater(sender.timeout_s, self._on_timeout)
+        for number, queue_record in enumerate(pending_batch.items):
             self._channel.basic_publish(
-                courier.exchange,
-                courier.routing_key,
-                parcel.body,
-                properties_of(parcel),
+                sender.exchange,
+                sender.routing_key,
+                queue_record.body,
+                properties_of(queue_record),
                 mandatory=True,
             )
             self._sent += 1
-            self._unconfirmed[self._sent] = shipment, number
+            self._unconfirmed[self._sent] = pending_batch, number
 
-    def _return(self, _: Any, method: Any, properties: BasicProperties, body: bytes) -> None:
+    def _on_return(self, _: Any, method: Any, properties: BasicProperties, body: bytes) -> None:
         """Record an unroutable message. Its confirm follows."""
         del method, body
         self._returned.add(str(properties.message_id))
 
-    def _confirm(self, frame: Any) -> None:
+    def _on_confirm(self, frame: Any) -> None:
         """Handle an ack or nack for one delivery tag, or for all tags up to it."""
         method = frame.method
         last, said = method.delivery_tag, CONFIRMED if isinstance(method, Basic.Ack) else _FULL
         for tag in [*takewhile(last.__ge__, self._unconfirmed)] if method.multiple else [last]:
-            shipment, number = self._unconfirmed.pop(tag, (None, 0))
-            if shipment is None:  # it timed out while the connection was blocked
+            pending_batch, number = self._unconfirmed.pop(tag, (None, 0))
+            if pending_batch is None:  # it timed out while the connection was blocked
                 continue
             answer: Answer = said
-            if self._returned and shipment.items[number].id in self._returned:
-                self._returned.remove(shipment.items[number].id)
-                answer = self._courier.no_queue
-            shipment.answer(number, answer)
+            if self._returned and pending_batch.items[number].id in self._returned:
+                self._returned.remove(pending_batch.items[number].id)
+                answer = self._sender.no_queue
+            pending_batch.answer(number, answer)
         if self._is_last and not self._unconfirmed:
             self.end(_STOPPED)
 
-    def _late(self) -> None:
+    def _on_timeout(self) -> None:
         """Enforce the connect or confirm timeout, or re-arm the timer for the next deadline."""
         self._timer = None
         if self._channel is None:
@@ -231,34 +235,34 @@ class _Channel:
         oldest = next(iter(self._unconfirmed.values()), None)
         if oldest is None:
             return
-        wait_s = oldest[0].due_s - self._courier.reactor.seconds()
+        wait_s = oldest[0].due_s - self._sender.reactor.seconds()
         if wait_s > 0:
-            self._timer = self._courier.reactor.callLater(wait_s, self._late)
+            self._timer = self._sender.reactor.callLater(wait_s, self._on_timeout)
             return
-        words = f"not confirmed within {self._courier.timeout_s:g} s"
+        reason = f"not confirmed within {self._sender.timeout_s:g} s"
         if self._blocked:
             # Keep the connection: the broker will read these messages later, and on a new
             # connection it would read another one before blocking that too.
-            self._answer_all(Failed(FailureKind.TIMEOUT, f"{words}: {self._blocked}"))
+            self._resolve_all(Failed(FailureKind.TIMEOUT, f"{reason}: {self._blocked}"))
         else:
-            self.end(Failed(FailureKind.TIMEOUT, words))
+            self.end(Failed(FailureKind.TIMEOUT, reason))
 
     # --- The connection -------------------------------------------------------------------------------
 
-    def _opened(self, connection: AMQPConnection) -> None:
-        connection.channel(on_open_callback=self._ready)
+    def _on_connection_open(self, connection: AMQPConnection) -> None:
+        connection.channel(on_open_callback=self._on_channel_open)
 
-    def _ready(self, channel: Any) -> None:
+    def _on_channel_open(self, channel: Any) -> None:
         self._channel = channel
-        channel.add_on_close_callback(self._lost)
-        channel.add_on_return_callback(self._return)
-        channel.confirm_delivery(self._confirm)
+        channel.add_on_close_callback(self._on_closed)
+        channel.add_on_return_callback(self._on_return)
+        channel.confirm_delivery(self._on_confirm)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         waiting, self._waiting = self._waiting, []
-        for shipment in waiting:
-            self.send(shipment)
+        for pending_batch in waiting:
+            self.send(pending_batch)
 
     def _block(self, _: Any, frame: Any) -> None:
         self._blocked = f"the broker takes nothing: {frame.method.reason}"
@@ -266,36 +270,38 @@ class _Channel:
     def _unblock(self, *_: Any) -> None:
         self._blocked = ""
 
-    def _unconnected(self, reason: Failure) -> None:
+    def _on_connect_failed(self, reason: Failure) -> None:
         error = reason.value
         if isinstance(error, AttemptFailedError):
             self.end(Failed(FailureKind(error.kind), error.words))
         else:
-            self.end(Failed(FailureKind.CONNECT, reason_words(reason)))
+            self.end(Failed(FailureKind.CONNECT, describe_failure(reason)))
 
-    def _lost(self, _: Any, error: BaseException) -> None:
+    def _on_closed(self, _: Any, error: BaseException) -> None:
         """Map the closing of the channel or connection to a failure of the messages in flight."""
         said = error.__cause__ or error  # prefer the original error to pika's guess
-        code, words = getattr(said, "reply_code", 0), getattr(said, "reply_text", "") or str(error)
-        words = words.removesuffix(".")  # the text is embedded in a sentence
+        code, reason = getattr(said, "reply_code", 0), getattr(said, "reply_text", "") or str(error)
+        reason = reason.removesuffix(".")  # the text is embedded in a sentence
         if isinstance(said, ProtocolSyntaxError) and self._channel is None:
-            words = "what answers speaks no AMQP; if it wants TLS, url begins with amqps://"
+            reason = "what answers speaks no AMQP; if it wants TLS, url begins with amqps://"
         if code in _TOO_LARGE and self._unconfirmed:
             # The broker does not name the message, but if any is too large, the largest is.
-            shipment, number = self._unconfirmed.pop(max(self._unconfirmed, key=self._bytes_of))
+            pending_batch, number = self._unconfirmed.pop(
+                max(self._unconfirmed, key=self._bytes_of)
+            )
             self.end(Failed(FailureKind.BROKEN, "the channel was closed for another message"))
-            shipment.answer(number, Failed(FailureKind.REFUSED, words))
+            pending_batch.answer(number, Failed(FailureKind.REFUSED, reason))
         elif code in _MISPLACED:
-            self.end(Failed(FailureKind.MISPLACED, words))
+            self.end(Failed(FailureKind.MISPLACED, reason))
         elif self._channel is not None:
-            self.end(Failed(FailureKind.BROKEN, words))
+            self.end(Failed(FailureKind.BROKEN, reason))
         else:
             tls = words_of(error)
-            self.end(Failed(FailureKind.TLS if tls else FailureKind.CONNECT, tls or words))
+            self.end(Failed(FailureKind.TLS if tls else FailureKind.CONNECT, tls or reason))
 
     def _bytes_of(self, tag: int) -> int:
-        shipment, number = self._unconfirmed[tag]
-        return len(shipment.items[number].body)
+        pending_batch, number = self._unconfirmed[tag]
+        return len(pending_batch.items[number].body)
 
 
 class AMQPCourier:
@@ -326,14 +332,14 @@ class AMQPCourier:
             tls = ConsumerTLS(reactor, broker.host, definition.proof)
             self.endpoint = SecureEndpoint(self.endpoint, tls)
         self._broker, self._name = broker, definition.name
-        self._packing = Packing(definition)
+        self._encoder = Packing(definition)
         self._login = QueueLogin(definition, reactor.seconds)
         self._lines: list[_Channel] = []  # the last one gets new messages; the others drain
         self._is_closed = False
 
-    def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
         """Send one message. The Deferred fires with the result and never fails."""
-        return self.attempt_batch(((message, naming),)).addCallback(itemgetter(0))
+        return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
         """Send a batch. The Deferred fires with one result per message, in order."""
@@ -346,9 +352,9 @@ class AMQPCourier:
                 return succeed([Failed(FailureKind.UNSIGNED, str(error))] * len(items))
             self._finish()
             self._lines.append(_Channel(self, login))
-        shipment = Shipment([self._packing.parcel(*item) for item in items])
-        self._lines[-1].send(shipment)
-        return shipment.answered
+        pending_batch = Shipment([self._encoder.queue_record(*item) for item in items])
+        self._lines[-1].send(pending_batch)
+        return pending_batch.answered
 
     def connection(
         self,

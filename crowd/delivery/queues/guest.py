@@ -37,7 +37,7 @@ class GuestLoop(asyncio.SelectorEventLoop):
         self._reactor = reactor
         self._call: Any = None  # the reactor's delayed call for the next iteration
         self._call_s = math.inf  # its due time, on this loop's clock
-        self._is_turning = False
+        self._is_iterating = False
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._numbers = count()
         self._descriptor = selectors.EpollSelector()
@@ -68,7 +68,7 @@ class GuestLoop(asyncio.SelectorEventLoop):
     ) -> asyncio.Handle:
         """Schedule a callback, and an immediate iteration to run it."""
         handle = super().call_soon(callback, *args, context=context)
-        self._ask(self.time())
+        self._schedule_iteration(self.time())
         return handle
 
     def call_at(  # type: ignore[override]  # likewise
@@ -77,21 +77,21 @@ class GuestLoop(asyncio.SelectorEventLoop):
         """Schedule a callback, and an iteration at `when` to run it."""
         handle = super().call_at(when, callback, *args, context=context)
         heappush(self._timers, (when, next(self._numbers), handle))
-        self._ask(when)
+        self._schedule_iteration(when)
         return handle
 
-    def _ask(self, when: float) -> None:
+    def _schedule_iteration(self, when: float) -> None:
         """Schedule an iteration at `when`, unless an earlier one is scheduled."""
         if when >= self._call_s:
             return
         self._call_s = when
-        if self._is_turning:
+        if self._is_iterating:
             return  # `_turn` schedules it when it finishes
         if self._call is not None:
             self._call.cancel()
-        self._call = self._reactor.callLater(max(0.0, when - self.time()), self._called)
+        self._call = self._reactor.callLater(max(0.0, when - self.time()), self._on_timer)
 
-    def _called(self) -> None:
+    def _on_timer(self) -> None:
         self._call = None
         self._turn()
 
@@ -99,15 +99,15 @@ class GuestLoop(asyncio.SelectorEventLoop):
         if self._call is not None:
             self._call.cancel()
             self._call = None
-        self._is_turning, self._call_s = True, math.inf
-        began_s = self.time()
+        self._is_iterating, self._call_s = True, math.inf
+        started_s = self.time()
         try:
             self.stop()
             self.run_forever()
         finally:
-            self._is_turning = False
+            self._is_iterating = False
         now_s, timers = self.time(), self._timers
-        self.spent(now_s - began_s)
+        self.spent(now_s - started_s)
         while timers and (timers[0][2].cancelled() or timers[0][0] <= now_s):
             due_s, _, handle = heappop(timers)
             if not handle.cancelled():  # it may have become due during this iteration
@@ -115,13 +115,13 @@ class GuestLoop(asyncio.SelectorEventLoop):
         when = min(self._call_s, timers[0][0] if timers else math.inf)
         self._call_s = math.inf
         if when < math.inf:
-            self._ask(when)
+            self._schedule_iteration(when)
 
 
 _loops: Final[dict[int, GuestLoop]] = {}
 
 
-def guest_of(reactor: Any) -> GuestLoop:
+def asyncio_loop_for(reactor: Any) -> GuestLoop:
     """Return the reactor's asyncio loop, creating it on first use."""
     loop = _loops.get(id(reactor))
     if loop is None:

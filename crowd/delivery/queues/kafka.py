@@ -44,26 +44,26 @@ _RECORD_BYTES_MAX: Final = 64 << 20
 _EVENT: Final = re.compile(r"\Ace-")
 
 
-def record_of(parcel: Parcel) -> KafkaRecord:
+def record_of(queue_record: Parcel) -> KafkaRecord:
     """Convert a record to a Kafka value, key and headers.
 
     Header names are lower-cased, because they are case-sensitive in Kafka. Event attributes are
     named as in the CloudEvents Kafka binding.
     """
     headers: list[tuple[str, str | bytes | None]] = [
-        ("crowd-message-id", parcel.id.encode()),
-        ("crowd-position", b"%d" % parcel.position),
+        ("crowd-message-id", queue_record.id.encode()),
+        ("crowd-position", b"%d" % queue_record.position),
     ]
-    if parcel.replay:
+    if queue_record.replay:
         headers.append(("crowd-replay", b"1"))
-    for name, value in parcel.headers:
+    for name, value in queue_record.headers:
         headers.append((_EVENT.sub("ce_", name.lower()), value.encode("latin-1")))
-    return KafkaRecord(parcel.body, parcel.key, headers)
+    return KafkaRecord(queue_record.body, queue_record.key, headers)
 
 
 def settings_of(definition: ConsumerDefinition, login: tuple[str, str] | None) -> dict[str, Any]:
     """Return a consumer's librdkafka settings. `login` is the user and password, if any."""
-    proof = definition.proof
+    tls_config = definition.proof
     transport = "SSL" if definition.url.startswith(SECURE) else "PLAINTEXT"
     settings = {
         "bootstrap.servers": ",".join(
@@ -87,9 +87,9 @@ def settings_of(definition: ConsumerDefinition, login: tuple[str, str] | None) -
         "enable.metrics.push": False,
         "log_level": 0,  # `KafkaLine` handles the errors
         "security.protocol": f"SASL_{transport}" if login else transport,
-        "ssl.ca.location": proof.authority,
-        "ssl.certificate.location": proof.certificate,
-        "ssl.key.location": proof.private_key,
+        "ssl.ca.location": tls_config.authority,
+        "ssl.certificate.location": tls_config.certificate,
+        "ssl.key.location": tls_config.private_key,
     }
     if login is not None:
         settings["sasl.mechanism"] = MECHANISM.of(definition)
@@ -97,7 +97,7 @@ def settings_of(definition: ConsumerDefinition, login: tuple[str, str] | None) -
     return {name: value for name, value in settings.items() if value is not None}
 
 
-def _refusal(brokers: Sequence[tuple[str, int]], bounds: ReachNetworks) -> str | None:
+def _egress_refusal(brokers: Sequence[tuple[str, int]], bounds: ReachNetworks) -> str | None:
     """Return why the egress filter forbids one of `brokers`, or None. Blocks on DNS lookups."""
     for host, port in brokers:
         try:
@@ -107,9 +107,9 @@ def _refusal(brokers: Sequence[tuple[str, int]], bounds: ReachNetworks) -> str |
         except OSError:
             continue  # the client will report the lookup failure
         for address in sorted(found):
-            words = bounds.refusal(ip_address(address))
-            if words is not None:
-                return f"{host}: {words}"
+            reason = bounds.refusal(ip_address(address))
+            if reason is not None:
+                return f"{host}: {reason}"
     return None
 
 
@@ -126,22 +126,22 @@ class KafkaCourier:
         """
         self._reactor, self._may_send, self._spent = reactor, may_send, spent
         self._definition, self._topic = definition, TOPIC.of(definition) or ""
-        self._refusal = partial(
-            _refusal, brokers_of(definition.url), ReachNetworks(definition.reach)
+        self._egress_refusal = partial(
+            _egress_refusal, brokers_of(definition.url), ReachNetworks(definition.reach)
         )
-        self._packing = Packing(definition)
+        self._encoder = Packing(definition)
         self._login = QueueLogin(definition, reactor.seconds)
         self._known: tuple[str, str] | None = None  # the login that the clients use
         self._lines: dict[bool, KafkaLine] = {}  # the key is whether it sends one record per batch
         self._is_closed = False
 
-    def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
         """Send one message. The Deferred fires with the result and never fails."""
-        return self.attempt_batch(((message, naming),)).addCallback(itemgetter(0))
+        return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
         """Send a batch. The Deferred fires with one result per message, in order."""
-        records = [record_of(self._packing.parcel(*item)) for item in items]
+        records = [record_of(self._encoder.queue_record(*item)) for item in items]
         return self._send(records, alone=False).addCallback(self._answered, records)
 
     def _answered(
@@ -166,12 +166,12 @@ class KafkaCourier:
 
     def _send(self, records: list[KafkaRecord], *, alone: bool) -> Deferred[list[Answer]]:
         try:
-            line = self._line(alone=alone)
+            client = self._line(alone=alone)
         except SecretUnreadableError as error:
             return succeed([Failed(FailureKind.UNSIGNED, str(error))] * len(records))
-        answered = line.send(records)
+        answered = client.send(records)
         if self._is_closed:
-            line.finish()
+            client.finish()
         return answered
 
     def _line(self, *, alone: bool) -> KafkaLine:
@@ -181,17 +181,22 @@ class KafkaCourier:
             self._known = login
             self._finish()
             self._lines.clear()
-        line = self._lines.get(alone)
-        if line is not None and line.made_s <= self._reactor.seconds() - AGE_S:
-            line.finish()
-        if line is None or line.is_over:
+        client = self._lines.get(alone)
+        if client is not None and client.made_s <= self._reactor.seconds() - AGE_S:
+            client.finish()
+        if client is None or client.is_over:
             settings = settings_of(self._definition, login)
             if alone:
                 settings["batch.num.messages"] = 1
-            line = self._lines[alone] = KafkaLine(
-                self._reactor, self._topic, settings, self._refusal, self._may_send, self._spent
+            client = self._lines[alone] = KafkaLine(
+                self._reactor,
+                self._topic,
+                settings,
+                self._egress_refusal,
+                self._may_send,
+                self._spent,
             )
-        return line
+        return client
 
     def close(self) -> None:
         """Close the clients once the attempts in flight have finished."""
@@ -201,9 +206,9 @@ class KafkaCourier:
     def abort(self) -> None:
         """Abort the attempts in flight and close the clients."""
         self.close()
-        for line in self._lines.values():
-            line.abort()
+        for client in self._lines.values():
+            client.abort()
 
     def _finish(self) -> None:
-        for line in self._lines.values():
-            line.finish()
+        for client in self._lines.values():
+            client.finish()

@@ -53,14 +53,14 @@ _KINDS: Final = {
 _KIND_OF: Final = {name: kind for kind, names in _KINDS.items() for name in names}
 
 
-_ASIDE: Final = re.compile(r"^(Broker|Local): |/bootstrap|ipv[46]#| \(after [^)]*\)")
+_DEBUG_DETAILS: Final = re.compile(r"^(Broker|Local): |/bootstrap|ipv[46]#| \(after [^)]*\)")
 """Debugging details to strip from librdkafka's errors, so that one cause always has one text."""
 
 
 _TLS: Final = re.compile(r"^(\S+:) .*SSL routines:[^:]*:([^:]+)")
 """Extracts the broker and OpenSSL's reason from a TLS error."""
 
-_SILENT: Final = {
+_NO_RESPONSE_HINTS: Final = {
     "PLAINTEXT": "they may want TLS (kafka+ssl://), or a login",
     "SASL_PLAINTEXT": "they may want TLS (kafka+ssl://), or no login",
     "SSL": "there may be no TLS at that port, or they want a login",
@@ -71,9 +71,9 @@ _SILENT: Final = {
 
 def words_of(error: KafkaError) -> str:
     """Return a readable description of a librdkafka error."""
-    words = _ASIDE.sub("", error.str())
-    tls = _TLS.search(words)
-    return f"{tls[1]} {tls[2]}" if tls else words
+    reason = _DEBUG_DETAILS.sub("", error.str())
+    tls = _TLS.search(reason)
+    return f"{tls[1]} {tls[2]}" if tls else reason
 
 
 class KafkaRecord(NamedTuple):
@@ -103,7 +103,7 @@ class KafkaLine:
         self.made_s = reactor.seconds()
         protocol = settings["security.protocol"]
         self._trouble = Failed(
-            FailureKind.CONNECT, f"no broker answers; {_SILENT[protocol]}"
+            FailureKind.CONNECT, f"no broker answers; {_NO_RESPONSE_HINTS[protocol]}"
         )  # the latest connection failure
         self._reports: list[
             tuple[Shipment[KafkaRecord], int, KafkaError | None]
@@ -118,13 +118,13 @@ class KafkaLine:
 
     def send(self, records: Sequence[KafkaRecord]) -> Deferred[list[Answer]]:
         """Send one or more records. The Deferred fires with one result per record."""
-        shipment = Shipment(records)
+        pending_batch = Shipment(records)
         self._left += len(records)
         if self._producer is None and self._end is None:
-            self._waiting.append(shipment)
+            self._waiting.append(pending_batch)
         else:
-            self._write(shipment)
-        return shipment.answered
+            self._write(pending_batch)
+        return pending_batch.answered
 
     def finish(self) -> None:
         """Close the client once no record is in flight."""
@@ -149,26 +149,26 @@ class KafkaLine:
         if producer is None:
             self._stop(answer)
         waiting, self._waiting = self._waiting, []
-        for shipment in waiting:
-            self._write(shipment)
+        for pending_batch in waiting:
+            self._write(pending_batch)
 
-    def _write(self, shipment: Shipment[KafkaRecord]) -> None:
+    def _write(self, pending_batch: Shipment[KafkaRecord]) -> None:
         end = self._end or (None if self._may_send() else FENCED)
-        for number, (value, key, headers) in enumerate(shipment.items):
+        for number, (value, key, headers) in enumerate(pending_batch.items):
             if end is not None or self._producer is None:
-                self._answer(shipment, number, end or STOPPED)
+                self._answer(pending_batch, number, end or STOPPED)
                 continue
-            heard = partial(self._report, shipment, number)
+            heard = partial(self._on_delivery_report, pending_batch, number)
             try:
                 self._producer.produce(self._topic, value, key, on_delivery=heard, headers=headers)
             except BufferError as error:
-                self._answer(shipment, number, Failed(FailureKind.BUSY, str(error)))
+                self._answer(pending_batch, number, Failed(FailureKind.BUSY, str(error)))
             except KafkaException as error:
-                self._answer(shipment, number, self._meaning(error.args[0]))
+                self._answer(pending_batch, number, self._classify_error(error.args[0]))
 
-    def _answer(self, shipment: Shipment[KafkaRecord], number: int, answer: Answer) -> None:
+    def _answer(self, pending_batch: Shipment[KafkaRecord], number: int, answer: Answer) -> None:
         self._left -= 1
-        shipment.answer(number, answer)
+        pending_batch.answer(number, answer)
 
     def _hear(
         self,
@@ -176,18 +176,18 @@ class KafkaLine:
         errors: list[KafkaError],
     ) -> None:
         """Handle the delivery reports and errors of one poll."""
-        began_s = self._reactor.seconds()
+        started_s = self._reactor.seconds()
         for error in errors:
-            self._hear_error(error)
+            self._on_client_error(error)
         if not self._may_send():
             self._stop(STOPPED)
-        for shipment, number, refused in reports:
+        for pending_batch, number, refused in reports:
             self._has_written = self._has_written or refused is None
-            answer = CONFIRMED if refused is None else self._meaning(refused)
-            self._answer(shipment, number, answer)
-        self._spent(self._reactor.seconds() - began_s)
+            answer = CONFIRMED if refused is None else self._classify_error(refused)
+            self._answer(pending_batch, number, answer)
+        self._spent(self._reactor.seconds() - started_s)
 
-    def _hear_error(self, error: KafkaError) -> None:
+    def _on_client_error(self, error: KafkaError) -> None:
         """Handle a client-level error, such as a failed connection that librdkafka will retry."""
         name, said = error.name(), error.str()
         if name == "_ALL_BROKERS_DOWN":
@@ -199,7 +199,7 @@ class KafkaLine:
             kind = FailureKind.TLS if is_tls else FailureKind.CONNECT
             self._trouble = Failed(kind, words_of(error))
 
-    def _meaning(self, error: KafkaError) -> Failed:
+    def _classify_error(self, error: KafkaError) -> Failed:
         """Classify the error in a record's delivery report."""
         if error.name() == "_PURGE_QUEUE":
             return self._end or STOPPED
@@ -215,9 +215,9 @@ class KafkaLine:
 
     def _run(self) -> None:
         tell = self._reactor.callFromThread
-        words = self._refusal()
-        if words is not None:
-            tell(self._opened, None, Failed(FailureKind.CONNECT, words))
+        reason = self._refusal()
+        if reason is not None:
+            tell(self._opened, None, Failed(FailureKind.CONNECT, reason))
             return
         try:
             producer = Producer(self._settings, error_cb=self._errors.append)
@@ -234,7 +234,7 @@ class KafkaLine:
                 tell(self._hear, reports, errors)
         producer.close()
 
-    def _report(
-        self, shipment: Shipment[KafkaRecord], number: int, error: KafkaError | None, _: Any
+    def _on_delivery_report(
+        self, pending_batch: Shipment[KafkaRecord], number: int, error: KafkaError | None, _: Any
     ) -> None:
-        self._reports.append((shipment, number, error))
+        self._reports.append((pending_batch, number, error))

@@ -55,12 +55,12 @@ class Packing:
             "cloudevents-structured": as_structured,
         }.get(definition.form)
 
-    def parcel(self, message: Message, naming: Naming) -> Parcel:
+    def queue_record(self, message: Message, metadata: Naming) -> Parcel:
         """Encode a message as a record."""
         key = ALL if self._order.by == "all" else self._order.value(message)
         passed = self._passed
         if self._event is not None:
-            message = self._event(message, naming)
+            message = self._event(message, metadata)
             passed = passed | {b"content-type"}
         headers = tuple(
             (name.decode("latin-1"), value.decode("latin-1"))
@@ -68,4 +68,4 @@ class Packing:
             if name.lower() in passed
             or (self._event is not None and name.lower().startswith(b"ce-"))
         )
-        return Parcel(naming.id, naming.position, key, headers, message.body, naming.replay)
+        return Parcel(metadata.id, metadata.position, key, headers, message.body, metadata.replay)

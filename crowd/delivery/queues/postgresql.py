@@ -23,7 +23,7 @@ import msgspec
 
 from crowd.config.destinations.postgresql import TABLE, TLS, address
 from crowd.delivery.planning.outcome import CONFIRMED, Failed
-from crowd.delivery.queues.guest import guest_of, run
+from crowd.delivery.queues.guest import asyncio_loop_for, run
 from crowd.delivery.queues.login import AGE_S, QueueLogin
 from crowd.delivery.queues.parcel import Packing, as_text
 from crowd.http.client.endpoint import CONNECT_S, ReachingEndpoint
@@ -31,7 +31,7 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.reach import ReachNetworks
 from crowd.model.definition import Proof
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
-from crowd.sockets.tls import flaw_words
+from crowd.sockets.tls import describe_verify_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -63,7 +63,7 @@ COLUMNS: Final = {
 }
 """The columns that are written, and the types allowed for each."""
 
-_LASTING: Final = """
+_DURABLE_COMMIT: Final = """
     CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"""
 """Forces a synchronous commit, so that a confirmed row survives a server crash."""
 
@@ -71,7 +71,7 @@ _INSERT: Final = """
     INSERT INTO {} (id, position, key, headers, body) VALUES ($1, $2, $3, $4, $5)
     ON CONFLICT (id) DO NOTHING RETURNING {}"""
 
-_REPLICATED: Final = f"SELECT pg_logical_emit_message(true, 'crowd', ''), {_LASTING}"
+_REPLICATED: Final = f"SELECT pg_logical_emit_message(true, 'crowd', ''), {_DURABLE_COMMIT}"
 """Writes a few bytes of WAL, so that the commit waits until a synchronous standby, if there is one,
 has all earlier writes.
 """
@@ -80,7 +80,7 @@ _NEVER_FILLED: Final = """
     SELECT NOT atthasdef AND attidentity = '' FROM pg_attribute WHERE attrelid = $1::regclass AND attname = $2"""
 """Tests whether a column has neither a default nor an identity."""
 
-_IS_OWN: Final = "SELECT true WHERE pg_backend_pid() = {}"
+_IS_OWN_BACKEND: Final = "SELECT true WHERE pg_backend_pid() = {}"
 """Tests whether statements run in the backend that handled the login, which a pooler breaks."""
 
 _NOBODY: Final = ("crowd", "")
@@ -112,7 +112,7 @@ _KINDS: Final = {
 """Failure kinds by SQLSTATE or its two-character class. Anything else is `BROKEN`."""
 
 
-_OF_POOLERS: Final = tuple(
+_POOLER_ERRORS: Final = tuple(
     (re.compile(pattern), kind)
     for pattern, kind in (
         (
@@ -129,7 +129,7 @@ _OF_POOLERS: Final = tuple(
 """Failure kinds by PgBouncer's error text, since it uses one class 08 SQLSTATE for everything."""
 
 
-_OF_MESSAGE: Final = frozenset({FailureKind.REFUSED, FailureKind.FENCED})
+_MESSAGE_FAILURES: Final = frozenset({FailureKind.REFUSED, FailureKind.FENCED})
 """Failures after which the connection can be reused."""
 
 _UNENCRYPTED: Final = re.compile("no encryption$|^SSL (is )?required")
@@ -158,29 +158,35 @@ def failed(error: Exception) -> Failed:
         return failed(error.__cause__)  # the last error before the disconnect
     if isinstance(error, asyncpg.PostgresError):
         state = error.sqlstate or ""
-        words = _READ_ONLY if state == "25006" else error.args[0]
+        reason = _READ_ONLY if state == "25006" else error.args[0]
         kind = _KINDS.get(state) or _KINDS.get(state[:2], FailureKind.BROKEN)
         if state.startswith("08"):
-            kind = next((kind for said, kind in _OF_POOLERS if said.search(words)), kind)
-        if _UNENCRYPTED.search(words):
-            words += "; expected TLS: set postgresql.tls or tls.authority"
-        return Failed(kind, f"{words} ({state})")
+            kind = next((kind for said, kind in _POOLER_ERRORS if said.search(reason)), kind)
+        if _UNENCRYPTED.search(reason):
+            reason += "; expected TLS: set postgresql.tls or tls.authority"
+        return Failed(kind, f"{reason} ({state})")
     if isinstance(error, AttemptFailedError):
         return Failed(FailureKind(error.kind), error.words)
     if isinstance(error, ssl.SSLError):
-        return Failed(FailureKind.TLS, _tls_words(error))
-    kind, words = next((kind, words) for type_, kind, words in _ERRORS if isinstance(error, type_))
+        return Failed(FailureKind.TLS, _describe_tls_error(error))
+    kind, reason = next(
+        (kind, reason) for type_, kind, reason in _ERRORS if isinstance(error, type_)
+    )
     if kind is FailureKind.CONNECT and isinstance(error, OSError) and error.errno:
-        words = os.strerror(error.errno)  # asyncio's own text is meant for developers
-    return Failed(kind, words or str(error))
+        reason = os.strerror(error.errno)  # asyncio's own text is meant for developers
+    return Failed(kind, reason or str(error))
 
 
-def _tls_words(error: ssl.SSLError) -> str:
+def _describe_tls_error(error: ssl.SSLError) -> str:
     """Describe a TLS error in the same terms as for HTTP consumers (docs/deliver.md)."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return (error.reason or str(error)).lower().replace("_", " ")
     other = re.search("not valid for '(.*)'", error.verify_message)
-    return f"the certificate is not for {other[1]}" if other else flaw_words(error.verify_code, 0)
+    return (
+        f"the certificate is not for {other[1]}"
+        if other
+        else describe_verify_error(error.verify_code, 0)
+    )
 
 
 class _TLSContext(ssl.SSLContext):
@@ -194,15 +200,15 @@ class _TLSContext(ssl.SSLContext):
         return super().wrap_bio(*args, **others)
 
 
-def _changes(proof: Proof) -> tuple[int, ...]:
+def _tls_file_times(tls_config: Proof) -> tuple[int, ...]:
     """Return the modification time of each TLS file, or 0 if it is missing."""
-    named = (proof.authority, proof.certificate, proof.private_key)
+    named = (tls_config.authority, tls_config.certificate, tls_config.private_key)
     paths = [Path(each) for each in named if each is not None]
     return tuple(path.stat().st_mtime_ns if path.exists() else 0 for path in paths)
 
 
 @lru_cache(64)  # loading the system's CAs takes OpenSSL 70 ms
-def secure(host: str, proof: Proof, changes: tuple[int, ...]) -> _TLSContext:
+def secure(host: str, tls_config: Proof, changes: tuple[int, ...]) -> _TLSContext:
     """Return a cached TLS context for `host`. The file times `changes` invalidate the cache.
 
     Raises AttemptFailedError, naming the configuration key, if a file is unusable.
@@ -211,17 +217,17 @@ def secure(host: str, proof: Proof, changes: tuple[int, ...]) -> _TLSContext:
     context = _TLSContext(ssl.PROTOCOL_TLS_CLIENT)
     context.host = host.removesuffix(".")
     try:
-        if proof.authority is None:
+        if tls_config.authority is None:
             context.load_default_certs()
         else:
-            context.load_verify_locations(proof.authority)
+            context.load_verify_locations(tls_config.authority)
     except OSError as error:
-        raise _unusable("authority", proof.authority, error) from None
+        raise _unusable("authority", tls_config.authority, error) from None
     try:
-        if proof.certificate is not None:
-            context.load_cert_chain(proof.certificate, proof.private_key, password="")
+        if tls_config.certificate is not None:
+            context.load_cert_chain(tls_config.certificate, tls_config.private_key, password="")
     except OSError as error:
-        raise _unusable("certificate", proof.certificate, error) from None
+        raise _unusable("certificate", tls_config.certificate, error) from None
     return context
 
 
@@ -229,18 +235,18 @@ def _unusable(key: str, path: str | None, error: OSError) -> AttemptFailedError:
     return AttemptFailedError(FailureKind.TLS, f"tls.{key} {path}: {error.strerror or error}")
 
 
-def _row(parcel: Parcel, *, as_bytes: bool) -> tuple[Any, ...]:
+def _row(queue_record: Parcel, *, as_bytes: bool) -> tuple[Any, ...]:
     headers: dict[str, str] = {}
-    for field, octets in parcel.headers:
+    for field, octets in queue_record.headers:
         name, value = field.lower(), as_text(octets)
         headers[name] = f"{headers[name]}, {value}" if name in headers else value  # RFC 9110, 5.3
     try:
-        body = parcel.body if as_bytes else parcel.body.decode()
+        body = queue_record.body if as_bytes else queue_record.body.decode()
     except UnicodeDecodeError:
-        words = "the body is no UTF-8, and column body no bytea"
-        raise AttemptFailedError(FailureKind.REFUSED, words) from None
-    key = None if parcel.key is None else parcel.key.decode("utf-8", "backslashreplace")
-    return parcel.id, parcel.position, key, msgspec.json.encode(headers).decode(), body
+        reason = "the body is no UTF-8, and column body no bytea"
+        raise AttemptFailedError(FailureKind.REFUSED, reason) from None
+    key = None if queue_record.key is None else queue_record.key.decode("utf-8", "backslashreplace")
+    return queue_record.id, queue_record.position, key, msgspec.json.encode(headers).decode(), body
 
 
 class _Session:
@@ -256,7 +262,7 @@ class _Session:
         self, connection: Any, login: tuple[str, str], table: str, made_s: float, *, is_lent: bool
     ) -> None:
         self._connection = connection
-        self._is_lent = is_lent
+        self._is_pooled = is_lent
         self._table = table
         self._quoted = ".".join(f'"{part}"' for part in table.split("."))
         self.login = login
@@ -276,40 +282,40 @@ class _Session:
         This starts a transaction, which locks the table until a statement is executed.
         """
         self._prepared += 1
-        name = "" if self._is_lent else f"crowd_{self._prepared}"
+        name = "" if self._is_pooled else f"crowd_{self._prepared}"
         self._insert = await self._connection.prepare(
-            _INSERT.format(self._quoted, _LASTING), name=name
+            _INSERT.format(self._quoted, _DURABLE_COMMIT), name=name
         )
         self._types = [each.name for each in self._insert.get_parameters()]
         for (name, fit), found in zip(COLUMNS.items(), self._types, strict=True):
             if found not in fit:
-                words = f"column {name} of {self._table} is {found}; expected {' or '.join(sorted(fit))}"
-                raise AttemptFailedError(FailureKind.MISPLACED, words)
+                reason = f"column {name} of {self._table} is {found}; expected {' or '.join(sorted(fit))}"
+                raise AttemptFailedError(FailureKind.MISPLACED, reason)
 
-    async def insert(self, parcels: Sequence[Parcel]) -> None:
+    async def insert(self, records: Sequence[Parcel]) -> None:
         """Insert all records atomically, or raise."""
         try:
-            await self._write(parcels)
+            await self._write(records)
         except (asyncpg.DataError, AttemptFailedError):
             before = self._types
             await self._prepare()
             await self._connection.execute("SELECT true")
             if self._types == before:
                 raise
-            await self._write(parcels)  # the column types have changed, so retry
+            await self._write(records)  # the column types have changed, so retry
         except asyncpg.NotNullViolationError as error:
             name = error.column_name
             if name in COLUMNS or not await self._connection.fetchval(
                 _NEVER_FILLED, self._quoted, name
             ):
                 raise
-            words = f"column {name} of {self._table} is required and has no default; expected one, as crowd does not write it"
-            raise AttemptFailedError(FailureKind.MISPLACED, words) from None
+            reason = f"column {name} of {self._table} is required and has no default; expected one, as crowd does not write it"
+            raise AttemptFailedError(FailureKind.MISPLACED, reason) from None
 
-    async def _write(self, parcels: Sequence[Parcel]) -> None:
-        if self._is_lent or self._insert is None:
+    async def _write(self, records: Sequence[Parcel]) -> None:
+        if self._is_pooled or self._insert is None:
             await self._prepare()
-        rows = [_row(parcel, as_bytes=self._types[-1] == "bytea") for parcel in parcels]
+        rows = [_row(queue_record, as_bytes=self._types[-1] == "bytea") for queue_record in records]
         if len(await self._insert.fetchmany(rows)) < len(rows):
             # Some rows already existed. The attempt that wrote them may have been cut off before
             # the standby had them, so wait for it now.
@@ -343,25 +349,25 @@ class PostgreSQLCourier:
         """
         self._host, self._port, self._database = address(definition.url)
         self._table = TABLE.of(definition) or ""
-        self._proof = definition.proof
+        self._tls_config = definition.proof
         self._is_secure = TLS.of(definition) or definition.proof != Proof()
         self._timeout_s = definition.timeout_us / 1e6
         self._may_send = may_send
-        self._packing = Packing(definition)
+        self._encoder = Packing(definition)
         self._login = QueueLogin(definition, reactor.seconds)
         bounds = ReachNetworks(definition.reach)
         self._endpoint = ReachingEndpoint(reactor, self._host, self._port, bounds)
-        self._loop = guest_of(reactor)
+        self._loop = asyncio_loop_for(reactor)
         self._loop.spent = spent
-        self._room = asyncio.Semaphore(min(definition.concurrency, CONNECTIONS_MAX))
+        self._slots = asyncio.Semaphore(min(definition.concurrency, CONNECTIONS_MAX))
         self._idle: list[_Session] = []
-        self._tidying: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._under_way: set[Deferred[Answer]] = set()
         self._is_closed = False
 
-    def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
         """Insert one message. The Deferred fires with the result and never fails."""
-        return self.attempt_batch(((message, naming),)).addCallback(itemgetter(0))
+        return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
         """Insert a batch. The Deferred fires with the same result for each message."""
@@ -377,7 +383,7 @@ class PostgreSQLCourier:
     def close(self) -> None:
         """Close idle connections now, and the others when their attempts finish."""
         self._is_closed = True
-        self._end_idle()
+        self._close_idle()
 
     def abort(self) -> None:
         """Abort the attempts in flight and close all connections."""
@@ -390,12 +396,12 @@ class PostgreSQLCourier:
         answer: Answer
         late = Failed(FailureKind.BUSY, "no connection came free in time")
         try:
-            async with asyncio.timeout(self._timeout_s), self._room:
+            async with asyncio.timeout(self._timeout_s), self._slots:
                 late = Failed(FailureKind.CONNECT, "no connection in time")
                 session = await self._session()
                 late = Failed(FailureKind.TIMEOUT, "no answer in time")
                 if self._may_send():  # the lease may expire during a connect or a process pause
-                    await session.insert([self._packing.parcel(*item) for item in items])
+                    await session.insert([self._encoder.queue_record(*item) for item in items])
                     answer = CONFIRMED
                 else:
                     answer = Failed(FailureKind.FENCED, "this node may no longer lead")
@@ -409,14 +415,14 @@ class PostgreSQLCourier:
             if isinstance(answer, Failed) and answer.kind is FailureKind.BROKEN:
                 # A server that refuses a certificate closes at once, so its TLS alert may be lost.
                 hint = "; it may ask for another tls.certificate" if self._is_secure else ""
-                words = f"{answer.words}; the server's log may say why{hint}"
-                return Failed(FailureKind.CONNECT, words)
+                reason = f"{answer.words}; the server's log may say why{hint}"
+                return Failed(FailureKind.CONNECT, reason)
             return answer
-        if isinstance(answer, Failed) and answer.kind not in _OF_MESSAGE:
+        if isinstance(answer, Failed) and answer.kind not in _MESSAGE_FAILURES:
             run(self._loop, session.give_up())
-            self._end_idle()  # a problem with one connection usually affects all
+            self._close_idle()  # a problem with one connection usually affects all
         else:
-            self._keep(session)
+            self._return_to_pool(session)
         return answer
 
     async def _session(self) -> _Session:
@@ -436,7 +442,8 @@ class PostgreSQLCourier:
             user=login[0],
             password=login[1],
             database=self._database,
-            ssl=self._is_secure and secure(self._host, self._proof, _changes(self._proof)),
+            ssl=self._is_secure
+            and secure(self._host, self._tls_config, _tls_file_times(self._tls_config)),
             direct_tls=False,
             target_session_attrs="read-write"
             if len(hosts) > 1
@@ -450,36 +457,38 @@ class PostgreSQLCourier:
         )
         try:
             async with asyncio.timeout(CONNECT_S):
-                found = await connection.execute(_IS_OWN.format(connection.get_server_pid()))
+                found = await connection.execute(
+                    _IS_OWN_BACKEND.format(connection.get_server_pid())
+                )
         except TimeoutError:
             connection.terminate()
-            words = "logged in, but no statement is carried out: a pooler may lack connections to its server"
-            raise AttemptFailedError(FailureKind.CONNECT, words) from None
+            reason = "logged in, but no statement is carried out: a pooler may lack connections to its server"
+            raise AttemptFailedError(FailureKind.CONNECT, reason) from None
         except BaseException:
             connection.terminate()
             raise
         is_lent = found != "SELECT 1"
         return _Session(connection, login, self._table, self._loop.time(), is_lent=is_lent)
 
-    def _keep(self, session: _Session) -> None:
+    def _return_to_pool(self, session: _Session) -> None:
         if self._is_closed:
             session.end()
             return
         self._idle.append(session)
-        if self._tidying is None:
-            self._tidying = self._loop.call_later(AGE_S, self._tidy)
+        if self._idle_timer is None:
+            self._idle_timer = self._loop.call_later(AGE_S, self._close_expired)
 
-    def _tidy(self) -> None:
+    def _close_expired(self) -> None:
         """Close idle connections older than `AGE_S`."""
-        self._tidying = None
+        self._idle_timer = None
         late_s = self._loop.time() - AGE_S
         for session in self._idle:
             if session.made_s <= late_s:
                 session.end()
         self._idle = [each for each in self._idle if not each.is_over]
         if self._idle:
-            self._tidying = self._loop.call_later(AGE_S, self._tidy)
+            self._idle_timer = self._loop.call_later(AGE_S, self._close_expired)
 
-    def _end_idle(self) -> None:
+    def _close_idle(self) -> None:
         while self._idle:
             self._idle.pop().end()

@@ -18,7 +18,7 @@ import msgspec
 from twisted.internet.defer import Deferred, gatherResults
 
 from crowd.config.destinations.sqs import SESSION_TOKEN, queue_of
-from crowd.delivery.courier import pool_to
+from crowd.delivery.courier import make_pool
 from crowd.delivery.planning.outcome import CONFIRMED, Failed
 from crowd.delivery.queues.aws import AccessKey
 from crowd.delivery.queues.parcel import Packing, as_text
@@ -56,10 +56,10 @@ _CODE: Final = re.compile(r"(\w+?)(?:Exception)?(?::|\Z)")
 ``KMS.ThrottlingException``.
 """
 
-_OF_MESSAGE: Final = frozenset(
+_MESSAGE_ERRORS: Final = frozenset(
     {"BatchRequestTooLong", "InvalidMessageContents", "InvalidParameterValue"}
 )
-_NOT_NOW: Final = re.compile("Throttl|Internal|Unavailable|LimitExceeded")
+_TRY_LATER: Final = re.compile("Throttl|Internal|Unavailable|LimitExceeded")
 
 
 class _Taken(msgspec.Struct):
@@ -92,24 +92,24 @@ class Entry(msgspec.Struct, frozen=True):
     size: int
 
 
-def entry_of(parcel: Parcel, *, is_fifo: bool, replay: str) -> Entry:
+def entry_of(queue_record: Parcel, *, is_fifo: bool, replay: str) -> Entry:
     """Convert a record to an SQS entry. `replay` makes a replay's deduplication id distinct."""
     attributes: dict[str, str] = {}
-    for name, octets in parcel.headers:
+    for name, octets in queue_record.headers:
         if value := _NO_TEXT.sub("\ufffd", as_text(octets)):  # attribute values must not be empty
             there = attributes.get(name.lower())
             attributes[name.lower()] = value if there is None else f"{there}, {value}"
-    attributes["crowd-message-id"] = parcel.id
-    attributes["crowd-position"] = str(parcel.position)
+    attributes["crowd-message-id"] = queue_record.id
+    attributes["crowd-position"] = str(queue_record.position)
     try:
-        text = parcel.body.decode("utf-8")
+        text = queue_record.body.decode("utf-8")
     except UnicodeDecodeError:
         text = ""
     if not text or _NO_TEXT.search(text):
         # SQS forbids empty bodies, and base64 decoders ignore a newline (RFC 2045, 6.8).
-        text = b64encode(parcel.body).decode("ascii") or "\n"
+        text = b64encode(queue_record.body).decode("ascii") or "\n"
         attributes["crowd-encoding"] = "base64"
-    if parcel.replay:
+    if queue_record.replay:
         attributes["crowd-replay"] = "1"
     fields: dict[str, Any] = {
         "MessageBody": text,
@@ -119,19 +119,21 @@ def entry_of(parcel: Parcel, *, is_fifo: bool, replay: str) -> Entry:
     }
     if is_fifo:
         # SQS drops messages that repeat a deduplication id within five minutes.
-        fields["MessageDeduplicationId"] = f"{parcel.id}-{replay}" if parcel.replay else parcel.id
-        fields["MessageGroupId"] = _group(parcel)
+        fields["MessageDeduplicationId"] = (
+            f"{queue_record.id}-{replay}" if queue_record.replay else queue_record.id
+        )
+        fields["MessageGroupId"] = _group(queue_record)
     counted = "".join((text, *attributes, *attributes.values())).encode("utf-8")
     return Entry(fields, len(counted) + len("String") * len(attributes))
 
 
-def _group(parcel: Parcel) -> str:
+def _group(queue_record: Parcel) -> str:
     """Return the FIFO message group: the ordering key or id, hashed if SQS would refuse it."""
-    key = parcel.id.encode("ascii") if parcel.key is None else parcel.key
+    key = queue_record.id.encode("ascii") if queue_record.key is None else queue_record.key
     return key.decode("ascii") if _GROUP.match(key) else sha256(key).hexdigest()
 
 
-def requests_of(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
+def split_requests(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
     """Split entries, in order, into requests within the limits. An oversized one goes alone."""
     request: list[Entry] = []
     size = 0
@@ -144,7 +146,7 @@ def requests_of(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
     yield request
 
 
-def failure_of(status: int, code: str, words: str) -> Failed:
+def failure_of(status: int, code: str, reason: str) -> Failed:
     """Classify an SQS error for a message or a request.
 
     Unknown errors are attributed to the consumer, so that they never dead-letter a message.
@@ -152,12 +154,12 @@ def failure_of(status: int, code: str, words: str) -> Failed:
     found = _CODE.search(code)
     name = found[1] if found else code
     kind = FailureKind.MISPLACED
-    if name in _OF_MESSAGE:
+    if name in _MESSAGE_ERRORS:
         kind = FailureKind.REFUSED
-    elif status >= 500 or status == 429 or _NOT_NOW.search(name):
+    elif status >= 500 or status == 429 or _TRY_LATER.search(name):
         kind = FailureKind.BUSY
     # Keep only the first line: signature errors echo the request, including the session token.
-    return Failed(kind, ": ".join(filter(None, (name, words.partition("\n")[0].rstrip(".")))))
+    return Failed(kind, ": ".join(filter(None, (name, reason.partition("\n")[0].rstrip(".")))))
 
 
 class SQSCourier:
@@ -170,7 +172,7 @@ class SQSCourier:
         """Post to `path`, with `host` as the Host header. `wall_s` gives Unix time for signing."""
         self._pool = pool
         self._client = Client(pool)
-        self._packing = Packing(definition)
+        self._encoder = Packing(definition)
         self._name = definition.name
         self._queue = queue
         self._host = host
@@ -178,24 +180,26 @@ class SQSCourier:
         self._key = key
         self._wall_s = wall_s
 
-    def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
         """Send one message. The Deferred fires with the result and never fails."""
-        return self.attempt_batch([(message, naming)]).addCallback(lambda answers: answers[0])
+        return self.attempt_batch([(message, metadata)]).addCallback(lambda answers: answers[0])
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
         """Send a batch in as many requests as needed, and fire with one result per message."""
         entries = [
-            entry_of(self._packing.parcel(*item), is_fifo=self._queue.is_fifo, replay=self._name)
+            entry_of(
+                self._encoder.queue_record(*item), is_fifo=self._queue.is_fifo, replay=self._name
+            )
             for item in items
         ]
-        asked = [Deferred.fromCoroutine(self._send(request)) for request in requests_of(entries)]
+        asked = [Deferred.fromCoroutine(self._send(request)) for request in split_requests(entries)]
         return gatherResults(asked).addCallback(lambda answers: list(chain(*answers)))
 
     async def _send(self, entries: list[Entry]) -> list[Answer]:
         """Send one request and return the result of each entry."""
         if entries[0].size > BYTES_MAX:
-            words = f"{entries[0].size} bytes, with attributes; SQS takes {BYTES_MAX}"
-            return [Failed(FailureKind.REFUSED, words)]
+            reason = f"{entries[0].size} bytes, with attributes; SQS takes {BYTES_MAX}"
+            return [Failed(FailureKind.REFUSED, reason)]
         body = msgspec.json.encode({
             "QueueUrl": self._queue.url,
             "Entries": [{"Id": str(n), **entry.fields} for n, entry in enumerate(entries)],
@@ -206,7 +210,7 @@ class SQSCourier:
             return [Failed(FailureKind.UNSIGNED, str(error))] * len(entries)
         except AttemptFailedError as error:
             return [Failed(FailureKind(error.kind), error.words)] * len(entries)
-        answers = _answers(response.original.code, response.original.body, len(entries))
+        answers = _parse_results(response.original.code, response.original.body, len(entries))
         if len(entries) > 1 and answers[0] is answers[-1] and _is_refused(answers[0]):
             # One entry is invalid or the total is too large for this queue: send them singly.
             return [answer for entry in entries for answer in await self._send([entry])]
@@ -233,7 +237,7 @@ class SQSCourier:
         self._pool.abort()
 
 
-def _answers(status: int, body: bytes, count: int) -> list[Answer]:
+def _parse_results(status: int, body: bytes, count: int) -> list[Answer]:
     """Parse a response into `count` results. A request-level error repeats one object."""
     try:
         if status != 200:
@@ -254,7 +258,7 @@ def _is_refused(answer: Answer) -> bool:
     return isinstance(answer, Failed) and answer.kind is FailureKind.REFUSED
 
 
-def make_courier(
+def make_sender(
     reactor: Any,
     definition: ConsumerDefinition,
     may_send: Callable[[], bool],
@@ -264,7 +268,7 @@ def make_courier(
     """Return an SQS sender. See `crowd.delivery.couriers.courier_to` for the arguments."""
     queue = queue_of(definition)
     destination = parse_destination(queue.endpoint, None)
-    pool = pool_to(reactor, destination, definition, may_send, spent)
+    pool = make_pool(reactor, destination, definition, may_send, spent)
     key = AccessKey(definition, SESSION_TOKEN.of(definition), reactor.seconds)
     host, path = destination.authority.decode("ascii"), destination.prefix.decode("ascii") + "/"
     return SQSCourier(pool, definition, queue, host, path, key, wall_s)

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 class VoidCourier:
     """A `ports.Courier` that reports every message as delivered without sending it."""
 
-    def attempt(self, message: Message, naming: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
         """Report the message as delivered."""
-        del message, naming
+        del message, metadata
         return succeed(CONFIRMED)
 
     def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:

@@ -20,9 +20,9 @@ from twisted.internet.protocol import Protocol, connectionDone
 from zope.interface import implementer
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.tls import refuses_us, words_of
+from crowd.http.client.tls import is_client_certificate_rejected, words_of
 from crowd.model.errors import AttemptFailedError
-from crowd.sockets.words import reason_words
+from crowd.sockets.words import describe_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -68,16 +68,16 @@ class ClientConnection(Protocol):
         self._spent = spent
         self._secure = secure
         self._write: Any = None  # writeSomeData, until the first partial write
-        self._paused = self._asked = False
+        self._paused = self._request_sent = False
         self._keeps_alive = True
         self._parser: Any = httptools.HttpResponseParser(self)
-        self._forget()
+        self._reset()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self.received = self.status = 0
         self.flaw = ""  # the protocol error, if any
         self.refused = False  # llhttp rejected the input
-        self.head_whole = self.whole = self.excess = False
+        self.head_complete = self.whole = self.excess = False
         self.pieces: list[bytes] = []  # unconsumed body chunks
 
     # --- The transport's side -------------------------------------------------------------------
@@ -94,11 +94,11 @@ class ClientConnection(Protocol):
         self.proven = True
         self.pool.ready(self)
 
-    def carry(self, exchange: Exchange) -> None:
+    def assign(self, exchange: Exchange) -> None:
         """Assign an exchange to this connection, which must be ready and idle."""
-        self._forget()
+        self._reset()
         self.exchange = exchange
-        self._asked = False
+        self._request_sent = False
         self.due_s = exchange.due_s
 
     def send(self, exchange: Exchange) -> None:
@@ -106,7 +106,7 @@ class ClientConnection(Protocol):
 
         After a partial write, all further data goes through the transport's buffer.
         """
-        self._asked = True
+        self._request_sent = True
         if self._write is None:
             self.transport.writeSequence((exchange.head, exchange.body))
         else:
@@ -130,13 +130,13 @@ class ClientConnection(Protocol):
         """Parse response bytes and notify the exchange."""
         started_s = self._seconds()
         exchange = self.exchange
-        if exchange is None or not self._asked:  # unsolicited data
+        if exchange is None or not self._request_sent:  # unsolicited data
             if self.closing:
                 return
             self.stop()
             if exchange is not None:
-                words = "an answer came before the request was sent"
-                self.pool.broken(self, exchange, AttemptFailedError(FailureKind.BROKEN, words))
+                reason = "an answer came before the request was sent"
+                self.pool.broken(self, exchange, AttemptFailedError(FailureKind.BROKEN, reason))
             return
         self.received += len(data)
         if self.received > len(data) or not exchange.knows(self, data):
@@ -160,7 +160,7 @@ class ClientConnection(Protocol):
             self.refused = isinstance(error, httptools.HttpParserError)
             self.excess = True
 
-    def read_anew(self, data: bytes = b"") -> None:
+    def restart_parser(self, data: bytes = b"") -> None:
         """Continue with a new parser, after the old one failed or expects a body in vain."""
         self._parser = httptools.HttpResponseParser(self)
         self._read(data)
@@ -175,9 +175,11 @@ class ClientConnection(Protocol):
             return
         # A clean close may delimit the body (RFC 9112, 6.3).
         in_order = isinstance(reason.value, ConnectionDone)
-        self.whole = self.head_whole and in_order and self.names.isdisjoint(_FRAMING)
-        words = words_of(reason.value) or reason_words(reason)
-        if self.proven and not (self.received == 0 and refuses_us(reason.value)):
+        self.whole = self.head_complete and in_order and self.names.isdisjoint(_FRAMING)
+        words = words_of(reason.value) or describe_failure(reason)
+        if self.proven and not (
+            self.received == 0 and is_client_certificate_rejected(reason.value)
+        ):
             error = AttemptFailedError(FailureKind.BROKEN, words)
         else:
             error = AttemptFailedError(FailureKind.TLS, f"no TLS: {words}")
@@ -233,12 +235,12 @@ class ClientConnection(Protocol):
         if self._secure:
             self.transport.transport.loseConnection()
 
-    def cut(self, kind: FailureKind, words: str) -> None:
+    def cut(self, kind: FailureKind, reason: str) -> None:
         """Abort the connection and report the error to its exchange, if any."""
         exchange = self.exchange
         self.stop()
         if exchange is not None:
-            exchange.broke(self, AttemptFailedError(kind, words))
+            exchange.broke(self, AttemptFailedError(kind, reason))
 
     @property
     def reusable(self) -> bool:
@@ -249,7 +251,7 @@ class ClientConnection(Protocol):
 
     def on_message_begin(self) -> None:
         """Start a response head, or flag an extra response without affecting the first."""
-        if self.head_whole:
+        if self.head_complete:
             self.excess = True
             return
         self.phrase = b""
@@ -257,12 +259,12 @@ class ClientConnection(Protocol):
 
     def on_status(self, phrase: bytes) -> None:
         """Append to the reason phrase."""
-        if not self.head_whole:
+        if not self.head_complete:
             self.phrase += phrase
 
     def on_header(self, name: bytes, value: bytes) -> None:
         """Record a header, ignoring trailers and the headers of an extra response."""
-        if not self.head_whole:
+        if not self.head_complete:
             self.headers.append((name, value))
 
     def on_headers_complete(self) -> None:
@@ -271,7 +273,7 @@ class ClientConnection(Protocol):
         A 1xx response that declares a body is an error: llhttp would parse that body ahead of the
         final response.
         """
-        if self.head_whole or self.flaw:
+        if self.head_complete or self.flaw:
             return
         status = self._parser.get_status_code()
         self.names = {name.lower() for name, _ in self.headers}
@@ -281,7 +283,7 @@ class ClientConnection(Protocol):
             self.status = status
             self.version = self._parser.get_http_version()
             self._keeps_alive = self._parser.should_keep_alive()
-            self.head_whole = True
+            self.head_complete = True
             if self.version == "1.0" and CODED in self.names:
                 self.excess = True  # the framing is unreliable (RFC 9112, 6.1)
         elif status < 100:
@@ -296,9 +298,9 @@ class ClientConnection(Protocol):
 
     def on_body(self, data: bytes) -> None:
         """Buffer a body chunk."""
-        if self.head_whole and not self.whole:
+        if self.head_complete and not self.whole:
             self.pieces.append(data)
 
     def on_message_complete(self) -> None:
         """Mark the final response as complete."""
-        self.whole = self.head_whole
+        self.whole = self.head_complete

@@ -20,7 +20,7 @@ from twisted.web.client import ResponseDone
 from crowd.http.client.exchange import BareAnswer, Exchange
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.odd_head import mended
-from crowd.http.client.request import ENDING
+from crowd.http.client.request import CONNECTION_CLOSE
 from crowd.http.client.response_slots import SMALL_BYTES
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ PIECE_BYTES_MAX: Final = 1_024
 """Body bytes kept of a non-2xx response: enough for an error message."""
 
 _RETRY_AFTER: Final = b"retry-after"
-_KEPT: Final = frozenset({_RETRY_AFTER, b"date", b"location"})
+_KEPT_HEADERS: Final = frozenset({_RETRY_AFTER, b"date", b"location"})
 
 
 class KeptAnswer(BareAnswer):
@@ -58,7 +58,7 @@ class KeptAnswer(BareAnswer):
         """Whether the status alone decides the outcome: 2xx without Retry-After."""
         if not self.is_plain:
             for name, value in heard.headers:
-                if name.lower() in _KEPT:
+                if name.lower() in _KEPT_HEADERS:
                     self.headers.addRawHeader(name, value)
 
     def deliverBody(self, protocol: Any) -> None:  # noqa: N802  Twisted's name
@@ -85,8 +85,8 @@ class Delivery(Exchange):
     """Called periodically while the body of an awaited 2xx response is still arriving."""
     _body: list[bytes] | None = None
     _body_bytes = 0
-    _is_cut = False  # the body was truncated
-    _is_odd = False  # the head was normalized
+    _is_truncated = False  # the body was truncated
+    _needs_normalizing = False  # the head was normalized
     _seen = b""  # the incomplete head so far
 
     def __init__(
@@ -96,7 +96,7 @@ class Delivery(Exchange):
         self.body = body
         self.body_max = body_max
         self.awaited = awaited
-        self.is_last = ENDING in head
+        self.is_last = CONNECTION_CLOSE in head
 
     def knows(self, connection: ClientConnection, data: bytes) -> bool:
         """Skip parsing if `data` equals the cached response, as it mostly does within a second."""
@@ -110,12 +110,12 @@ class Delivery(Exchange):
 
     def heard(self, connection: ClientConnection, data: bytes) -> None:
         """Finish the exchange if the response is complete, malformed or over the size limit."""
-        if not connection.head_whole:
+        if not connection.head_complete:
             self._seen += data
             if connection.refused:
-                self._mend(connection)
+                self._normalize_head(connection)
         if connection.pieces:
-            self._keep(connection)
+            self._buffer_body(connection)
         if connection.whole:
             answer = self._answer(connection)
             if answer.is_plain and connection.received == len(data) and connection.reusable:
@@ -125,22 +125,22 @@ class Delivery(Exchange):
         elif connection.flaw:
             connection.cut(FailureKind.MALFORMED, connection.flaw)
         elif self._is_too_long(connection):
-            self._is_cut = True
-            connection.whole = connection.head_whole  # complete enough for the caller
-            words = f"no end of the answer's head within {ANSWER_BYTES_MAX} bytes"
-            connection.cut(FailureKind.MALFORMED, words)
+            self._is_truncated = True
+            connection.whole = connection.head_complete  # complete enough for the caller
+            reason = f"no end of the answer's head within {ANSWER_BYTES_MAX} bytes"
+            connection.cut(FailureKind.MALFORMED, reason)
         elif self.slots is not None and self._body_bytes > SMALL_BYTES:
             self.slots.acquire(connection)
 
     def _is_too_long(self, connection: ClientConnection) -> bool:
         """Return whether to stop reading. An awaited body's limit does not count its chunk framing."""
-        if self.awaited and connection.head_whole:
-            return self._is_cut or connection.received > ANSWER_BYTES_MAX + 2 * self.body_max
+        if self.awaited and connection.head_complete:
+            return self._is_truncated or connection.received > ANSWER_BYTES_MAX + 2 * self.body_max
         return connection.received > ANSWER_BYTES_MAX + (0 if self.awaited else self.body_max)
 
-    def _mend(self, connection: ClientConnection) -> None:
+    def _normalize_head(self, connection: ClientConnection) -> None:
         """Normalize and reparse a head that llhttp rejected, once it is complete."""
-        if self._is_odd:
+        if self._needs_normalizing:
             return
         try:
             answer = mended(self._seen)
@@ -148,45 +148,45 @@ class Delivery(Exchange):
             return
         connection.flaw = ""
         if answer is not None:
-            self._is_odd = True
-            connection.read_anew(answer)
+            self._needs_normalizing = True
+            connection.restart_parser(answer)
 
-    def _keep(self, connection: ClientConnection) -> None:
+    def _buffer_body(self, connection: ClientConnection) -> None:
         """Buffer body chunks up to the limit."""
-        pieces, connection.pieces = connection.pieces, []
+        chunks, connection.pieces = connection.pieces, []
         body_max = self.body_max or (PIECE_BYTES_MAX if connection.status >= 300 else 0)
         if body_max:
-            data = b"".join(pieces)
+            data = b"".join(chunks)
             kept = data[: body_max - self._body_bytes]
             self._body = self._body or []
             self._body.append(kept)
             self._body_bytes += len(kept)
-            self._is_cut |= len(kept) < len(data)
+            self._is_truncated |= len(kept) < len(data)
         else:
-            self._is_cut = True
+            self._is_truncated = True
 
     def broke(self, connection: ClientConnection, error: AttemptFailedError) -> None:
         """Return the partial response if it determines the outcome; otherwise fail."""
-        if connection.whole or self._is_told(connection):
+        if connection.whole or self._is_outcome_known(connection):
             self.tell(self._answer(connection))
         else:
             self.fail(error)
 
-    def looked_at(self, connection: ClientConnection) -> None:
+    def on_sweep(self, connection: ClientConnection) -> None:
         """Report a response with a slow body early, except an error, whose text is needed."""
-        if connection.status < 400 and not self.awaited and self._is_told(connection):
+        if connection.status < 400 and not self.awaited and self._is_outcome_known(connection):
             self.tell(self._answer(connection))
         elif self.on_slow_body is not None and connection.status // 100 == 2:
             self.on_slow_body()
 
-    def _is_told(self, connection: ClientConnection) -> bool:
+    def _is_outcome_known(self, connection: ClientConnection) -> bool:
         """Return whether the head is complete and determines the outcome."""
         is_enough = connection.status >= 300 or self.awaited or not self.body_max
-        return connection.head_whole and is_enough
+        return connection.head_complete and is_enough
 
     def _answer(self, connection: ClientConnection) -> KeptAnswer:
         """Return the response received so far, and release its slot."""
         if self.slots is not None:
             self.slots.release(connection)
         body, self._body = b"".join(self._body or ()), None
-        return KeptAnswer(connection, body, whole=connection.whole and not self._is_cut)
+        return KeptAnswer(connection, body, whole=connection.whole and not self._is_truncated)

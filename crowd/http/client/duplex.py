@@ -97,7 +97,7 @@ class DuplexExchange(Read):
         if not self.upgrades:
             self._attach(connection)
 
-    def looked_at(self, connection: ClientConnection) -> None:
+    def on_sweep(self, connection: ClientConnection) -> None:
         """Send 100 (Continue) in place of an upstream that does not."""
         if self._connection is connection and self._source is not None and self._answer is None:
             self._sweeps += 1

@@ -22,7 +22,7 @@ from twisted.internet.interfaces import (
 from zope.interface import implementer
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import ReachNetworks, numeric
+from crowd.http.client.reach import ReachNetworks, parse_ip
 from crowd.http.client.tls import ConsumerTLS
 from crowd.model.errors import AttemptFailedError
 from crowd.sockets.descriptors import are_short
@@ -38,7 +38,7 @@ ADDRESSES_MAX: Final = 16
 """Addresses tried per name. More could not be started within `CONNECT_S`."""
 
 
-_TOLD_MAX: Final = 4
+_LISTED_MAX: Final = 4
 """Rejected addresses listed in an error, which appears in the log and the status."""
 
 
@@ -127,7 +127,7 @@ class ReachingEndpoint:
         self._port = port
         self.authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._bounds = bounds
-        self._address = numeric(host)
+        self._address = parse_ip(host)
         if self._address is None:
             host.encode("idna")  # fail now: the resolver would never respond
         self._lookup: _Lookup | None = None
@@ -137,13 +137,13 @@ class ReachingEndpoint:
         if are_short():
             return fail(AttemptFailedError(FailureKind.CONNECT, "too few file descriptors here"))
         if self._address is not None:
-            words = self._bounds.refusal(self._address)
-            if words is not None:
-                return fail(AttemptFailedError(FailureKind.CONNECT, words))
+            reason = self._bounds.refusal(self._address)
+            if reason is not None:
+                return fail(AttemptFailedError(FailureKind.CONNECT, reason))
             kind = TCP4ClientEndpoint if self._address.version == 4 else TCP6ClientEndpoint
             endpoint: Any = kind(self._reactor, self._host, self._port, timeout=int(CONNECT_S))
             return endpoint.connect(protocolFactory)  # type: ignore[no-any-return]  # untyped
-        return self._looked_up().addCallback(self._connect, protocolFactory)
+        return self._resolve().addCallback(self._connect, protocolFactory)
 
     def addresses(self) -> Deferred[list[str]]:
         """Fire with the host's permitted IP addresses, for clients that connect themselves.
@@ -151,34 +151,34 @@ class ReachingEndpoint:
         Fails like `connect` if there are none.
         """
         if self._address is None:
-            return self._looked_up().addCallback(lambda found: [each.host for each in found])
-        words = self._bounds.refusal(self._address)
-        if words is not None:
-            return fail(AttemptFailedError(FailureKind.CONNECT, words))
+            return self._resolve().addCallback(lambda found: [each.host for each in found])
+        reason = self._bounds.refusal(self._address)
+        if reason is not None:
+            return fail(AttemptFailedError(FailureKind.CONNECT, reason))
         return succeed([self._host])
 
-    def _looked_up(self) -> Deferred[list[Any]]:
+    def _resolve(self) -> Deferred[list[Any]]:
         if self._lookup is None or self._lookup.complete:
             self._lookup = _Lookup()
             self._reactor.nameResolver.resolveHostName(
                 self._lookup, self._host, portNumber=self._port
             )
-        return self._lookup.wait().addCallback(self._judged)
+        return self._lookup.wait().addCallback(self._filter_addresses)
 
-    def _judged(self, addresses: list[Any]) -> list[Any]:
+    def _filter_addresses(self, addresses: list[Any]) -> list[Any]:
         allowed, refused = [], []
         for address in addresses:
-            found = numeric(address.host)
-            words = "no address in figures" if found is None else self._bounds.refusal(found)
-            if words is None:
+            found = parse_ip(address.host)
+            reason = "no address in figures" if found is None else self._bounds.refusal(found)
+            if reason is None:
                 allowed.append(address)
             else:
-                refused.append(words)
+                refused.append(reason)
         if not allowed:
-            words = "; ".join(refused[:_TOLD_MAX]) or "no address for that name"
-            if len(refused) > _TOLD_MAX:
-                words += f"; and {len(refused) - _TOLD_MAX} more"
-            raise AttemptFailedError(FailureKind.CONNECT, f"{self._host}: {words}")
+            reason = "; ".join(refused[:_LISTED_MAX]) or "no address for that name"
+            if len(refused) > _LISTED_MAX:
+                reason += f"; and {len(refused) - _LISTED_MAX} more"
+            raise AttemptFailedError(FailureKind.CONNECT, f"{self._host}: {reason}")
         return allowed[:ADDRESSES_MAX]
 
     def _connect(self, addresses: list[Any], factory: Any) -> Deferred[Any]:
@@ -200,14 +200,14 @@ class SecureEndpoint:
     def connect(self, protocolFactory: Any, /) -> Deferred[Any]:  # noqa: N803  Twisted's name
         """Connect, and return the wrapped protocol before the TLS handshake completes."""
         try:
-            factory = self._tls.securing(protocolFactory)
+            factory = self._tls.wrap_factory(protocolFactory)
         except AttemptFailedError as error:
             return fail(error)
         connecting = self._endpoint.connect(factory)
         return connecting.addCallback(lambda protocol: protocol.wrappedProtocol)
 
 
-def endpoint_to(
+def make_endpoint(
     reactor: Any, destination: HTTPAddress, definition: ConsumerDefinition
 ) -> ClientEndpoint:
     """Return a consumer's endpoint; raise ValueError for an invalid host or network."""

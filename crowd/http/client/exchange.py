@@ -90,7 +90,7 @@ class Exchange:
         """Handle the end or failure of the connection."""
         raise NotImplementedError
 
-    def looked_at(self, connection: ClientConnection) -> None:
+    def on_sweep(self, connection: ClientConnection) -> None:
         """Do periodic work; called on each sweep of the pool while in flight."""
 
     def tell(self, answer: Any) -> None:

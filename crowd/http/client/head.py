@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.request import passed_on
+from crowd.http.client.request import forwarded_lines
 from crowd.model.errors import AttemptFailedError
 
 if TYPE_CHECKING:
@@ -48,11 +48,11 @@ _HOP_BY_HOP: Final = frozenset({
 _PHRASE: Final = re.compile(rb"[\t\x20-\x7e\x80-\xff]*\Z")
 """A valid reason phrase (RFC 9112, 4). llhttp accepts any bytes except a line ending."""
 
-_NEVER_NAMED: Final = frozenset({b"close", b"keep-alive", b"content-length", b"via"})
+_PROTECTED_OPTIONS: Final = frozenset({b"close", b"keep-alive", b"content-length", b"via"})
 """Connection tokens that remove no header: options, and headers that are always kept."""
 
 
-def came_through(headers: Iterable[Field]) -> list[bytes]:
+def traversed_nodes(headers: Iterable[Field]) -> list[bytes]:
     """Return the nodes listed in a read's ``Crowd-Through`` headers."""
     return [
         node.strip()
@@ -63,7 +63,7 @@ def came_through(headers: Iterable[Field]) -> list[bytes]:
     ]
 
 
-def one_hop_less(headers: Iterable[Field]) -> tuple[Field, ...] | None:
+def decrement_max_forwards(headers: Iterable[Field]) -> tuple[Field, ...] | None:
     """Decrement Max-Forwards for OPTIONS; return None if this hop must respond itself.
 
     The value (RFC 9110, 7.6.2) is capped at 999,999,999, because it may have any length. A
@@ -90,7 +90,7 @@ def read_head(
     `through` lists the nodes it has passed, ending with this one. `hop` has extra header lines for
     this hop only, such as the framing of a streamed body.
     """
-    lines = passed_on(read, destination, sized=False)
+    lines = forwarded_lines(read, destination, sized=False)
     lines += hop
     lines.append(b"%b: %b\r\n\r\n" % (THROUGH, b", ".join(through)))
     return b"\r\n".join(lines)
@@ -117,10 +117,10 @@ class AnswerHead(msgspec.Struct, frozen=True):
         return self.status == 101
 
 
-def answer_head(
-    status: int, phrase: bytes, version: str, headers: list[Field], *, asked_head: bool
+def response_head(
+    status: int, phrase: bytes, version: str, headers: list[Field], *, is_head_request: bool
 ) -> AnswerHead:
-    """Return a response head for forwarding; `asked_head` means the request was HEAD.
+    """Return a response head for forwarding; `is_head_request` means the request was HEAD.
 
     Raises AttemptFailedError for a version other than 1.x, an oversized head, or a transfer coding
     other than ``chunked``, which would be lost in forwarding.
@@ -138,8 +138,8 @@ def answer_head(
     if codings not in ([], [b"chunked"]):
         words = f"found {len(codings)} transfer codings; expected chunked or none"
         raise AttemptFailedError(FailureKind.MALFORMED, words)
-    bodiless = asked_head or status in {204, 304}
-    dropped = _HOP_BY_HOP | _named(lowered)
+    bodiless = is_head_request or status in {204, 304}
+    dropped = _HOP_BY_HOP | _connection_options(lowered)
     if status in {101, 204}:
         dropped |= {b"content-length"}  # forbidden by RFC 9110, 8.6
     fields: list[Field] = []
@@ -165,8 +165,8 @@ def answer_head(
     return AnswerHead(status, phrase, fields, length, bodiless, dated)
 
 
-def _named(lowered: list[Field]) -> frozenset[bytes]:
+def _connection_options(lowered: list[Field]) -> frozenset[bytes]:
     """Return the lowercase header names listed in Connection."""
     values = [value for name, value in lowered if name == b"connection"]
     names = {token.strip().lower() for value in values for token in value.split(b",")}
-    return frozenset(names) - _NEVER_NAMED
+    return frozenset(names) - _PROTECTED_OPTIONS

@@ -23,27 +23,29 @@ _CONTROLS: Final = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")
 _LENGTH: Final = re.compile(rb"[0-9]{1,18}\Z")
 
 
-def mended(seen: bytes) -> bytes | None:
-    """Return `seen` with its head normalized, or None while the head is incomplete.
+def mended(received: bytes) -> bytes | None:
+    """Return `received` with its head normalized, or None while the head is incomplete.
 
-    `seen` starts with the response or preceding 1xx responses. Raises ValueError if it is not HTTP.
+    `received` starts with the response or preceding 1xx responses. Raises ValueError if it is not HTTP.
     """
     heads = b""
     while True:
-        seen = seen.lstrip(b"\r\n")
-        found = _STATUS_LINE.match(seen)
-        if found is None and (b"\n" in seen or not seen.startswith(b"HTTP/"[: len(seen)])):
+        received = received.lstrip(b"\r\n")
+        found = _STATUS_LINE.match(received)
+        if found is None and (
+            b"\n" in received or not received.startswith(b"HTTP/"[: len(received)])
+        ):
             raise ValueError("expected a status line of HTTP/1.1")
-        end = _BLANK_LINE.search(seen)
+        end = _BLANK_LINE.search(received)
         if found is None or end is None:
             return None
-        heads += _written_anew(found[0], seen[found.end() : end.start()])
-        seen = seen[end.end() :]
+        heads += _rebuild_head(found[0], received[found.end() : end.start()])
+        received = received[end.end() :]
         if not found[1].startswith(b"1"):
-            return heads + seen
+            return heads + received
 
 
-def _written_anew(status: bytes, rest: bytes) -> bytes:
+def _rebuild_head(status: bytes, rest: bytes) -> bytes:
     """Return a normalized head, including the blank line, without invalid header lines."""
     _, _, lines = rest.partition(b"\n")
     headers: list[tuple[bytes, bytes]] = []

@@ -28,7 +28,7 @@ from crowd.http.client.endpoint import CONNECT_S
 from crowd.http.client.exchange import Exchange
 from crowd.http.client.failure import FailureKind
 from crowd.model.errors import AttemptFailedError
-from crowd.sockets.words import reason_words
+from crowd.sockets.words import describe_failure
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -158,8 +158,8 @@ class Pool:
 
     @property
     def _is_full(self) -> bool:
-        under_way = len(self._connecting) + len(self._open) - len(self._idle)
-        return under_way >= self.at_once_max
+        in_flight = len(self._connecting) + len(self._open) - len(self._idle)
+        return in_flight >= self.at_once_max
 
     def _begin(self, exchange: Exchange) -> None:
         now_s = self.clock.seconds()
@@ -175,15 +175,15 @@ class Pool:
             self._connect(exchange)
             return
         exchange.reused = True
-        connection.carry(exchange)
+        connection.assign(exchange)
         if len(self._open) - len(self._idle) <= AT_ONCE_MAX:
             self._send(connection, exchange)
             return
         if not self._unsent:
-            self.clock.callLater(0, self._send_together)
+            self.clock.callLater(0, self._flush_unsent)
         self._unsent.append((connection, exchange))
 
-    def _send_together(self) -> None:
+    def _flush_unsent(self) -> None:
         unsent, self._unsent = self._unsent, []
         for connection, exchange in unsent:
             if connection.exchange is exchange:  # otherwise the connection has closed
@@ -210,7 +210,7 @@ class Pool:
         """Abort all connections; exchanges fail as STOPPED."""
         self.close()
         for exchange in [*self._waiting, *self._connecting]:
-            self._give_up(exchange, FailureKind.STOPPED, "this node stops sending")
+            self._fail_unconnected(exchange, FailureKind.STOPPED, "this node stops sending")
         for connection in list(self._open):
             connection.cut(FailureKind.STOPPED, "this node stops sending")
         if self._sweeping is not None:
@@ -229,11 +229,11 @@ class Pool:
                 return
         for exchange in [*self._waiting, *self._connecting]:
             if exchange.answered is answered:
-                self._give_up(exchange, FailureKind.STOPPED, "cancelled")
+                self._fail_unconnected(exchange, FailureKind.STOPPED, "cancelled")
 
-    def _give_up(self, exchange: Exchange, kind: FailureKind, words: str) -> None:
+    def _fail_unconnected(self, exchange: Exchange, kind: FailureKind, reason: str) -> None:
         """Fail an exchange that has no connection yet."""
-        exchange.fail(AttemptFailedError(kind, words))
+        exchange.fail(AttemptFailedError(kind, reason))
         connecting = self._connecting.get(exchange)
         if connecting is not None:
             connecting.cancel()
@@ -253,20 +253,20 @@ class Pool:
         connection.used_until_s = now_s + AGE_S
         connecting = self._endpoint.connect(_ExchangeFactory(connection))
         self._connecting[exchange] = connecting
-        connecting.addCallback(self._connected, exchange)
-        connecting.addErrback(self._unconnected, exchange)
-        self._arm()
+        connecting.addCallback(self._on_connected, exchange)
+        connecting.addErrback(self._on_connect_failed, exchange)
+        self._arm_sweep()
 
-    def _connected(self, connection: ClientConnection, exchange: Exchange) -> None:
+    def _on_connected(self, connection: ClientConnection, exchange: Exchange) -> None:
         del self._connecting[exchange]
         if not connection.gone:
             self._open.add(connection)
 
-    def _unconnected(self, reason: Failure, exchange: Exchange) -> None:
+    def _on_connect_failed(self, reason: Failure, exchange: Exchange) -> None:
         del self._connecting[exchange]
         error = reason.value
         if not isinstance(error, AttemptFailedError):
-            error = AttemptFailedError(FailureKind.CONNECT, reason_words(reason))
+            error = AttemptFailedError(FailureKind.CONNECT, describe_failure(reason))
         exchange.fail(error)
 
     def ready(self, connection: ClientConnection) -> None:
@@ -275,7 +275,7 @@ class Pool:
         if exchange is None or exchange.answered is None:
             connection.stop()
         else:
-            connection.carry(exchange)
+            connection.assign(exchange)
             self._send(connection, exchange)
 
     # --- Connection reuse -------------------------------------------------------------------------
@@ -341,7 +341,7 @@ class Pool:
 
     # --- Deadlines ----------------------------------------------------------------------------------------
 
-    def _arm(self) -> None:
+    def _arm_sweep(self) -> None:
         if self._sweeping is None and (self._open or self._connecting or self._waiting):
             self._sweeping = self.clock.callLater(self._sweep_every_s, self._sweep)
 
@@ -350,7 +350,7 @@ class Pool:
         self._sweeping = None
         now_s = self.clock.seconds()
         for exchange in [each for each in self._connecting if each.connect_until_s <= now_s]:
-            self._give_up(exchange, FailureKind.CONNECT, "no connection in time")
+            self._fail_unconnected(exchange, FailureKind.CONNECT, "no connection in time")
         for connection in list(self._open):
             carried = connection.exchange
             if carried is None:
@@ -359,11 +359,11 @@ class Pool:
                 elif connection.due_s <= now_s:
                     connection.part()
             elif connection.due_s > now_s or carried.waits_for_client:
-                carried.looked_at(connection)
+                carried.on_sweep(connection)
             elif connection.proven:
-                words = f"{carried.late} within {self._timeout_s:g} s"
-                connection.cut(FailureKind.TIMEOUT, words)
+                reason = f"{carried.late} within {self._timeout_s:g} s"
+                connection.cut(FailureKind.TIMEOUT, reason)
             else:
                 connection.cut(FailureKind.TLS, "no TLS in time")
         self._begin_waiting()
-        self._arm()
+        self._arm_sweep()

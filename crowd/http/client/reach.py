@@ -31,7 +31,7 @@ _LOOPBACK_4: Final = IPv4Address("127.0.0.1")
 _LOOPBACK_6: Final = IPv6Address("::1")
 
 
-def numeric(host: str) -> Address | None:
+def parse_ip(host: str) -> Address | None:
     """Parse `host` as an IP address; return None if it is a name.
 
     Short forms such as ``127.1`` count as names: they are resolved, and the result is checked.
@@ -55,30 +55,30 @@ class ReachNetworks:
         mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
         itself = mapped or address
         if self._allow:
-            if _holding(self._allow, itself) is None:
+            if _containing_network(self._allow, itself) is None:
                 return f"{address} is in no network of reach.allow"
             return None
-        for form in (itself, *_carried(itself)):
-            network = _holding(self._deny, form)
+        for form in (itself, *_embedded_addresses(itself)):
+            network = _containing_network(self._deny, form)
             if network is not None:
                 within = "" if form == address else f" (as {form})"
                 return f"{address}{within} is in {network} of reach.deny"
         return None
 
 
-def _holding(networks: Iterable[Network], address: Address) -> Network | None:
+def _containing_network(networks: Iterable[Network], address: Address) -> Network | None:
     # `in` is False for a network of the other IP version.
     return next((network for network in networks if address in network), None)
 
 
-def _carried(address: Address) -> list[Address]:
+def _embedded_addresses(address: Address) -> list[Address]:
     """Return the other addresses that `address` may be routed to."""
     if isinstance(address, IPv4Address):
         return [_LOOPBACK_4] if address.is_unspecified else []
     if address.is_unspecified:
         return [_LOOPBACK_6, _LOOPBACK_4]
     carried: list[Address] = (
-        [IPv4Address(address.packed[12:])] if _holding(_EMBEDDING, address) else []
+        [IPv4Address(address.packed[12:])] if _containing_network(_EMBEDDING, address) else []
     )
     if address.sixtofour is not None:
         carried.append(address.sixtofour)

@@ -17,7 +17,7 @@ from zope.interface import implementer
 from crowd.http.client.connection import CODED
 from crowd.http.client.exchange import BareAnswer, Exchange
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.head import HEAD_BYTES_MAX, answer_head
+from crowd.http.client.head import HEAD_BYTES_MAX, response_head
 from crowd.model.errors import AttemptFailedError
 
 if TYPE_CHECKING:
@@ -128,38 +128,38 @@ class Read(Exchange):
         self.body = body
         self.login = login
         self.is_last = len(head) + len(body) > SENT_BYTES_MAX
-        self._asks_head = head.startswith(b"HEAD ")
+        self._is_head_request = head.startswith(b"HEAD ")
 
     def heard(self, connection: ClientConnection, data: bytes) -> None:
         """Forward the newly parsed head or body chunks."""
-        if connection.head_whole and self._asks_head:
+        if connection.head_complete and self._is_head_request:
             self._end_with_head(connection, data)
         answer = self._answer
         if answer is not None:
-            self._count(connection, len(data))
-            self._further(connection, answer)
-        elif connection.head_whole:
+            self._count_overhead(connection, len(data))
+            self._forward_body(connection, answer)
+        elif connection.head_complete:
             self._begin(connection)
         elif connection.flaw:
             connection.cut(FailureKind.MALFORMED, connection.flaw)
         elif connection.received > HEAD_BYTES_MAX:
-            words = f"no end of the answer's head within {HEAD_BYTES_MAX} bytes"
-            connection.cut(FailureKind.LARGE, words)
+            reason = f"no end of the answer's head within {HEAD_BYTES_MAX} bytes"
+            connection.cut(FailureKind.LARGE, reason)
 
     def _end_with_head(self, connection: ClientConnection, data: bytes) -> None:
         """Complete a response to HEAD. llhttp does not know the method and expects a body."""
         more = CODED in connection.names if connection.whole else not data.endswith(b"\r\n\r\n")
         connection.excess |= more or bool(connection.pieces)
         connection.whole, connection.pieces = True, []
-        connection.read_anew()
+        connection.restart_parser()
 
     def _begin(self, connection: ClientConnection) -> None:
         """Fire with the response, including any body received so far."""
         headers = [(name, value.rstrip(b" \t")) for name, value in connection.headers]
         try:
-            head = answer_head(
+            head = response_head(
                 connection.status, connection.phrase, connection.version, headers,
-                asked_head=self._asks_head,
+                is_head_request=self._is_head_request,
             )  # fmt: skip
         except AttemptFailedError as error:
             connection.cut(FailureKind(error.kind), error.words)
@@ -168,22 +168,22 @@ class Read(Exchange):
         self.body = b""  # the request is not sent again
         if not (connection.whole or connection.flaw):
             connection.pause()
-        self._further(connection, answer)
+        self._forward_body(connection, answer)
         self.tell(answer)
 
-    def _count(self, connection: ClientConnection, size: int) -> None:
+    def _count_overhead(self, connection: ClientConnection, size: int) -> None:
         """Limit non-body bytes: chunk extensions, and trailers, which httptools buffers."""
         self._bodiless = 0 if connection.pieces else self._bodiless + size
         if self._bodiless > HEAD_BYTES_MAX and not connection.flaw:
             connection.flaw = f"no more of the body, and no end, within {HEAD_BYTES_MAX} bytes"
 
-    def _further(self, connection: ClientConnection, answer: StreamedAnswer) -> None:
+    def _forward_body(self, connection: ClientConnection, answer: StreamedAnswer) -> None:
         """Forward pending body chunks, and the end of the body if reached."""
         if connection.pieces:
-            pieces, connection.pieces = connection.pieces, []
+            chunks, connection.pieces = connection.pieces, []
             if not answer.paused:
                 connection.progressed()
-            answer.took(b"".join(pieces))
+            answer.took(b"".join(chunks))
             if connection.exchange is not self:
                 return  # the receiver aborted
         if connection.whole:

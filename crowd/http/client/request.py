@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from crowd.model.message import MARKS, VERSION_FIELD
+from crowd.model.message import MARKS, VERSION_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,22 +29,22 @@ _AUTHORITY = re.compile(rb"[^/?]*://[^/?]*")
 _PORTS: Final = {"http": 80, "https": 443}
 
 # Headers that crowd sets itself, including the framing and the consumer's Host.
-_OURS: Final = frozenset({
+_SET_BY_CROWD: Final = frozenset({
     b"host", b"content-length", b"transfer-encoding", *map(bytes.lower, MARKS)
 })  # fmt: skip
 # List headers that each proxy appends to, at their last occurrence.
-_LISTS: Final = frozenset({b"x-forwarded-for", b"forwarded", b"via"})
+_LIST_HEADERS: Final = frozenset({b"x-forwarded-for", b"forwarded", b"via"})
 # Preserved if present: admission stores them only from trusted proxies, the outermost of which saw
 # the producer's own request.
-_FIRST_HAND: Final = frozenset({b"x-forwarded-host", b"x-forwarded-proto"})
-_ADDED: Final = _LISTS | _FIRST_HAND
-_WATCHED: Final = _OURS | _ADDED
+_FIRST_HOP_HEADERS: Final = frozenset({b"x-forwarded-host", b"x-forwarded-proto"})
+_ADDED: Final = _LIST_HEADERS | _FIRST_HOP_HEADERS
+_WATCHED: Final = _SET_BY_CROWD | _ADDED
 
 
 # These schemes authenticate the connection, including later requests (RFC 4559, section 6).
 _LOGIN: Final = re.compile(rb"nego|ntlm", re.IGNORECASE)
 
-ENDING: Final = b"Connection: close"
+CONNECTION_CLOSE: Final = b"Connection: close"
 """The header line that marks a connection's last request."""
 
 
@@ -127,19 +127,19 @@ def target_at(destination: HTTPAddress, target: bytes) -> bytes:
     return destination.prefix + destination.path + query[1] + query[2]
 
 
-def request_head(message: Message, destination: HTTPAddress, naming: Naming) -> bytes:
+def request_head(message: Message, destination: HTTPAddress, metadata: Naming) -> bytes:
     """Return the serialized request head for one attempt, including the blank line.
 
     The message's headers keep their positions, and added headers follow them.
     """
-    lines = passed_on(message, destination)
+    lines = forwarded_lines(message, destination)
     if logs_in(message):
-        lines.append(ENDING)
-    if naming.replay:
+        lines.append(CONNECTION_CLOSE)
+    if metadata.replay:
         lines.append(b"Crowd-Replay: 1")
     lines.append(
         b"Crowd-Message-Id: %b\r\nCrowd-Position: %d\r\nCrowd-Attempt: %d\r\n\r\n"
-        % (naming.id.encode("ascii"), naming.position, naming.attempt)
+        % (metadata.id.encode("ascii"), metadata.position, metadata.attempt)
     )
     return b"\r\n".join(lines)
 
@@ -152,7 +152,9 @@ def logs_in(message: Message) -> bool:
     return False
 
 
-def passed_on(message: Message, destination: HTTPAddress, *, sized: bool = True) -> list[bytes]:
+def forwarded_lines(
+    message: Message, destination: HTTPAddress, *, sized: bool = True
+) -> list[bytes]:
     """Return the request line and header lines to forward.
 
     With `sized`, Content-Length is added even for an empty body. A read without a body omits it
@@ -167,10 +169,10 @@ def passed_on(message: Message, destination: HTTPAddress, *, sized: bool = True)
     for name, value in message.headers:
         lowered = name.lower()
         if lowered in _WATCHED:
-            if lowered in _OURS:
+            if lowered in _SET_BY_CROWD:
                 if lowered == b"host":
                     host = value
-                elif name == VERSION_FIELD:
+                elif name == VERSION_HEADER:
                     version = value
                 if lowered != b"content-length" or lowered in seen:
                     continue
@@ -181,17 +183,17 @@ def passed_on(message: Message, destination: HTTPAddress, *, sized: bool = True)
         lines[1] = b"Host: " + host
     if b"content-length" not in seen and (sized or message.body):
         lines.append(b"Content-Length: %d" % len(message.body))
-    _add_path(lines, seen, message, host, version)
+    _add_forwarding_headers(lines, seen, message, host, version)
     return lines
 
 
-def _add_path(
+def _add_forwarding_headers(
     lines: list[bytes], seen: dict[bytes, int], message: Message, host: bytes, version: bytes
 ) -> None:
     """Add the forwarding headers, appending to existing lists."""
     client, scheme = message.client or b"unknown", message.scheme
     if _ADDED.isdisjoint(seen):
-        lines.append(_whole_path(client, host, scheme, version))
+        lines.append(_new_forwarding_headers(client, host, scheme, version))
         return
     hops = (
         (b"X-Forwarded-For", client),
@@ -215,7 +217,7 @@ def _add_path(
 @lru_cache(
     maxsize=1_024
 )  # Cached for frequent producers: quoting costs more than the rest of the head.
-def _whole_path(client: bytes, host: bytes, scheme: bytes, version: bytes) -> bytes:
+def _new_forwarding_headers(client: bytes, host: bytes, scheme: bytes, version: bytes) -> bytes:
     """Return the forwarding headers for a message that has none."""
     lines = [
         b"X-Forwarded-For: " + client,

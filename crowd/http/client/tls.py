@@ -26,9 +26,15 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import numeric
+from crowd.http.client.reach import parse_ip
 from crowd.model.errors import AttemptFailedError
-from crowd.sockets.tls import belongs, flaw_words, make_options, read_certificates, read_key
+from crowd.sockets.tls import (
+    describe_verify_error,
+    key_matches,
+    make_options,
+    read_certificates,
+    read_key,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,7 +44,7 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock
     from crowd.model.definition import Proof
 
-LOOK_AGAIN_S: Final = 60.0
+RELOAD_CHECK_S: Final = 60.0
 """Interval between checks for changed files; renewals come hours before expiry. While the files are
 unusable, every new connection checks.
 """
@@ -63,19 +69,23 @@ class _Demanding:
         """Use Twisted's `options`; raise ValueError if `host` is not a valid identity."""
         self._context: SSL.Context = options.getContext()
         self._host = host
-        self._identity, self._called = _identity(host)
+        self._identity, self._sni_name = _identity(host)
 
     def clientConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:  # noqa: N802, N803
         """Return an OpenSSL connection that reports verification errors to `tlsProtocol`."""
         connection = SSL.Connection(self._context, None)
-        if self._called is not None:
-            connection.set_tlsext_host_name(self._called)
+        if self._sni_name is not None:
+            connection.set_tlsext_host_name(self._sni_name)
         protocol = weakref.ref(tlsProtocol)  # it owns the connection: avoid a cycle
 
-        def judge(_: Any, certificate: X509, flaw: int, depth: int, ok: int) -> bool:
+        def judge(_: Any, certificate: X509, error_code: int, depth: int, ok: int) -> bool:
             # OpenSSL calls this for each certificate from the CA down to the leaf (depth 0), and
             # again for each error. The first rejection ends the handshake.
-            words = self._refusal(certificate, flaw, depth) if ok else flaw_words(flaw, depth)
+            words = (
+                self._refusal(certificate, error_code, depth)
+                if ok
+                else describe_verify_error(error_code, depth)
+            )
             judged = protocol()
             if words is not None and judged is not None:
                 judged.failVerification(Failure(_unusable(words)))  # type: ignore[no-untyped-call]
@@ -84,9 +94,9 @@ class _Demanding:
         connection.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, judge)
         return connection
 
-    def _refusal(self, certificate: X509, flaw: int, depth: int) -> str | None:
-        if flaw:
-            return flaw_words(flaw, depth)
+    def _refusal(self, certificate: X509, error_code: int, depth: int) -> str | None:
+        if error_code:
+            return describe_verify_error(error_code, depth)
         if depth:
             return None
         try:
@@ -104,7 +114,7 @@ class _Demanding:
 class ConsumerTLS:
     """TLS client configuration for one consumer, whose URL names `host`.
 
-    `securing` reads changed files (a few kilobytes) on the reactor thread, so they should not be on
+    `wrap_factory` reads changed files (a few kilobytes) on the reactor thread, so they should not be on
     a network file system. Loading the system CAs takes a few milliseconds on the first connection.
     """
 
@@ -124,21 +134,21 @@ class ConsumerTLS:
         }
         self._stamps: dict[str, _Stamp] = {}
         self._options: Any = None
-        self._looked_s = 0.0
+        self._checked_s = 0.0
 
-    def securing(self, factory: Any) -> Any:
+    def wrap_factory(self, factory: Any) -> Any:
         """Return a factory that wraps the protocols of `factory` in TLS.
 
         Raises AttemptFailedError, naming the file, if a file is unusable.
         """
         now_s = self._clock.seconds()
-        if self._options is None or now_s - self._looked_s >= LOOK_AGAIN_S:
-            self._looked_s = now_s
-            self._look()
+        if self._options is None or now_s - self._checked_s >= RELOAD_CHECK_S:
+            self._checked_s = now_s
+            self._reload_if_changed()
         clock: Any = self._clock
         return _TLSFactory(self._options, True, factory, clock)
 
-    def _look(self) -> None:
+    def _reload_if_changed(self) -> None:
         """Reload the files if they have changed. There is no fallback to an old certificate."""
         stamps = {key: _stamp(key, path) for key, path in self._paths.items()}
         if self._options is not None and stamps == self._stamps:
@@ -148,7 +158,7 @@ class ConsumerTLS:
         authorities = self._read("tls.authority", read_certificates)
         chain = self._read("tls.certificate", read_certificates)
         key = self._read("tls.private_key", read_key)
-        if chain and not belongs(key, chain[0]):
+        if chain and not key_matches(key, chain[0]):
             path = self._paths["tls.private_key"]
             raise _unusable(
                 f"tls.private_key {path}: found another key; expected the one of tls.certificate"
@@ -184,27 +194,27 @@ def words_of(error: BaseException | None) -> str | None:
     return None
 
 
-def refuses_us(error: BaseException | None) -> bool:
+def is_client_certificate_rejected(error: BaseException | None) -> bool:
     """Return whether the server rejected crowd's client certificate, or its absence.
 
     In TLS 1.3 the alert comes after the handshake, possibly after a request was written. The server
     has not read that request.
     """
-    words = (words_of(error) or "") if isinstance(error, SSL.Error) else ""
-    return "alert" in words and ("certificate" in words or "unknown ca" in words)
+    reason = (words_of(error) or "") if isinstance(error, SSL.Error) else ""
+    return "alert" in reason and ("certificate" in reason or "unknown ca" in reason)
 
 
 def _identity(host: str) -> tuple[Any, bytes | None]:
     """Return the identity to verify and the SNI name, which is None for an IP address."""
-    if numeric(host) is not None:
+    if parse_ip(host) is not None:
         return IPAddress_ID(host), None
     # A trailing dot matters only to the resolver; certificates and SNI omit it.
     identity = DNS_ID(host.removesuffix("."))
     return identity, identity.hostname
 
 
-def _unusable(words: str) -> AttemptFailedError:
-    return AttemptFailedError(FailureKind.TLS, words)
+def _unusable(reason: str) -> AttemptFailedError:
+    return AttemptFailedError(FailureKind.TLS, reason)
 
 
 def _stamp(key: str, path: Path) -> _Stamp:

@@ -43,13 +43,13 @@ HEADER_BYTES_MAX: Final = 4096
 PENDING_MAX: Final = 1024
 """Limit on connections that have not sent their header yet. Load balancers send it at once."""
 
-_FIRST: Final = b"PROXY "
+_V1_PREFIX: Final = b"PROXY "
 _LINE: Final = re.compile(
     rb"PROXY (?:(TCP[46]) ([0-9A-Fa-f.:]+) ([0-9A-Fa-f.:]+) (0|[1-9][0-9]{0,4}) (0|[1-9][0-9]{0,4})|UNKNOWN[^\r\n]*)\r\n"
 )
 _ADDRESS_BYTES: Final = {0x11: 4, 0x21: 16}
 """Address size by family and transport byte: TCP over IPv4 and TCP over IPv6."""
-_UNNAMED: Final = (0x00, 0x31)
+_ADDRESSLESS_FAMILIES: Final = (0x00, 0x31)
 """Families without an address that is useful to a consumer: unspecified and UNIX sockets."""
 _TLV_TLS: Final = 0x20
 _TLS_FLAG: Final = 0x01
@@ -78,8 +78,8 @@ def read_header(data: bytes) -> ProxyHeader | None:
     Raises MalformedHeaderError as soon as `data` cannot be the start of a valid header.
     """
     if data[:12] == SIGNATURE[: len(data)]:
-        return _binary(data)
-    if data[:6] == _FIRST[: len(data)]:
+        return _parse_v2(data)
+    if data[:6] == _V1_PREFIX[: len(data)]:
         return _line(data)
     raise MalformedHeaderError("expected a header of the PROXY protocol")
 
@@ -97,11 +97,11 @@ def _line(data: bytes) -> ProxyHeader | None:
     if family is None:
         return ProxyHeader(end + 2)
     version = 4 if family == b"TCP4" else 6
-    places = [_place(match[n].decode("ascii"), int(match[n + 2]), version) for n in (2, 3)]
+    places = [_parse_address(match[n].decode("ascii"), int(match[n + 2]), version) for n in (2, 3)]
     return ProxyHeader(end + 2, places[0], places[1])
 
 
-def _place(host: str, port: int, version: int) -> tuple[str, int]:
+def _parse_address(host: str, port: int, version: int) -> tuple[str, int]:
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
@@ -111,7 +111,7 @@ def _place(host: str, port: int, version: int) -> tuple[str, int]:
     return str(address), port
 
 
-def _binary(data: bytes) -> ProxyHeader | None:
+def _parse_v2(data: bytes) -> ProxyHeader | None:
     if len(data) < 16:
         return None
     version, command = data[12] >> 4, data[12] & 0x0F
@@ -121,7 +121,9 @@ def _binary(data: bytes) -> ProxyHeader | None:
     size = 16 + length
     if len(data) < size:
         return None
-    if command == 0 or family in _UNNAMED:  # a health check (LOCAL), or no usable address
+    if (
+        command == 0 or family in _ADDRESSLESS_FAMILIES
+    ):  # a health check (LOCAL), or no usable address
         return ProxyHeader(size)
     width = _ADDRESS_BYTES.get(family)
     if width is None or length < 2 * width + 4:
@@ -129,11 +131,11 @@ def _binary(data: bytes) -> ProxyHeader | None:
     ports = 16 + 2 * width
     hosts = [str(ipaddress.ip_address(data[at : at + width])) for at in (16, 16 + width)]
     source, destination = (int.from_bytes(data[at : at + 2], "big") for at in (ports, ports + 2))
-    over_tls = _says_tls(data[ports + 4 : size])
+    over_tls = _reports_tls(data[ports + 4 : size])
     return ProxyHeader(size, (hosts[0], source), (hosts[1], destination), over_tls)
 
 
-def _says_tls(rest: bytes) -> bool:
+def _reports_tls(rest: bytes) -> bool:
     """Return whether the header's TLV extensions report that the client used TLS."""
     while rest:
         length = int.from_bytes(rest[1:3], "big")
@@ -189,23 +191,23 @@ class _Announced(TwistedProtocol):
     transport: Any
 
     def __init__(self, balancers: Balancers) -> None:
-        self._balancers = balancers
+        self._proxy_factory = balancers
         self._head = b""
         self._inner: Any = None
-        self._late: Timer | None = None
+        self._timeout: Timer | None = None
 
     def connectionMade(self) -> None:
         """Start the header timeout."""
-        self._balancers.pending += 1
-        late = self._balancers.clock.callLater(self._balancers.header_s, self._refuse)
-        self._late = late
+        self._proxy_factory.pending += 1
+        late = self._proxy_factory.clock.callLater(self._proxy_factory.header_s, self._refuse)
+        self._timeout = late
 
     def dataReceived(self, data: bytes) -> None:
         """Parse the header, or forward the bytes that follow it."""
         if self._inner is not None:
             self._inner.dataReceived(data)
             return
-        if self._late is None:
+        if self._timeout is None:
             return  # already refused
         self._head += data
         try:
@@ -220,7 +222,7 @@ class _Announced(TwistedProtocol):
         self._settle()
         self._head = b""
         told = _Told(self.transport, header)
-        inner = self._balancers.factory.buildProtocol(told.getPeer())
+        inner = self._proxy_factory.factory.buildProtocol(told.getPeer())
         if inner is None:
             self.transport.abortConnection()
             return
@@ -231,13 +233,13 @@ class _Announced(TwistedProtocol):
 
     def _refuse(self) -> None:
         self._settle()
-        self._balancers.refused()
+        self._proxy_factory.refused()
         self.transport.abortConnection()
 
     def _settle(self) -> None:
-        late, self._late = self._late, None
+        late, self._timeout = self._timeout, None
         if late is not None:
-            self._balancers.pending -= 1
+            self._proxy_factory.pending -= 1
             if late.active():
                 late.cancel()
 

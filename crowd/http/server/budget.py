@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 Body = TypeVar("Body")
 
-LOOKS: Final = 4
+STALL_CHECKS: Final = 4
 """Consecutive checks, 0.5 s apart, in which a body may grow by less than one slice while others
 wait. This equals 8 KiB/s: half the rate that a body of the smallest default size limit needs to
 arrive in time.
@@ -81,10 +81,10 @@ class Budget:
         self.waiting[waiter] = amount
         return False
 
-    def pass_on(self, holder: object, heir: object) -> None:
-        """Transfer the right to exceed the limit from `holder` to `heir`, if `holder` has it."""
+    def pass_on(self, holder: object, successor: object) -> None:
+        """Transfer the right to exceed the limit from `holder` to `successor`, if `holder` has it."""
         if self.ahead is holder:
-            self.ahead = heir
+            self.ahead = successor
 
     def forget(self, waiter: RoomWaiter) -> None:
         """Remove `waiter` from the queue, if it is there."""
@@ -117,16 +117,16 @@ class Standstill(Generic[Body]):
     def __init__(self) -> None:
         self._seen: dict[Body, tuple[int, int]] = {}
 
-    def look(self, came: Mapping[Body, int]) -> list[Body]:
-        """Record progress; return the bodies that grew by under a slice in over `LOOKS` checks.
+    def look(self, received: Mapping[Body, int]) -> list[Body]:
+        """Record progress; return the bodies that grew by under a slice in over `STALL_CHECKS` checks.
 
-        `came` maps each body being read to its bytes received. It is empty if no request is
+        `received` maps each body being read to its bytes received. It is empty if no request is
         waiting.
         """
         seen: dict[Body, tuple[int, int]] = {}
-        for body, now_bytes in came.items():
+        for body, now_bytes in received.items():
             looks, then_bytes = self._seen.get(body, (0, now_bytes))
             fresh = now_bytes - then_bytes >= SLICE_BYTES
             seen[body] = (0, now_bytes) if fresh else (looks + 1, then_bytes)
         self._seen = seen
-        return [body for body, (looks, _) in seen.items() if looks > LOOKS]
+        return [body for body, (looks, _) in seen.items() if looks > STALL_CHECKS]

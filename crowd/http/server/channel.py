@@ -97,7 +97,7 @@ class Channel(TwistedProtocol):
         self._hung_up = False
         self._write: Any = None  # the transport's writeSomeData, until a write is partial
         self._pause = Pause.NONE
-        self._rest: list[bytes] = []  # input buffered while reading is paused
+        self._unparsed: list[bytes] = []  # input buffered while reading is paused
         self._announced = 0  # maximum size of the current body
         self._held = 0  # budget held by the current body, if it arrives in several reads
         self._watched: Stage | None = None  # the part being read under a deadline: head or body
@@ -107,7 +107,7 @@ class Channel(TwistedProtocol):
         self._came = 0  # body bytes received when the deadline was last extended
         # request that awaits 100 (Continue)
         self._expecting: tuple[bytes, bytes, bytes] | None = None
-        self._shakes_hands = False
+        self._is_handshaking = False
         self.upload: Upload | None = None  # the streamed body that is being read
         self.is_unread = False  # whether the transport's write buffer is full
         self._discard_until_s = 0.0  # after an early response
@@ -128,7 +128,7 @@ class Channel(TwistedProtocol):
         self.client = plain(str(getattr(transport.getPeer(), "host", "")))
         if ISSLTransport.providedBy(transport) or INegotiated.providedBy(transport):
             self.scheme = b"https"
-            self._shakes_hands = True
+            self._is_handshaking = True
         elif ITCPTransport.providedBy(transport):
             transport.setTcpNoDelay(True)
             self._write = getattr(transport, "writeSomeData", None)
@@ -136,13 +136,13 @@ class Channel(TwistedProtocol):
             self.scheme = b"https"
         transport.registerProducer(self, True)
         self.deadline_s = self._shared.idle_by_s
-        if self._shakes_hands:  # the handshake has the same deadline as a request head
+        if self._is_handshaking:  # the handshake has the same deadline as a request head
             self.deadline_s = self._shared.now_s + self._limits.head_s
         self._shared.opened(self)
 
     def handshakeCompleted(self) -> None:
         """Replace the TLS handshake deadline with the idle timeout."""
-        self._shakes_hands = False
+        self._is_handshaking = False
         if self._request_parser.stage is Stage.BETWEEN:
             self.deadline_s = self._shared.idle_by_s
 
@@ -152,13 +152,13 @@ class Channel(TwistedProtocol):
         request_parser = self._request_parser
         if request_parser.is_full:  # buffered input may hold more requests
             return False
-        return request_parser.stage is Stage.BETWEEN and not (self._queue or self._shakes_hands)
+        return request_parser.stage is Stage.BETWEEN and not (self._queue or self._is_handshaking)
 
     def dataReceived(self, data: bytes) -> None:
         """Parse input slice by slice, or buffer it while reading is paused."""
         if self._pause or len(data) > SLICE_BYTES:
-            self._rest.append(data)
-            self._feed_rest()
+            self._unparsed.append(data)
+            self._feed_unparsed()
         else:
             self._feed(data)
 
@@ -169,14 +169,14 @@ class Channel(TwistedProtocol):
         response, so the upstream gets only a short deadline.
         """
         self._read_lost = True
-        self._feed_rest()
+        self._feed_unparsed()
         for request in self._queue:
             if request.half_closed is not None:
                 request.half_closed()
         stream = self._queue[0].stream if self._queue else None
         if stream is not None:
             stream.half_closed()
-            self._due_by(self.deadline_s if stream.due_s == _INF else stream.due_s)
+            self._set_deadline(self.deadline_s if stream.due_s == _INF else stream.due_s)
 
     def writeConnectionLost(self) -> None:
         """Do nothing: after a refusal, the client's close or the sweep ends the connection."""
@@ -193,7 +193,7 @@ class Channel(TwistedProtocol):
         self._budget.forget(self)
         self._budget.give(self._held, self)
         self._held = 0
-        self._rest.clear()
+        self._unparsed.clear()
         self._request_parser.close()
         self.upload = None
         for request in self._queue:
@@ -211,7 +211,7 @@ class Channel(TwistedProtocol):
         stream = self._queue[0].stream if self._queue else None
         if stream is not None:
             stream.pause()
-            self._due_by(stream.due_s)
+            self._set_deadline(stream.due_s)
 
     def resumeProducing(self) -> None:
         """Resume reading and streaming: the write buffer has drained."""
@@ -222,7 +222,7 @@ class Channel(TwistedProtocol):
         if stream is not None:
             self.deadline_s = self._shared.answer_by_s
             stream.resume()
-            self._due_by(self.deadline_s)
+            self._set_deadline(self.deadline_s)
 
     def stopProducing(self) -> None:
         """Nothing to do: connectionLost follows."""
@@ -259,7 +259,7 @@ class Channel(TwistedProtocol):
         if self._request_parser.old_version:
             request.old_version = True
         if self._held:
-            self._hand_on(request)
+            self._transfer_budget(request)
         self._watched = None
         self._expecting = None
         queue = self._queue
@@ -276,12 +276,12 @@ class Channel(TwistedProtocol):
         self._budget.forget(self)
         asked = self._request_parser.asked
         request = Request(self, asked[0], b"", [], Fields([]), b"", 0, False)
-        self._hand_on(request)
+        self._transfer_budget(request)
         self._expecting = None
-        self._rest.clear()
+        self._unparsed.clear()
         self._queue.append(request)
         self._watched = None
-        self._due_by(self._shared.answer_by_s)
+        self._set_deadline(self._shared.answer_by_s)
         shown = self._shared.shown
         request.reply(*((reply, ()) if shown is None else shown(*asked, reply)))
 
@@ -347,7 +347,7 @@ class Channel(TwistedProtocol):
         """Forward what was parsed of a streamed body, and renew its deadline."""
         self._watched = Stage.BODY
         self._read_by_s = self._shared.now_s + self._limits.body_s
-        self._due_by(_INF)
+        self._set_deadline(_INF)
         upload.flush()
 
     def _fail_upload(self, reply: Reply) -> None:
@@ -392,20 +392,20 @@ class Channel(TwistedProtocol):
         elif request_parser.stage is Stage.BETWEEN:
             self.deadline_s = self._shared.idle_by_s
         if request_parser.stage is Stage.HEAD or request_parser.stage is Stage.BODY:
-            self._partial(request_parser.stage)
+            self._track_partial(request_parser.stage)
         if queue and self._budget.used > self._budget.bytes_max and self.upload is None:
-            self._wait()
+            self._wait_for_budget()
 
     def _stop_at(self, data: bytes, taken: int) -> None:
         """Buffer the unparsed rest of a slice and pause, because the pipeline is full."""
         if taken < len(data):
-            self._rest.insert(0, data[taken:])
+            self._unparsed.insert(0, data[taken:])
         self._pause_for(Pause.PIPELINE)
         self._shared.soon(self)  # some responses may already be ready
 
-    def _feed_rest(self) -> None:
+    def _feed_unparsed(self) -> None:
         """Parse buffered input until it is exhausted or reading pauses."""
-        rest = self._rest
+        rest = self._unparsed
         while rest and not self._pause:
             data = rest.pop(0)
             if len(data) > SLICE_BYTES:
@@ -426,11 +426,11 @@ class Channel(TwistedProtocol):
             self._queue[-1].keep_alive = False
             if self._watched is not None:  # abandon the incomplete request
                 self._watched = None
-                self._due_by(self._shared.answer_by_s)
+                self._set_deadline(self._shared.answer_by_s)
         else:
-            self._hang_up()
+            self._close_after_flush()
 
-    def _partial(self, stage: Stage) -> None:
+    def _track_partial(self, stage: Stage) -> None:
         """Track an incomplete request: start its deadline and charge its body to the budget.
 
         The deadline is set once for the head and once for the body.
@@ -446,14 +446,14 @@ class Channel(TwistedProtocol):
             if self._left_s is not None:
                 wait_s, self._left_s = self._left_s, None
             self._read_by_s = self._shared.now_s + wait_s
-            self._due_by(_INF)
+            self._set_deadline(_INF)
         if stage is Stage.BODY:
-            self._weigh()
+            self._charge_budget()
             waits = self in self._budget.waiting
             if self._expecting is not None and not (waits or self._queue):
                 self._continue(*self._expecting)
 
-    def _due_by(self, by_s: float) -> None:
+    def _set_deadline(self, by_s: float) -> None:
         """Set `deadline_s` to the earliest of `by_s`, the read deadline and the stream's deadline.
 
         The last two are independent. A streaming response gives the request after it no extra time,
@@ -480,9 +480,9 @@ class Channel(TwistedProtocol):
     def admitted(self) -> None:
         """Resume reading: the budget has reserved the full announced body size."""
         self._held = self._announced + self._limits.request_bytes
-        self._go_on()
+        self._end_budget_wait()
 
-    def _weigh(self) -> None:
+    def _charge_budget(self) -> None:
         """Charge the bytes received; if the budget is tight, reserve the rest of a large body."""
         budget, came = self._budget, self._request_parser.body_bytes
         whole = self._announced + self._limits.request_bytes
@@ -496,15 +496,15 @@ class Channel(TwistedProtocol):
             if budget.ask(self, whole - held):
                 self._held = whole
             else:
-                self._wait()
+                self._wait_for_budget()
 
-    def _hand_on(self, request: Request) -> None:
+    def _transfer_budget(self, request: Request) -> None:
         """Release the budget held for the partial body, now that `request` has its own share."""
         held, self._held = self._held, 0
         self._budget.pass_on(self, request)
         self._budget.give(held, self)
 
-    def _wait(self) -> None:
+    def _wait_for_budget(self) -> None:
         """Pause reading until budget is free. The wait does not count against the read deadline."""
         if not self._waits:
             self._waits = True
@@ -512,10 +512,10 @@ class Channel(TwistedProtocol):
             if self._watched is not None:
                 self._left_s = self._read_by_s - self._shared.now_s
                 self._read_by_s = self._shared.answer_by_s
-                self._due_by(_INF)
+                self._set_deadline(_INF)
 
-    def _go_on(self) -> None:
-        """End the pause of `_wait`. Reading resumes unless it is paused for another reason."""
+    def _end_budget_wait(self) -> None:
+        """End the pause of `_wait_for_budget`. Reading resumes unless it is paused for another reason."""
         self._waits = False
         self._watched = None
         self._pause &= ~Pause.BUDGET
@@ -549,8 +549,8 @@ class Channel(TwistedProtocol):
             return
         stage = self._request_parser.stage
         if stage is Stage.HEAD or stage is Stage.BODY:
-            self._partial(stage)
-        self._feed_rest()
+            self._track_partial(stage)
+        self._feed_unparsed()
         if not (self._pause or self._read_lost or self._hung_up):
             self.transport.resumeProducing()
 
@@ -563,7 +563,7 @@ class Channel(TwistedProtocol):
         if len(queue) == 1 and not self._feeding:
             queue.clear()
             self._send(wire)
-            self._after(request)
+            self._after_response(request)
         elif not self._lost:
             request.wire = wire
             if queue[0] is request and not self._feeding:
@@ -581,7 +581,7 @@ class Channel(TwistedProtocol):
         if out:
             self._send(b"".join(out))
             for request in done:
-                self._after(request)
+                self._after_response(request)
         if queue and queue[0].stream is not None and not self._hung_up:
             queue[0].stream.turn()
 
@@ -600,17 +600,17 @@ class Channel(TwistedProtocol):
                 data = data[sent:]
         self.transport.write(data)
 
-    def _after(self, request: Request) -> None:
+    def _after_response(self, request: Request) -> None:
         """Close the connection or prepare for the next request, after a response was sent."""
         if not request.keep_alive:
             self._close()
         elif not self._queue:
             if self._waits and self not in self._budget.waiting:
-                self._go_on()
+                self._end_budget_wait()
             if self._request_parser.stage is Stage.BETWEEN:
                 self.deadline_s = self._shared.idle_by_s
             elif self._expecting is not None:
-                self._partial(self._request_parser.stage)
+                self._track_partial(self._request_parser.stage)
 
     # --- Streamed responses (`stream.Stream`) -----------------------------------------------------
 
@@ -639,14 +639,14 @@ class Channel(TwistedProtocol):
 
     def pass_on(self, data: bytes) -> None:
         """Send bytes of the current streamed response, and renew the response deadline."""
-        self._due_by(self._shared.answer_by_s)
+        self._set_deadline(self._shared.answer_by_s)
         self._send(data)
 
     def ended(self, request: Request) -> None:
         """Dequeue `request`, whose streamed response is fully sent, and continue with the next."""
         if self._queue and self._queue[0] is request:
             self._queue.popleft()
-            self._after(request)
+            self._after_response(request)
             self._shared.soon(self)
 
     def gone_by_s(self) -> float:
@@ -674,9 +674,9 @@ class Channel(TwistedProtocol):
                 half()
                 return
         if not (refused and self._discard_until_s):
-            self._hang_up()
+            self._close_after_flush()
 
-    def _hang_up(self) -> None:
+    def _close_after_flush(self) -> None:
         """Close once the write buffer is flushed.
 
         Idempotent, because one turn can trigger it twice: for the last response, and for the
@@ -692,7 +692,7 @@ class Channel(TwistedProtocol):
 
         A request that is already in transit is served as the connection's last.
         """
-        if self._request_parser.stage is Stage.BETWEEN and not self._rest:
+        if self._request_parser.stage is Stage.BETWEEN and not self._unparsed:
             if self._queue:
                 self._last_request()
             else:
@@ -705,33 +705,35 @@ class Channel(TwistedProtocol):
         if stage is Stage.BETWEEN and not self._queue:
             self.deadline_s = now_s + self._limits.linger_s
             self._request_parser.end()
-            self._hang_up()
+            self._close_after_flush()
         elif self._discard_until_s and not (self._queue or self._hung_up):
             self._discard_until_s = 0.0
             self.deadline_s = now_s + self._limits.linger_s
-            self._hang_up()
+            self._close_after_flush()
         elif stream is not None and stream.due_s <= now_s:
             self.abort()
         elif self.upload is not None and not self.upload.waits_for_client:
             self._read_by_s = now_s + self._limits.body_s
-            self._due_by(self._shared.answer_by_s)
+            self._set_deadline(self._shared.answer_by_s)
         elif self._watched is not None and self._read_by_s <= now_s:
             if self._waits:
                 self._request_parser.refuse(problems.in_flight_full())
-            elif self._watched is Stage.BODY and self.upload is None and self._flows():
+            elif self._watched is Stage.BODY and self.upload is None and self._meets_minimum_rate():
                 self._read_by_s = now_s + self._limits.body_s
-                self._due_by(_INF)
+                self._set_deadline(_INF)
             else:
                 self._request_parser.refuse(problems.problem_reply(problems.TOO_SLOW))
         elif stage is Stage.HEAD or stage is Stage.BODY:
-            self._due_by(self._shared.answer_by_s)
-            self._partial(stage)
+            self._set_deadline(self._shared.answer_by_s)
+            self._track_partial(stage)
         elif stream is not None:
-            self._due_by(self._shared.answer_by_s)  # the upstream request has its own timeouts
+            self._set_deadline(
+                self._shared.answer_by_s
+            )  # the upstream request has its own timeouts
         else:
             self.abort()
 
-    def _flows(self) -> bool:
+    def _meets_minimum_rate(self) -> bool:
         """Return whether the body kept the minimum rate since the last call, or since it began."""
         came, before = self._request_parser.body_bytes, self._came
         self._came = came

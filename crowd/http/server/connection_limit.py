@@ -25,7 +25,7 @@ class ConnectionLimit:
         # Hysteresis: resuming after every close would cost two system calls per connection.
         self._resume_at = connections_max - max(1, connections_max // 20)
         self._is_full = False
-        self._is_late = False
+        self._is_lagging = False
         self.is_short = False
         self.pauses = 0
         """Number of times accepting was paused, for metrics."""
@@ -42,19 +42,19 @@ class ConnectionLimit:
             self._is_full = True
         elif connections <= self._resume_at:
             self._is_full = False
-        return self._decide()
+        return self._update()
 
-    def came(self, late_s: float) -> bool:
+    def came(self, lag_s: float) -> bool:
         """Record the reactor's lag; return whether `goes_on` changed."""
-        self._is_late = late_s > LATE_S
-        return self._decide()
+        self._is_lagging = lag_s > LATE_S
+        return self._update()
 
     def lack(self, *, is_short: bool) -> bool:
         """Record whether file descriptors are low; return whether `goes_on` changed."""
         self.is_short = is_short
-        return self._decide()
+        return self._update()
 
-    def _decide(self) -> bool:
-        before, self.goes_on = self.goes_on, not (self.is_full or self._is_late)
+    def _update(self) -> bool:
+        before, self.goes_on = self.goes_on, not (self.is_full or self._is_lagging)
         self.pauses += before and not self.goes_on
         return before is not self.goes_on

@@ -85,7 +85,7 @@ _KINDS: Final = {
 
 # Many consumers read Crowd_Position or Crowd.Position as Crowd-Position: CGI (RFC 3875, section
 # 4.1.18) maps the separators in a header name to the same character.
-_CROWDS: Final = re.compile(rb"crowd[^a-z0-9]")
+_CROWD_PREFIX: Final = re.compile(rb"crowd[^a-z0-9]")
 
 # Likewise for X_Forwarded_For. No proxy uses that spelling, and it could override the real header.
 _FORWARDING_TWIN: Final = re.compile(rb"(?!x-forwarded-[a-z0-9-]*\Z)x[^a-z0-9]forwarded[^a-z0-9]")
@@ -107,10 +107,10 @@ characters are unusual at worst.
 """
 
 # Content-Length and Host are kept even if Connection names them: consumers get their own values.
-_NEVER_NAMED: Final = frozenset((b"close", b"keep-alive", b"host", b"content-length"))
+_PROTECTED_OPTIONS: Final = frozenset((b"close", b"keep-alive", b"host", b"content-length"))
 
 
-_HOST_FLAW: Final = (
+_HOST_ERROR: Final = (
     "found a blank or one of / \\ ? # @ , in Host, where servers differ in which host it is; "
     "expected a name or an address, and perhaps a port"
 )
@@ -120,7 +120,7 @@ _HOST_FLAW: Final = (
 def kind_of(name: bytes) -> FieldKind:
     """Classify a header by its name, ignoring case."""
     lowered = name.lower()
-    if _CROWDS.match(lowered):
+    if _CROWD_PREFIX.match(lowered):
         return FieldKind.DROPPED
     if _FRAMING.match(lowered):
         return FieldKind.TWIN
@@ -145,7 +145,7 @@ class Fields(msgspec.Struct, gc=False):
     - `hosts`, `host`: the number of different Host headers, and the last value.
     - `claims`: `kept` includes headers that only a trusted proxy may set.
     - `idempotency`: the Idempotency-Key values. The header is also forwarded.
-    - `key_place`: index of Idempotency-Key in `kept`, or -1 unless there is exactly one.
+    - `key_index`: index of Idempotency-Key in `kept`, or -1 unless there is exactly one.
     - `prefers`: there is a Prefer header, which is also forwarded.
     - `conditional`: the write has a precondition such as If-Match.
     - `event`: the request declares itself a CloudEvent.
@@ -172,20 +172,20 @@ class Fields(msgspec.Struct, gc=False):
     expect: bytes | None = None
     upgrade: bool = False
     flaw: str = ""
-    key_place: int = -1
+    key_index: int = -1
     found: dict[object, Any] = {}
     """Cached result of an admission check on these headers, keyed by the check. It has at most one
     entry (see `crowd.producers.door.asked.Asked`).
     """
     _packed_of: list[Field] | None = None
     _packed: bytes = b""
-    _behind_key: bytes = b""
+    _after_key: bytes = b""
     """Encoded bytes after the idempotency key's value; `_packed` then holds the bytes before it."""
 
     def packed(self, headers: list[Field]) -> bytes:
         """Return `pack_headers(headers)`, cached while only the idempotency key's value changes."""
         before = self._packed_of
-        if self.key_place >= 0:
+        if self.key_index >= 0:
             return self._packed_with_key(headers, before)
         if headers is before:
             return self._packed
@@ -196,20 +196,20 @@ class Fields(msgspec.Struct, gc=False):
 
     def _packed_with_key(self, headers: list[Field], before: list[Field] | None) -> bytes:
         """Encode `headers` around the idempotency key, unless admission has removed that header."""
-        field = self.kept[self.key_place]
+        field = self.kept[self.key_index]
         if field not in headers:
             return pack_headers(headers)
         place = headers.index(field)
         if before is None or not _differs_at_most(before, headers, place):
             ahead, behind = pack_around(headers, place)
             if len(ahead) + len(behind) <= PACKED_BYTES_MAX:
-                self._packed, self._behind_key, self._packed_of = ahead, behind, headers
+                self._packed, self._after_key, self._packed_of = ahead, behind, headers
         else:
-            ahead, behind = self._packed, self._behind_key
+            ahead, behind = self._packed, self._after_key
         return b"".join((ahead, pack_value(field[1]), behind))
 
 
-def sort_fields(headers: Iterable[Field]) -> Fields:
+def classify_headers(headers: Iterable[Field]) -> Fields:
     """Classify `headers`. Raises ValueError if Content-Length is not a number."""
     kept: list[Field] = []
     fields = Fields(kept)
@@ -224,7 +224,7 @@ def sort_fields(headers: Iterable[Field]) -> Fields:
             fields.hosts += 1
             fields.host = field[1]
             if not is_host(field[1]):
-                fields.unusual, fields.flaw = True, _HOST_FLAW
+                fields.unusual, fields.flaw = True, _HOST_ERROR
             kept.append(field)
         elif kind is _LENGTH:
             # Strip leading zeros: any number of them is valid, but int() limits the number of
@@ -235,13 +235,13 @@ def sort_fields(headers: Iterable[Field]) -> Fields:
             fields.encodings = _joined(fields.encodings or None, field[1])
             kept.append(field)
         elif kind is _IDEMPOTENCY:
-            fields.key_place = -1 if fields.idempotency else len(kept)
+            fields.key_index = -1 if fields.idempotency else len(kept)
             fields.idempotency = (*fields.idempotency, field[1])
             kept.append(field)
         elif kind is not _DROPPED and _note(fields, kind, field[1]):
             kept.append(field)
     if fields.connection is not None:
-        _drop_named(fields, fields.connection)
+        _drop_connection_options(fields, fields.connection)
     return fields
 
 
@@ -250,24 +250,24 @@ def without_claims(headers: Iterable[Field]) -> list[Field]:
     return [field for field in headers if kind_of(field[0]) is not _CLAIM]
 
 
-def sort_next(last: Fields, before: list[Field], headers: list[Field]) -> Fields:
+def classify_next(last: Fields, before: list[Field], headers: list[Field]) -> Fields:
     """Classify `headers`, reusing the result `last` for the previous request's headers `before`.
 
     A producer that uses idempotency keys repeats the same headers except for the key's value, which
     does not affect the rest of the classification.
     """
-    if last.key_place < 0:
-        return sort_fields(headers)
-    place = before.index(last.kept[last.key_place])
+    if last.key_index < 0:
+        return classify_headers(headers)
+    place = before.index(last.kept[last.key_index])
     if not _differs_at_most(before, headers, place):
-        return sort_fields(headers)
+        return classify_headers(headers)
     return with_key(last, headers[place])
 
 
 def with_key(last: Fields, field: Field) -> Fields:
     """Return a copy of `last` with its Idempotency-Key header replaced by `field`."""
     kept = last.kept.copy()
-    kept[last.key_place] = field
+    kept[last.key_index] = field
     return msgspec.structs.replace(last, kept=kept, idempotency=(field[1],))
 
 
@@ -296,12 +296,12 @@ def _note(fields: Fields, kind: FieldKind, value: bytes) -> bool:
         fields.claims = True
     else:
         fields.unusual = True
-        _note_framing(fields, kind, value)
+        _record_framing(fields, kind, value)
         return False
     return True
 
 
-def _note_framing(fields: Fields, kind: FieldKind, value: bytes) -> None:
+def _record_framing(fields: Fields, kind: FieldKind, value: bytes) -> None:
     if kind is FieldKind.CONNECTION:
         fields.connection = _joined(fields.connection, value)
     elif kind is FieldKind.TRANSFER:
@@ -318,11 +318,11 @@ def _joined(before: bytes | None, value: bytes) -> bytes:
     return value if before is None else b"%s, %s" % (before, value)
 
 
-def _drop_named(fields: Fields, connection: bytes) -> None:
-    named = {token.strip().lower() for token in connection.split(b",")} - _NEVER_NAMED
+def _drop_connection_options(fields: Fields, connection: bytes) -> None:
+    named = {token.strip().lower() for token in connection.split(b",")} - _PROTECTED_OPTIONS
     if named:
         fields.kept = [field for field in fields.kept if field[0].lower() not in named]
-        fields.key_place = -1
+        fields.key_index = -1
 
 
 @lru_cache(maxsize=256)  # Few distinct values occur in practice; the limit covers the rest.
@@ -356,7 +356,7 @@ def _is_zero_weight(parameter: bytes) -> bool:
     return name.strip() == b"q" and value.strip() in (b"0", b"0.", b"0.0", b"0.00", b"0.000")
 
 
-def asked_for(headers: Sequence[Field]) -> bytes | None:
+def preflight_method(headers: Sequence[Field]) -> bytes | None:
     """Return the Access-Control-Request-Method of a CORS preflight request, or None."""
     return next(
         (value for name, value in headers if name.lower() == b"access-control-request-method"), None

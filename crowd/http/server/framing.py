@@ -25,10 +25,10 @@ REQUEST_LINE: Final = re.compile(
 whitespace, and UTF-8 or Latin-1 octets in the target.
 """
 
-BEGINNING: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}(?:[ \t]|\Z)")
+REQUEST_LINE_PREFIX: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}(?:[ \t]|\Z)")
 """Matches a possible prefix of a request line."""
 
-_OLD_LINE: Final = re.compile(rb"[A-Z]+ +/[!-\xff]*\r\n")
+_HTTP_09_LINE: Final = re.compile(rb"[A-Z]+ +/[!-\xff]*\r\n")
 
 _CONTROLS: Final = bytes({*range(1, 32), 127} - set(b"\t\r\n"))
 
@@ -36,7 +36,7 @@ _LENIENT: Final = re.compile(rb"\0|\r\n[ \t]|\r\n[^\r:]*[ \t]:|\r(?!\n)|(?<!\r)\
 
 _LINE: Final = "expected METHOD TARGET HTTP/1.1 and CRLF; in a target, blanks are %20 and control characters escaped likewise"
 
-_IN_WORDS: Final = {
+_ERROR_TEXTS: Final = {
     "Invalid header token": "a line among the header fields is no NAME: VALUE, or its name has a character that names"
     " cannot have; some servers would read it as another field",
     "Missing expected CR after header value": "a line ends with LF alone, which is no end to some servers; expected CRLF",
@@ -55,15 +55,15 @@ _IN_WORDS: Final = {
 
 def in_words(reason: str) -> str:
     """Translate llhttp's error `reason` into a message that the client's developer can act on."""
-    return _IN_WORDS.get(reason, reason)
+    return _ERROR_TEXTS.get(reason, reason)
 
 
-def line_flaw(raw: bytes) -> str:
+def line_error(raw: bytes) -> str:
     """Return why `raw` cannot become a valid request line, or "" if it still can."""
     if raw[:1] == b"\x16":
         return "found the beginning of TLS; expected plain HTTP on this port"
     line, ended, _ = raw.partition(b"\n")
-    if BEGINNING.match(raw) is None:
+    if REQUEST_LINE_PREFIX.match(raw) is None:
         return _LINE
     if ended and line[-1:] != b"\r":
         return "the first line ends with LF alone, which is no end to some servers; expected CRLF"
@@ -72,7 +72,7 @@ def line_flaw(raw: bytes) -> str:
 
 def has_no_version(raw: bytes) -> bool:
     """Return whether `raw` starts like an HTTP/0.9 request, which has no framing."""
-    return _OLD_LINE.match(raw) is not None
+    return _HTTP_09_LINE.match(raw) is not None
 
 
 def has_controls(raw: bytes) -> bool:
@@ -84,21 +84,21 @@ def has_controls(raw: bytes) -> bool:
     return len(raw.translate(None, _CONTROLS)) != len(raw)  # ten times as fast as a regex
 
 
-def lenient_flaw(raw: bytes) -> str:
+def lenient_line_error(raw: bytes) -> str:
     """Return an error if `raw` has ambiguous syntax that lenient llhttp accepts, otherwise ""."""
     if _LENIENT.search(raw):
         return "found a NUL, a CR or LF alone, a blank before a colon, or a field that goes on in a second line, which servers read in different ways"
     return ""
 
 
-_UNTRAILED: Final = frozenset((
+_FORBIDDEN_TRAILERS: Final = frozenset((
     b"connection", b"content-length", b"expect", b"host", b"te", b"trailer",
     b"transfer-encoding", b"upgrade",
 ))  # fmt: skip
 """Framing and routing headers, which are forbidden in trailers (RFC 9110 section 6.5.1)."""
 
 
-def after_end(known: bytes, data: bytes, start: int) -> int:
+def head_end_offset(known: bytes, data: bytes, start: int) -> int:
     """Return the offset after the first empty line in `data[start:]`, or `len(data)` if none.
 
     `known` holds up to three preceding bytes, because the terminator may span two reads.
@@ -112,4 +112,4 @@ def after_end(known: bytes, data: bytes, start: int) -> int:
 
 def misplaced(trailers: list[Field]) -> bool:
     """Return whether `trailers` includes a header that is only allowed before the body."""
-    return any(name.lower() in _UNTRAILED for name, _ in trailers)
+    return any(name.lower() in _FORBIDDEN_TRAILERS for name, _ in trailers)

@@ -66,7 +66,7 @@ class Producers(Factory):
     ) -> None:
         self.limits = limits
         self.descriptors = Descriptors()
-        self._told_short = False
+        self._logged_short = False
         self.budget = Budget(limits.in_flight_bytes_max)
         self.handle = router.handle
         self.at_head = router.at_head
@@ -78,7 +78,7 @@ class Producers(Factory):
         self.connection_limit = ConnectionLimit(limits.connections_max)
         self.on_connection_limit: Callable[[], None] = lambda: None
         """Called when `connection_limit` pauses or resumes accepting."""
-        self._standstill: Standstill[tuple[Channel, float]] = Standstill()
+        self._stall_detector: Standstill[tuple[Channel, float]] = Standstill()
         self._swept_s = clock.seconds()
         self._clock = clock
         self._wall_s = wall_s
@@ -88,7 +88,7 @@ class Producers(Factory):
         self._empty: Deferred[None] | None = None
         self._sweep = LoopingCall(self.sweep)
         self._sweep.clock = cast("Any", clock)
-        self._tell_time()
+        self._update_time()
 
     def use(self, router: Answering) -> None:
         """Send new requests to `router`. Requests in flight are not affected."""
@@ -120,7 +120,7 @@ class Producers(Factory):
 
     def start(self) -> None:
         """Start the sweep timer."""
-        self._tell_time()
+        self._update_time()
         self._swept_s = self.now_s
         self._sweep.start(SWEEP_S, now=False)
 
@@ -131,7 +131,7 @@ class Producers(Factory):
         self._empty = done
         for channel in list(self._open):
             channel.drain()
-        self._tell_if_empty()
+        self._notify_if_empty()
         return done
 
     def abort(self) -> None:
@@ -146,29 +146,29 @@ class Producers(Factory):
 
     def sweep(self) -> None:
         """Enforce connection deadlines, measure reactor lag, and shed stalled or idle clients."""
-        self._tell_time()
+        self._update_time()
         now_s = self.now_s
         if self.connection_limit.came(now_s - self._swept_s - SWEEP_S):
             self.on_connection_limit()
-        if self.connection_limit.is_short and self.descriptors.are_back():
-            self._lack(is_short=False)
+        if self.connection_limit.is_short and self.descriptors.may_resume():
+            self._set_descriptors_short(is_short=False)
         self._swept_s = now_s
         for channel in [each for each in self._open if each.deadline_s <= now_s]:
             channel.expired()
-        self._make_room()
+        self._shed_stalled_bodies()
         if self.connection_limit.is_full:
             idle_by_s = now_s + self.limits.idle_s - IDLE_WHEN_FULL_S
             for channel in [each for each in self._open if each.deadline_s <= idle_by_s]:
                 if channel.is_idle:
                     channel.expired()
 
-    def _make_room(self) -> None:
+    def _shed_stalled_bodies(self) -> None:
         """Reject bodies that barely progress while other requests wait for budget."""
         came = {}
         for channel in self._open if self.budget.waiting else ():
             if (coming := channel.coming) is not None:
                 came[channel, coming[0]] = coming[1]
-        for channel, _ in self._standstill.look(came):
+        for channel, _ in self._stall_detector.look(came):
             channel.make_room()
 
     @property
@@ -193,8 +193,8 @@ class Producers(Factory):
         self._open.add(channel)
         if self.connection_limit.count(len(self._open)):
             self.on_connection_limit()
-        if not self.connection_limit.is_short and self.descriptors.are_few():
-            self._lack(is_short=True)
+        if not self.connection_limit.is_short and self.descriptors.should_pause():
+            self._set_descriptors_short(is_short=True)
 
     def closed(self, channel: Channel) -> None:
         """Unregister a connection, and resume accepting if possible."""
@@ -202,13 +202,13 @@ class Producers(Factory):
         if not self.connection_limit.goes_on and self.connection_limit.count(len(self._open)):
             self.on_connection_limit()
         self._due.pop(channel, None)
-        self._tell_if_empty()
+        self._notify_if_empty()
 
-    def _lack(self, *, is_short: bool) -> None:
+    def _set_descriptors_short(self, *, is_short: bool) -> None:
         if self.connection_limit.lack(is_short=is_short):
             self.on_connection_limit()
-        if is_short and not self._told_short:
-            self._told_short = True
+        if is_short and not self._logged_short:
+            self._logged_short = True
             self.log.warn(  # noqa: G010  Twisted's logger
                 "found {connections} producers and {limit} file descriptors; expected more of these "
                 "(ulimit -n, LimitNOFILE=): producers wait until idle ones are closed. Told once",
@@ -220,14 +220,14 @@ class Producers(Factory):
         for channel in due:
             channel.turn()
 
-    def _tell_time(self) -> None:
+    def _update_time(self) -> None:
         now_s = self._clock.seconds()
         self.now_s = now_s
         self.idle_by_s = now_s + self.limits.idle_s
         self.answer_by_s = now_s + self.limits.answer_s
         self.date = b"Date: %s\r\n" % datetimeToString(self._wall_s())  # type: ignore[no-untyped-call]  # Twisted's
 
-    def _tell_if_empty(self) -> None:
+    def _notify_if_empty(self) -> None:
         if self._empty is not None and not self._open:
             empty, self._empty = self._empty, None
             empty.callback(None)
@@ -271,7 +271,7 @@ class ProducerListener(Service):
     def startService(self) -> None:
         """Listen on all endpoints."""
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
-        self.producers.on_connection_limit = self._accept_or_not
+        self.producers.on_connection_limit = self._update_accepting
         self.producers.start()
         opening = [endpoint.listen(self.producers) for endpoint in self._endpoints]
         for each in opening:
@@ -303,7 +303,7 @@ class ProducerListener(Service):
     async def _stop(self) -> None:
         ports, self._ports = self._ports, []
         for port in ports:
-            narrow(port)
+            zero_backlog(port)
         queued: Deferred[None] = Deferred()
         self._clock.callLater(ACCEPT_QUEUED_S, queued.callback, None)
         await queued
@@ -318,7 +318,7 @@ class ProducerListener(Service):
             over.cancel()
         self.producers.stop()
 
-    def _accept_or_not(self) -> None:
+    def _update_accepting(self) -> None:
         """Pause or resume accepting. While paused, new connections wait in the kernel's queue."""
         for port in self._ports:
             if self.producers.connection_limit.goes_on:
@@ -336,7 +336,7 @@ class ProducerListener(Service):
         return port
 
 
-def narrow(port: Any) -> None:
+def zero_backlog(port: Any) -> None:
     """Set the listen backlog to zero on a port that is about to close.
 
     The kernel then ignores new TCP handshakes. The client retries and finds the port closed.

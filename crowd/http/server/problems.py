@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE: Final = (b"Content-Type", b"application/problem+json")
 
-_KEPT_BY_CACHES: Final = frozenset({404, 405, 410, 414, 501})
+_CACHEABLE: Final = frozenset({404, 405, 410, 414, 501})
 """Statuses that are cacheable by default (RFC 9110 section 15.1). They are sent with ``no-store``,
 because an unknown message or route may exist a moment later.
 """
@@ -129,7 +129,7 @@ PROBLEMS: Final = (
 )  # fmt: skip
 
 # The first matching class wins, so subclasses come before their bases.
-_OF_ERRORS: Final[tuple[tuple[type[CrowdError], Problem], ...]] = (
+_ERROR_PROBLEMS: Final[tuple[tuple[type[CrowdError], Problem], ...]] = (
     (NoQuorumError, NO_QUORUM),
     (BacklogFullError, BACKLOG_FULL),
     (DrainingError, DRAINING),
@@ -153,11 +153,11 @@ def problem_reply(
     response headers. Responses without `facts` are cached.
     """
     # A response with facts is specific to one request, so caching it would be useless.
-    make = _made if facts else _made_once
+    make = _build_reply if facts else _cached_reply
     return make(problem, detail, retry_after_s, allow, facts, headers)
 
 
-def _made(
+def _build_reply(
     problem: Problem,
     detail: str,
     retry_after_s: int | None,
@@ -174,7 +174,7 @@ def _made(
         document["detail"] = detail
     document |= dict(facts)
     fields: list[Field] = [CONTENT_TYPE, *headers]
-    if problem.status in _KEPT_BY_CACHES:
+    if problem.status in _CACHEABLE:
         fields.append((b"Cache-Control", b"no-store"))
     if problem is NO_TOKEN:
         fields.append((b"WWW-Authenticate", b'Bearer realm="crowd"'))
@@ -186,7 +186,7 @@ def _made(
 
 
 # During an outage all producers get the same response, so build it only once.
-_made_once: Final = lru_cache(maxsize=256)(_made)
+_cached_reply: Final = lru_cache(maxsize=256)(_build_reply)
 
 
 def in_flight_full() -> Reply:
@@ -202,7 +202,7 @@ def reply_to_error(error: BaseException) -> Reply:
     Any other exception is a bug and yields a 500 without details. The caller must log it.
     """
     if isinstance(error, RefusedError | OutcomeUnknownError):
-        for kind, problem in _OF_ERRORS:
+        for kind, problem in _ERROR_PROBLEMS:
             if isinstance(error, kind):
                 return problem_reply(problem, error.reason, retry_after_s=error.retry_after_s)
     if isinstance(error, KeyReusedError):

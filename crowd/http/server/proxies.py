@@ -49,7 +49,7 @@ class Proxies:
         self._networks = tuple(ipaddress.ip_network(each) for each in networks if each != UNIX)
         self._by_unix = UNIX in networks
         self._field = field.lower().encode("ascii")
-        self._elements = _forwarded if field == FORWARDED else _listed
+        self._elements = _forwarded if field == FORWARDED else _x_forwarded_for
 
     def client(self, peer: bytes, headers: Sequence[Field]) -> bytes:
         """Return the client's address for a connection from `peer`.
@@ -104,7 +104,7 @@ def _peer(peer: bytes) -> _Address | None:
     return _address(peer.decode("ascii", "replace").partition("%")[0])
 
 
-def _listed(text: str) -> Iterator[str]:
+def _x_forwarded_for(text: str) -> Iterator[str]:
     """Yield the elements of an X-Forwarded-For header, last first."""
     return (part.strip() for part in reversed(text.rsplit(",", HOPS_MAX)[-HOPS_MAX:]))
 

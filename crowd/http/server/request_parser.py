@@ -24,7 +24,7 @@ This module parses the request line itself and gives llhttp a placeholder, becau
 only a fixed set of methods and no UTF-8 in the target.
 
 Consecutive requests on a connection usually have identical heads, except perhaps for the
-Idempotency-Key value. If such a request has arrived in full, `_take_known` reuses the previous
+Idempotency-Key value. If such a request has arrived in full, `_dispatch_cached_head` reuses the previous
 parse and bypasses llhttp.
 
 Invariant: at most one slice of input is examined beyond any limit.
@@ -44,18 +44,18 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from crowd.http.server import problems
-from crowd.http.server.fields import sort_fields, sort_next, with_key
+from crowd.http.server.fields import classify_headers, classify_next, with_key
 from crowd.http.server.framing import (
-    BEGINNING,
     END,
     METHOD_BYTES_MAX,
     REQUEST_LINE,
-    after_end,
+    REQUEST_LINE_PREFIX,
     has_controls,
     has_no_version,
+    head_end_offset,
     in_words,
-    lenient_flaw,
-    line_flaw,
+    lenient_line_error,
+    line_error,
     misplaced,
 )
 from crowd.http.server.limits import SLICE_BYTES
@@ -74,13 +74,13 @@ _FRAMING_FACTOR: Final = 8
 endless chunk extensions are not.
 """
 
-KNOWN_BYTES_MAX: Final = 4096
+CACHED_HEAD_BYTES_MAX: Final = 4096
 """Longer heads are not cached, because each connection would retain up to three copies."""
 
-_STAND_INS: Final = (b"POST / HTTP/1.0\r\n", b"POST / HTTP/1.1\r\n")
+_SYNTHETIC_LINES: Final = (b"POST / HTTP/1.0\r\n", b"POST / HTTP/1.1\r\n")
 """Placeholder request lines for llhttp. Only the version affects the framing of a request."""
 
-_NO_END: Final = "servers differ in where these header fields end; expected an empty line"
+_AMBIGUOUS_END: Final = "servers differ in where these header fields end; expected an empty line"
 
 _PLAIN_VALUE: Final = re.compile(rb"[!-~]+\Z")
 """Header values that need no parsing or trimming: visible ASCII without whitespace."""
@@ -136,8 +136,8 @@ class _Nobody:
         pass
 
 
-_NOBODY: Final = _Nobody()
-_NO_FIELDS: Final = sort_fields(())
+_NULL_RECEIVER: Final = _Nobody()
+_NO_HEADERS: Final = classify_headers(())
 
 
 class RequestParser:
@@ -168,13 +168,13 @@ class RequestParser:
         self._headers: list[Field] = []  # headers or trailers being parsed
         self._head: list[Field] = []
         self._sorted: list[Field] = []
-        self._fields = sort_fields(self._sorted)
+        self._fields = classify_headers(self._sorted)
         self._body = b""  # first chunk of the current body
         self._grown: bytearray | None = None  # the body so far, if it has several chunks
         self._raw = b""  # raw bytes of the head being parsed
         self._head_seen = b""  # the last head whose terminator was verified
         self._known = b""  # the previous request's head, if its parse can be reused
-        self._around_key: tuple[bytes, bytes, int] | None = None  # see `_split`
+        self._around_key: tuple[bytes, bytes, int] | None = None  # see `_split_around_key`
         self._tail = b""  # last three bytes of a chunked body, to find a split terminator
         self._grown_bytes = 0  # size of the chunked body when it last grew
         self._still_from = 0  # `_seen_bytes` at that moment
@@ -195,26 +195,28 @@ class RequestParser:
         while start < size and not self.is_full:
             stage = self.stage
             if stage is Stage.BODY:
-                piece = self._body_piece(data, start)
+                chunk = self._body_chunk(data, start)
             elif stage is Stage.BETWEEN and not self._raw:
                 # This is usually a complete head, which `_raw` then references without a copy.
                 end = data.find(END, start)
-                piece = data[start : end + 4] if end >= 0 else data[start:]
-                if self._known and (taken := self._take_known(piece, data, start + len(piece))):
+                chunk = data[start : end + 4] if end >= 0 else data[start:]
+                if self._known and (
+                    taken := self._dispatch_cached_head(chunk, data, start + len(chunk))
+                ):
                     start = taken
                     continue
-                self._raw = piece
+                self._raw = chunk
             elif stage is Stage.BETWEEN or stage is Stage.HEAD:
-                piece = data[start : after_end(self._raw[-3:], data, start)]
-                self._raw += piece
+                chunk = data[start : head_end_offset(self._raw[-3:], data, start)]
+                self._raw += chunk
             else:
                 self._relay(data, start)
                 return size
-            start += len(piece)
-            given = piece if self._line_read or stage is Stage.BODY else self._behind_line()
+            start += len(chunk)
+            given = chunk if self._line_read or stage is Stage.BODY else self._parse_request_line()
             if given:
                 if stage is not Stage.BODY and (self._lenient or has_controls(given)):
-                    self._be_lenient(len(piece))
+                    self._enable_lenient_mode(len(chunk))
                     if self.stage is Stage.REFUSED:
                         return size
                 try:
@@ -229,7 +231,7 @@ class RequestParser:
                 or not given
                 or (stage is Stage.BODY and self._fields.transfer is not None)
             ):
-                self._count(len(piece))
+                self._count(len(chunk))
         return start
 
     def _relay(self, data: bytes, start: int) -> None:
@@ -238,18 +240,18 @@ class RequestParser:
             self._upload.append(data[start:])
             self._upload.flush()
 
-    def _be_lenient(self, new_bytes: int) -> None:
+    def _enable_lenient_mode(self, new_bytes: int) -> None:
         """Let llhttp accept control characters in values, but reject its other leniencies here."""
         if not self._lenient:
             self._lenient = True
             self._parser.set_dangerous_leniencies(lenient_headers=True)
         # Earlier bytes are already checked. A trailing CR may get its LF in the next read.
         new = self._raw[-new_bytes - 3 :]
-        flaw = lenient_flaw(new.removeprefix(b"\n").removesuffix(b"\r"))
-        if flaw:
-            self.refuse(problems.problem_reply(problems.BAD_REQUEST, flaw))
+        error_text = lenient_line_error(new.removeprefix(b"\n").removesuffix(b"\r"))
+        if error_text:
+            self.refuse(problems.problem_reply(problems.BAD_REQUEST, error_text))
 
-    def _behind_line(self) -> bytes:
+    def _parse_request_line(self) -> bytes:
         """Parse the request line if it is complete; return the bytes to feed to llhttp, if any."""
         # RFC 9112 section 2.2: skip leading empty lines
         raw = self._raw = self._raw.lstrip(b"\r\n")
@@ -257,7 +259,7 @@ class RequestParser:
         if line is None:
             if raw:
                 self.stage = Stage.HEAD
-                self._without_line(raw)
+                self._await_request_line(raw)
             return b""
         self._line_read = True
         self._method, self._target, major, minor = line.groups()
@@ -268,10 +270,10 @@ class RequestParser:
         elif len(self._target) > self._limits.target_bytes_max:
             self.refuse(_too_long(self._limits.target_bytes_max))
         else:
-            return _STAND_INS[not self.old_version] + raw[line.end() :]
+            return _SYNTHETIC_LINES[not self.old_version] + raw[line.end() :]
         return b""
 
-    def _take_known(self, head: bytes, data: bytes, start: int) -> int:
+    def _dispatch_cached_head(self, head: bytes, data: bytes, start: int) -> int:
         """Dispatch a request that repeats the previous head; its body begins at `start`.
 
         Returns the request's end offset in `data`, or 0 if the head differs or the body is
@@ -282,7 +284,7 @@ class RequestParser:
         if end > len(data):
             return 0
         try:
-            if head != self._known and not self._knows(head):
+            if head != self._known and not self._matches_cached_head(head):
                 return 0
             method, target, fields = self._method, self._target, self._fields
             reply = self._receiver.head(length, method, target, fields, expects=False)
@@ -295,14 +297,14 @@ class RequestParser:
             self._failed(error)
         return end
 
-    def _knows(self, head: bytes) -> bool:
+    def _matches_cached_head(self, head: bytes) -> bool:
         """Update the cached head and return True if only the idempotency key has changed."""
         fields = self._fields
-        if fields.key_place < 0 or self._always_measure or len(head) > KNOWN_BYTES_MAX:
+        if fields.key_index < 0 or self._always_measure or len(head) > CACHED_HEAD_BYTES_MAX:
             return False
         around = self._around_key
         if around is None:
-            around = self._around_key = self._split()
+            around = self._around_key = self._split_around_key()
         before, behind, place = around
         if not (head.startswith(before) and head.endswith(behind)):
             return False
@@ -316,29 +318,29 @@ class RequestParser:
         self._known = head
         return True
 
-    def _split(self) -> tuple[bytes, bytes, int]:
+    def _split_around_key(self) -> tuple[bytes, bytes, int]:
         """Return the cached head's bytes before and after the key's value, and the header's index.
 
         Only one line can start with the header's name: values contain no line breaks, and a second
         header of that name would be a second key.
         """
         fields, known = self._fields, self._known
-        field = name, value = fields.kept[fields.key_place]
+        field = name, value = fields.kept[fields.key_index]
         start = known.find(b"\r\n%s:" % name) + len(name) + 3
         start += len(known[start:]) - len(known[start:].lstrip(b" \t"))
         assert known.startswith(value, start), "a value stands behind its name"
         return known[:start], known[start + len(value) :], self._head.index(field)
 
-    def _body_piece(self, data: bytes, start: int) -> bytes:
+    def _body_chunk(self, data: bytes, start: int) -> bytes:
         """Return the part of `data` from `start` up to the next possible end of the body."""
         fields = self._fields
         if fields.transfer is not None:
-            piece = data[start : after_end(self._tail, data, start)]
-            self._tail = (self._tail + piece)[-3:]
-            return piece
-        piece = data[start : start + (fields.length or 0) - self.body_bytes]
-        assert piece, "llhttp ends a body that has all its bytes"
-        return piece
+            chunk = data[start : head_end_offset(self._tail, data, start)]
+            self._tail = (self._tail + chunk)[-3:]
+            return chunk
+        chunk = data[start : start + (fields.length or 0) - self.body_bytes]
+        assert chunk, "llhttp ends a body that has all its bytes"
+        return chunk
 
     def refuse(self, reply: Reply) -> None:
         """Stop parsing and pass the error `reply` to the receiver. Later calls do nothing."""
@@ -382,11 +384,11 @@ class RequestParser:
         """
         self.stage = Stage.REFUSED
         self._parser = None
-        self._receiver = _NOBODY
+        self._receiver = _NULL_RECEIVER
         self._refusal = self._around_key = self._grown = self._stream_body = self._upload = None
         self._body = self._raw = self._head_seen = self._known = b""
         self._head, self._headers, self._sorted = [], [], []
-        self._fields = _NO_FIELDS
+        self._fields = _NO_HEADERS
 
     # --- llhttp callbacks -------------------------------------------------------------------------
 
@@ -414,29 +416,29 @@ class RequestParser:
         self._line_read = False
         if raw != self._head_seen:
             if raw[-4:] != END:
-                self._stop(problems.BAD_REQUEST, _NO_END)
+                self._stop(problems.BAD_REQUEST, _AMBIGUOUS_END)
             self._head_seen = raw
         if self._lenient:
             self._lenient = False
             parser.set_dangerous_leniencies(lenient_headers=False)
-            flaw = lenient_flaw(raw)
-            if flaw:
-                self._stop(problems.BAD_REQUEST, flaw)
+            error_text = lenient_line_error(raw)
+            if error_text:
+                self._stop(problems.BAD_REQUEST, error_text)
         if self._seen_bytes or self._always_measure or len(headers) > self._limits.headers_max:
-            self._measure(headers)
+            self._check_head_size(headers)
         self._seen_bytes = 0
         if self._target[:1] != b"/":
             self._check_target(method)
             self._target, self._head = from_absolute(self._target, headers)
             headers = self._head
         if headers != self._sorted:  # a connection's requests usually repeat their headers
-            self._fields = sort_next(self._fields, self._sorted, headers)
+            self._fields = classify_next(self._fields, self._sorted, headers)
             self._sorted = headers
         fields = self._fields
         self._alive = alive = parser.should_keep_alive()
         self._upgrading = False
         expects = False
-        self._known = raw if len(raw) <= KNOWN_BYTES_MAX else b""
+        self._known = raw if len(raw) <= CACHED_HEAD_BYTES_MAX else b""
         self._around_key = None
         if not alive or fields.hosts > 1 or fields.unusual or method == b"CONNECT":
             expects = self._check_unusual(method, fields)
@@ -516,18 +518,21 @@ class RequestParser:
             self._stop(problems.BODY_TOO_LARGE, f"over {bytes_max} bytes")
         return length
 
-    def _without_line(self, raw: bytes) -> None:
+    def _await_request_line(self, raw: bytes) -> None:
         """Wait for the rest of the request line, or reject input that cannot become one."""
         self._target = b""
-        flaw = line_flaw(raw)
+        error_text = line_error(raw)
         line_bytes = len(raw.partition(b"\n")[0])
-        if BEGINNING.match(raw) and line_bytes > self._limits.target_bytes_max + METHOD_BYTES_MAX:
+        if (
+            REQUEST_LINE_PREFIX.match(raw)
+            and line_bytes > self._limits.target_bytes_max + METHOD_BYTES_MAX
+        ):
             self.refuse(_too_long(self._limits.target_bytes_max))
         elif has_no_version(raw):
             detail = "found none in the first line: nothing would say where the request ends"
             self.refuse(problems.problem_reply(problems.VERSION, detail))
-        elif flaw:
-            self.refuse(problems.problem_reply(problems.BAD_REQUEST, flaw))
+        elif error_text:
+            self.refuse(problems.problem_reply(problems.BAD_REQUEST, error_text))
 
     def _check_target(self, method: bytes) -> None:
         """Reject a target without a leading slash unless it has another valid form."""
@@ -549,10 +554,10 @@ class RequestParser:
         if fields.transfer is not None:
             self._tail, self._grown_bytes, self._still_from = b"", 0, 0
             if self.old_version:  # RFC 9112 section 6.1: treat the framing as faulty
-                words = (
+                detail = (
                     "Transfer-Encoding in an HTTP/1.0 request, which some servers do not look at"
                 )
-                self._stop(problems.BAD_REQUEST, words)
+                self._stop(problems.BAD_REQUEST, detail)
             if fields.transfer.lower() != b"chunked":
                 self._stop(problems.CODING)
         if method == b"CONNECT":
@@ -570,7 +575,7 @@ class RequestParser:
             return False
         return bool(fields.length) or fields.transfer is not None
 
-    def _measure(self, headers: list[Field]) -> None:
+    def _check_head_size(self, headers: list[Field]) -> None:
         """Reject a head that exceeds the limit on wire size or on the number of headers."""
         head_bytes = sum(len(name) + len(value) + 4 for name, value in headers)
         if head_bytes + len(self._target) > self._limits.head_bytes_max:
@@ -592,7 +597,7 @@ class RequestParser:
             if self._seen_bytes > seen_max:
                 self.refuse(_too_large(self._limits.head_bytes_max))
             elif self._raw.endswith(END):
-                self.refuse(problems.problem_reply(problems.BAD_REQUEST, _NO_END))
+                self.refuse(problems.problem_reply(problems.BAD_REQUEST, _AMBIGUOUS_END))
         elif self.stage is not Stage.BODY:
             if self._seen_bytes > seen_max:
                 self.refuse(

@@ -86,7 +86,7 @@ class Stream:
 
     # --- Called by the source ---------------------------------------------------------------------
 
-    def when_first(self, start: Callable[[], None]) -> None:
+    def call_at_front(self, start: Callable[[], None]) -> None:
         """Call `start` once all earlier requests of the connection have been answered.
 
         Pipelined requests that may have side effects are processed in order (RFC 9112, 9.3.2). From then on

@@ -12,12 +12,12 @@ if TYPE_CHECKING:
 
 UNDELIVERABLE: Final = "expected a path, or http:// and a host without a user"
 
-_NAMES_NOTHING: Final = re.compile(rb"(?!\*\Z|[A-Za-z][A-Za-z0-9+.-]*://[^/?#]|https?:///)")
+_INVALID_FORM: Final = re.compile(rb"(?!\*\Z|[A-Za-z][A-Za-z0-9+.-]*://[^/?#]|https?:///)")
 
 
 def is_target(target: bytes) -> bool:
     """Return whether `target`, which has no leading slash, is in asterisk or absolute form."""
-    return _NAMES_NOTHING.match(target) is None
+    return _INVALID_FORM.match(target) is None
 
 
 def from_absolute(target: bytes, headers: list[Field]) -> tuple[bytes, list[Field]]:

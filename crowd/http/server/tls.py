@@ -20,11 +20,11 @@ from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from crowd.model.errors import ConfigurationError
 from crowd.sockets.tls import (
     NewestContext,
-    belongs,
+    key_matches,
     make_options,
     read_certificates,
     read_key,
-    untimely,
+    validity_error,
 )
 
 if TYPE_CHECKING:
@@ -147,12 +147,12 @@ def _read(
         if files.client_authority is None
         else read(_AUTHORITY, files.client_authority, read_certificates)
     )
-    if chain and key is not None and not belongs(key, chain[0]):
+    if chain and key is not None and not key_matches(key, chain[0]):
         problems.append(
             f"{_KEY}: {files.private_key}: found another key; expected the certificate's"
         )
-    if chain and now is not None and (words := untimely(chain[0], now)):
-        problems.append(f"{_CERTIFICATE}: {files.certificate}: {words}")
+    if chain and now is not None and (reason := validity_error(chain[0], now)):
+        problems.append(f"{_CERTIFICATE}: {files.certificate}: {reason}")
     if problems:
         raise ConfigurationError(tuple(problems))
     ciphers: Any = AcceptableCiphers  # not annotated
@@ -169,10 +169,10 @@ def _read(
         raise ConfigurationError((problem,)) from None
     context: SSL.Context = options.getContext()
     if trusted is not None and files.client_certificate != "require":
-        context.set_verify(SSL.VERIFY_PEER, _believe)
+        context.set_verify(SSL.VERIFY_PEER, _adopt_commit_index)
     return context, chain[0].not_valid_after_utc.astimezone(UTC)
 
 
-def _believe(_: Any, __: Any, ___: int, ____: int, ok: int) -> bool:
+def _adopt_commit_index(_: Any, __: Any, ___: int, ____: int, ok: int) -> bool:
     """Accept OpenSSL's result: a client certificate is optional, but must be valid if sent."""
     return bool(ok)

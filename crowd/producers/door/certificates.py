@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
     from crowd.config.policy import CertificatePolicy
 
-_NONE = Refused(
+_MISSING = Refused(
     Reason.CERTIFICATE, "found no certificate; expected one in the TLS handshake", absent=True
 )
-_OTHER = Refused(Reason.CERTIFICATE, "the certificate is not one of this route's")
+_UNKNOWN = Refused(Reason.CERTIFICATE, "the certificate is not one of this route's")
 
 
 class Certificates:
@@ -27,13 +27,13 @@ class Certificates:
     def __init__(self, policies: Iterable[CertificatePolicy]) -> None:
         self._producers = {name: policy.name for policy in policies for name in policy.names}
 
-    def known(self, asked: Asked) -> KnownProducer | Refused:
+    def known(self, request: Asked) -> KnownProducer | Refused:
         """Identify the producer by the connection's client certificate, or reject the request."""
-        names = asked.certificate()
+        names = request.certificate()
         if names is None:
-            return _NONE
+            return _MISSING
         for name in names:
             producer = self._producers.get(name)
             if producer is not None:
-                return KnownProducer(producer, asked.headers)
-        return _OTHER
+                return KnownProducer(producer, request.headers)
+        return _UNKNOWN

@@ -16,7 +16,7 @@ from crowd.model.cloudevent import EVENT
 from crowd.producers.door.asked import Asked, Field, Reason, Refused
 from crowd.producers.door.content import Content, decoded
 from crowd.producers.door.elements import MANY, Elements, Many
-from crowd.producers.door.event import event_names
+from crowd.producers.door.event import event_identities
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,7 +28,7 @@ SMALL_BYTES: Final = 16 * 1024
 ms.
 """
 
-_LOOKED_AT: Final = frozenset({
+_BODY_HEADERS: Final = frozenset({
     b"content-type", b"content-encoding", b"idempotency-key",
     b"ce-specversion", b"ce-source", b"ce-id",
 })  # fmt: skip
@@ -56,9 +56,9 @@ def wanted(policy: Policy) -> BodyQuestions:
     return BodyQuestions(policy.content, policy.many, by_event, policy.decoded_bytes_max)
 
 
-def about_body(asked: Asked) -> list[Field]:
+def body_headers(request: Asked) -> list[Field]:
     """Return the request headers that a body check reads."""
-    return [field for field in asked.headers if field[0].lower() in _LOOKED_AT]
+    return [field for field in request.headers if field[0].lower() in _BODY_HEADERS]
 
 
 class Check:
@@ -67,32 +67,34 @@ class Check:
     def __init__(self, wanted: BodyQuestions) -> None:
         self.wanted = wanted
         self.content = Content(wanted.content) if wanted.content else None
-        self._many = Many(wanted.decoded_bytes_max) if wanted.many else None
+        self._splitter = Many(wanted.decoded_bytes_max) if wanted.many else None
 
-    def is_small(self, asked: Asked) -> bool:
+    def is_small(self, request: Asked) -> bool:
         """Return whether checking this body is certain to be cheap enough for the reactor."""
         wanted = self.wanted
         reads_all = wanted.content is not None and wanted.content.json
         if not (reads_all or wanted.many or wanted.by_event):
             return True
-        if not (reads_all or asked.media_type() in MANY or asked.media_type() == EVENT):
+        if not (reads_all or request.media_type() in MANY or request.media_type() == EVENT):
             return True
-        if len(asked.body) > SMALL_BYTES:
+        if len(request.body) > SMALL_BYTES:
             return False
-        body = decoded(asked, SMALL_BYTES)
+        body = decoded(request, SMALL_BYTES)
         return not (isinstance(body, Refused) and body.reason is Reason.BODY)
 
-    def look(self, asked: Asked) -> CheckedBody | Refused:
+    def look(self, request: Asked) -> CheckedBody | Refused:
         """Split and validate the request's body; return the result or a rejection."""
-        elements = None if self._many is None else self._many.elements(asked)
+        elements = None if self._splitter is None else self._splitter.elements(request)
         if isinstance(elements, Refused):
             return elements
         content = self.content
         if content is not None:
-            refused = content.body(asked) if elements is None else content.elements(elements.bodies)
+            refused = (
+                content.body(request) if elements is None else content.elements(elements.bodies)
+            )
             if refused is not None:
                 return refused
         if not self.wanted.by_event:
             return CheckedBody(elements)
-        events = event_names(asked, elements, self.wanted.decoded_bytes_max)
+        events = event_identities(request, elements, self.wanted.decoded_bytes_max)
         return events if isinstance(events, Refused) else CheckedBody(elements, events)

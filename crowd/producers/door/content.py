@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from crowd.config.policy import ContentPolicy
     from crowd.producers.door.asked import Asked, Field
 
-_MARK: Final = b"\xef\xbb\xbf"
+_BOM: Final = b"\xef\xbb\xbf"
 """UTF-8 byte order mark, which some programs put before JSON. Parsers may ignore it (RFC 8259
 section 8.1).
 """
 
-_WORDS_MAX: Final = 80
+_QUOTED_MAX: Final = 80
 """Maximum length of client input that an error response quotes."""
 
 
@@ -55,13 +55,17 @@ class Content:
             return Refused(Reason.HEAD, f"over {policy.head_bytes_max} bytes on this route")
         return None
 
-    def takes_type(self, asked: Asked) -> Refused | None:
+    def check_request_type(self, request: Asked) -> Refused | None:
         """Check the Content-Type of a complete request. A DELETE without a body is exempt."""
-        return None if _says_all(asked) else self.type(asked)
+        return None if _is_empty_delete(request) else self.type(request)
 
-    def body(self, asked: Asked) -> Refused | None:
+    def body(self, request: Asked) -> Refused | None:
         """Validate the body of a single-message request; return a rejection or None."""
-        return None if _says_all(asked) or not self._policy.json else self._document(asked)
+        return (
+            None
+            if _is_empty_delete(request) or not self._policy.json
+            else self._check_json(request)
+        )
 
     def elements(self, bodies: Iterable[msgspec.Raw]) -> Refused | None:
         """Validate each element of a bulk request; return the first rejection, or None."""
@@ -73,77 +77,77 @@ class Content:
             try:
                 value = read_json(bytes(body), depth=policy.depth, unique=policy.unique)
             except NotJsonError as error:
-                place = "" if error.offset is None else f", at byte {error.offset} of it"
-                words = f"element {index} is not JSON: {error.words}{place}"
+                location = "" if error.offset is None else f", at byte {error.offset} of it"
+                words = f"element {index} is not JSON: {error.words}{location}"
                 return Refused(Reason.MALFORMED, words, facts=facts)
-            refused = None if self._schema is None else self._fits(value)
+            refused = None if self._schema is None else self._check_schema(value)
             if refused is not None:
                 detail = f"element {index}: {refused.detail}"
                 return Refused(refused.reason, detail, facts=(*facts, *refused.facts))
         return None
 
-    def type(self, asked: Asked) -> Refused | None:
+    def type(self, request: Asked) -> Refused | None:
         """Check the Content-Type against the allowed types; return a rejection or None."""
         if not self._types:
             return None
-        named = asked.media_type()
-        kind, slash, _ = named.partition(b"/")
-        if named in self._types or (slash and kind + b"/*" in self._types):
+        media = request.media_type()
+        kind, slash, _ = media.partition(b"/")
+        if media in self._types or (slash and kind + b"/*" in self._types):
             return None
-        count = len(asked.values(b"content-type"))
-        found = _shown(named) if count == 1 else f"{count} of them"
+        count = len(request.values(b"content-type"))
+        found = _quote(media) if count == 1 else f"{count} of them"
         detail = f"found Content-Type {found}; expected {' or '.join(self._policy.types)}"
         return Refused(Reason.TYPE, detail, self._accepted)
 
-    def _document(self, asked: Asked) -> Refused | None:
+    def _check_json(self, request: Asked) -> Refused | None:
         policy = self._policy
-        body = decoded(asked, policy.decoded_bytes_max)
+        body = decoded(request, policy.decoded_bytes_max)
         if isinstance(body, Refused):
             return body
         try:
             value = read_json(body, depth=policy.depth, unique=policy.unique)
         except NotJsonError as error:
-            return refused_as_malformed(error, body)
-        return None if self._schema is None else self._fits(value)
+            return malformed_refusal(error, body)
+        return None if self._schema is None else self._check_schema(value)
 
-    def _fits(self, value: Any) -> Refused | None:
+    def _check_schema(self, value: Any) -> Refused | None:
         assert self._schema is not None
         found = self._schema.mismatch(value)
         if found is None:
             return None
-        pointer, words = found
+        pointer, detail = found
         facts = () if pointer is None else (("pointer", pointer),)
-        return Refused(Reason.SCHEMA, words, facts=facts)
+        return Refused(Reason.SCHEMA, detail, facts=facts)
 
 
-def _says_all(asked: Asked) -> bool:
+def _is_empty_delete(request: Asked) -> bool:
     """Return whether the request is a DELETE without a body, which has no content to validate."""
-    return not asked.body and asked.method == b"DELETE"
+    return not request.body and request.method == b"DELETE"
 
 
-def decoded(asked: Asked, bytes_max: int) -> bytes | Refused:
+def decoded(request: Asked, bytes_max: int) -> bytes | Refused:
     """Return the body, decompressed and without a byte order mark, or a rejection.
 
     `bytes_max` limits the decompressed size. It does not apply to an uncompressed body.
     """
-    coding = b", ".join(asked.values(b"content-encoding")).strip().lower()
+    coding = b", ".join(request.values(b"content-encoding")).strip().lower()
     if not coding or coding == b"identity":
-        return asked.body.removeprefix(_MARK)
+        return request.body.removeprefix(_BOM)
     if coding not in WINDOWS:
         return Refused(
             Reason.CODING,
-            f"found Content-Encoding {_shown(coding)}; expected gzip, deflate or none",
+            f"found Content-Encoding {_quote(coding)}; expected gzip, deflate or none",
             ((b"Accept-Encoding", b"gzip, deflate"),),
         )
     try:
-        return decode(asked.body, coding, bytes_max).removeprefix(_MARK)
+        return decode(request.body, coding, bytes_max).removeprefix(_BOM)
     except TooLargeError:
         return Refused(Reason.BODY, f"over {bytes_max} bytes once it is decoded")
     except ValueError as error:
         return Refused(Reason.MALFORMED, f"the body is not {coding.decode('ascii')}: {error}")
 
 
-def refused_as_malformed(
+def malformed_refusal(
     error: NotJsonError, body: bytes, facts: tuple[tuple[str, int], ...] = ()
 ) -> Refused:
     """Return the rejection for invalid JSON, with the error's location and extra `facts`."""
@@ -157,5 +161,5 @@ def refused_as_malformed(
     )
 
 
-def _shown(value: bytes) -> str:
-    return ascii(value[:_WORDS_MAX].decode("utf-8", "replace"))
+def _quote(value: bytes) -> str:
+    return ascii(value[:_QUOTED_MAX].decode("utf-8", "replace"))

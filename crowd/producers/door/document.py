@@ -14,12 +14,12 @@ from typing import Any, Final
 
 import msgspec
 
-_PLACE = re.compile(r" ?\(byte (\d+)\)$")
+_BYTE_OFFSET = re.compile(r" ?\(byte (\d+)\)$")
 _TOO_LARGE: Final = "Number out of range"
 
 # A number that overflows a double has at least 200 digits or a three-digit exponent: 199 digits
 # with e99 stay below 1e298, and a double holds 1e308.
-_FORM: Final = bytes.maketrans(b"123456789E", b"000000000e")
+_NUMBER_SHAPE: Final = bytes.maketrans(b"123456789E", b"000000000e")
 _DIGITS: Final = b"0" * 200
 _EXPONENT: Final = b"0e000"
 
@@ -43,7 +43,7 @@ def read_json(body: bytes, *, depth: int, unique: bool) -> Any:
     If `unique` is true, duplicate object keys are rejected. Raises NotJsonError.
     """
     try:
-        value = _value(body, unique=unique)
+        value = _parse(body, unique=unique)
     except RecursionError:
         raise NotJsonError(too_deep(depth)) from None
     except UnicodeDecodeError:
@@ -51,7 +51,7 @@ def read_json(body: bytes, *, depth: int, unique: bool) -> Any:
     except msgspec.MsgspecError as error:
         raise malformed(str(error), body) from None
     except _TwiceError as error:
-        raise NotJsonError(f"an object has the name {_shown(str(error))} twice") from None
+        raise NotJsonError(f"an object has the name {_quote(str(error))} twice") from None
     except ValueError as error:
         # msgspec currently accepts nothing that the standard library rejects. If it ever does,
         # reject the body, because the consumer's parser may fail on it too.
@@ -67,19 +67,19 @@ def line_and_column(body: bytes, offset: int) -> tuple[int, int]:
     return before.count(b"\n") + 1, offset - (before.rfind(b"\n") + 1) + 1
 
 
-def malformed(words: str, body: bytes) -> NotJsonError:
-    """Convert msgspec's error message `words` about `body` to a NotJsonError."""
-    if "truncated" in words:
+def malformed(detail: str, body: bytes) -> NotJsonError:
+    """Convert msgspec's error message `detail` about `body` to a NotJsonError."""
+    if "truncated" in detail:
         try:
             body.decode("utf-8")
         except UnicodeDecodeError:
             return not_utf8(body)
         return NotJsonError("it ends too early, or has half a surrogate pair", len(body))
-    found = _PLACE.search(words)
+    found = _BYTE_OFFSET.search(detail)
     if found is None:
-        return NotJsonError(words)
-    words = words[: found.start()].removeprefix("JSON is malformed: ")
-    return NotJsonError(words, min(int(found[1]), len(body)))
+        return NotJsonError(detail)
+    detail = detail[: found.start()].removeprefix("JSON is malformed: ")
+    return NotJsonError(detail, min(int(found[1]), len(body)))
 
 
 def not_utf8(body: bytes) -> NotJsonError:
@@ -91,29 +91,29 @@ def not_utf8(body: bytes) -> NotJsonError:
     return NotJsonError("it has half a surrogate pair")
 
 
-def _value(body: bytes, *, unique: bool) -> Any:
-    large = _may_be_large(body)
+def _parse(body: bytes, *, unique: bool) -> Any:
+    large = _may_overflow(body)
     if not unique and not large:
         return msgspec.json.decode(body)
     # msgspec checks the syntax and locates errors. The standard library's parser is too lenient for
     # that, but it builds the value because it has hooks for each object and number.
-    _grammar(body)
-    decoder = _EACH_NAME if not large else _EACH_NAME_AND_NUMBER if unique else _EACH_NUMBER
+    _check_syntax(body)
+    decoder = _KEY_CHECKER if not large else _KEY_AND_NUMBER_CHECKER if unique else _NUMBER_CHECKER
     return decoder.decode(body.decode("utf-8"))
 
 
-def _may_be_large(body: bytes) -> bool:
+def _may_overflow(body: bytes) -> bool:
     """Return whether `body` may have a number that overflows a double. False positives are fine."""
-    form = body.translate(_FORM, b"+")
+    form = body.translate(_NUMBER_SHAPE, b"+")
     return _EXPONENT in form or _DIGITS in form
 
 
-def _whole(text: str) -> int:
-    _double(text)
+def _parse_int(text: str) -> int:
+    _parse_float(text)
     return int(text)
 
 
-def _double(text: str) -> float:
+def _parse_float(text: str) -> float:
     value = float(text)
     if math.isinf(value):
         raise ValueError(_TOO_LARGE)
@@ -136,7 +136,7 @@ def _is_deeper(value: Any, depth: int) -> bool:
     return True
 
 
-def _each_once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     value = dict(pairs)
     if len(value) != len(pairs):
         seen: set[str] = set()
@@ -147,11 +147,11 @@ def _each_once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return value
 
 
-_grammar: Final = msgspec.json.Decoder(msgspec.Raw).decode
-_EACH_NAME: Final = json.JSONDecoder(object_pairs_hook=_each_once)
-_EACH_NUMBER: Final = json.JSONDecoder(parse_int=_whole, parse_float=_double)
-_EACH_NAME_AND_NUMBER: Final = json.JSONDecoder(
-    object_pairs_hook=_each_once, parse_int=_whole, parse_float=_double
+_check_syntax: Final = msgspec.json.Decoder(msgspec.Raw).decode
+_KEY_CHECKER: Final = json.JSONDecoder(object_pairs_hook=_unique_keys)
+_NUMBER_CHECKER: Final = json.JSONDecoder(parse_int=_parse_int, parse_float=_parse_float)
+_KEY_AND_NUMBER_CHECKER: Final = json.JSONDecoder(
+    object_pairs_hook=_unique_keys, parse_int=_parse_int, parse_float=_parse_float
 )
 
 
@@ -160,5 +160,5 @@ def too_deep(depth: int) -> str:
     return f"it is nested more than {depth} deep"
 
 
-def _shown(name: str) -> str:
+def _quote(name: str) -> str:
     return json.dumps(name if len(name) <= 80 else name[:80] + "…", ensure_ascii=False)

@@ -14,7 +14,7 @@ from crowd.producers.door.certificates import Certificates
 from crowd.producers.door.check import Check, wanted
 from crowd.producers.door.keys import ProducerKeys
 from crowd.producers.door.origins import Origins
-from crowd.producers.door.rate import ProducerRate, neighbourhood
+from crowd.producers.door.rate import ProducerRate, client_key
 from crowd.producers.door.signatures import Signatures
 
 if TYPE_CHECKING:
@@ -31,10 +31,10 @@ head, and rejecting them afterwards keeps the connection open.
 """
 
 
-_NO_PAGES: Final = Refused(Reason.FOREIGN_PAGE, "pages may not post to this route")
+_NO_BROWSERS: Final = Refused(Reason.FOREIGN_PAGE, "pages may not post to this route")
 
 
-_UNASKABLE: Final = Refused(
+_NO_STATUS_AUTH: Final = Refused(
     Reason.SIGNATURE,
     "this route knows who posts by signatures alone, and a question has none; ask where the message "
     "is delivered",
@@ -44,14 +44,14 @@ _UNASKABLE: Final = Refused(
 class Proofs(Protocol):
     """One authentication method: API keys, client certificates or signatures."""
 
-    def known(self, asked: Asked) -> KnownProducer | Refused:
+    def known(self, request: Asked) -> KnownProducer | Refused:
         """Return the authenticated producer, or a rejection."""
 
 
 class Door:
     """The admission checks of one route.
 
-    A request with a body of at most `unhurried_bytes` needs no check before its body has arrived.
+    A request with a body of at most `early_check_bytes` needs no check before its body has arrived.
     The constructor raises ValueError for an invalid policy.
     """
 
@@ -59,49 +59,49 @@ class Door:
         """Build the checks of `policy`. `secrets` is required if the policy verifies signatures."""
         self._any = policy.require == "any"
         self._keys = ProducerKeys(policy.keys, policy.key_from) if policy.keys else None
-        self._origins = Origins(policy.cors, policy.methods) if policy.cors else None
+        self._cors = Origins(policy.cors, policy.methods) if policy.cors else None
         self.check = Check(wanted(policy))
         self._content = self.check.content
         self._rate = ProducerRate(policy.rate) if policy.rate else None
         own_bytes_max = policy.content.body_bytes_max if policy.content else EARLY_BYTES
-        self.unhurried_bytes = min(EARLY_BYTES, own_bytes_max)
+        self.early_check_bytes = min(EARLY_BYTES, own_bytes_max)
         signatures = None
         if policy.signature is not None:
             assert secrets is not None, "signatures are verified with secrets"
             signatures = Signatures(policy.signature, secrets)
         certificates = Certificates(policy.certificates) if policy.certificates else None
-        proofs = (self._keys, certificates, signatures)
-        self._proofs: list[Proofs] = [each for each in proofs if each is not None]
+        methods = (self._keys, certificates, signatures)
+        self._proofs: list[Proofs] = [each for each in methods if each is not None]
         # Signatures cover a body, so they cannot authenticate a status query, which has none.
-        self._askers = [each for each in self._proofs if each is not signatures]
-        others = (self._origins, self._content, self._rate, certificates, signatures)
+        self._query_authenticators = [each for each in self._proofs if each is not signatures]
+        others = (self._cors, self._content, self._rate, certificates, signatures)
         of_body = policy.many or policy.idempotency == "event"
         looks_on = of_body or any(each is not None for each in others)
         self._only_keys = None if looks_on else self._keys
 
-    def admit(self, asked: Asked) -> Verdict:
+    def admit(self, request: Asked) -> Verdict:
         """Run all checks on a complete request."""
-        known = self.enter(asked)
-        return known if isinstance(known, Refused) else passed(known, self.check.look(asked))
+        known = self.enter(request)
+        return known if isinstance(known, Refused) else passed(known, self.check.look(request))
 
-    def enter(self, asked: Asked) -> Verdict:
+    def enter(self, request: Asked) -> Verdict:
         """Run all checks on a complete request, except for the body check in `check`."""
-        early = self._counted(asked)
+        early = self._limit_by_address(request)
         if early is not None:
             return early
-        answer = self._page(asked)
+        answer = self._check_origin(request)
         if isinstance(answer, Refused):
             return answer
-        known = self._known(asked, self._proofs)
+        known = self._authenticate(request, self._proofs)
         if isinstance(known, Refused):
             return known
-        refused = self._counted_by_name(asked, known.name)
+        refused = self._limit_by_producer(request, known.name)
         if refused is None and self._content is not None:
-            refused = self._content.head(asked.headers, len(asked.body))
-            refused = refused or self._content.takes_type(asked)
+            refused = self._content.head(request.headers, len(request.body))
+            refused = refused or self._content.check_request_type(request)
         return refused or Admitted(known.name, known.headers, answer)
 
-    def admit_known(self, headers: list[Field], found: dict[object, Any]) -> Admitted | None:
+    def admit_cached(self, headers: list[Field], found: dict[object, Any]) -> Admitted | None:
         """Admit a request from the connection's cached API key lookup, if no other check applies.
 
         `headers` and `found` are as in `Asked`. Returns None if the full checks must run.
@@ -111,45 +111,45 @@ class Door:
         known = self._only_keys.remembered(headers, found)
         return None if known is None else Admitted(known.name, known.headers)
 
-    def admit_asker(self, asked: Asked) -> Verdict:
+    def admit_status_query(self, request: Asked) -> Verdict:
         """Check a request that queries the status of a message on this route.
 
         The credentials and rate limit are the same as for posting. A route that authenticates only
         by signature rejects all queries.
         """
-        early = self._counted(asked)
+        early = self._limit_by_address(request)
         if early is not None:
             return early
-        answer = self._page(asked)
+        answer = self._check_origin(request)
         if isinstance(answer, Refused):
             return answer
-        if self._proofs and not self._askers:
-            return _UNASKABLE
-        known = self._known(asked, self._askers)
+        if self._proofs and not self._query_authenticators:
+            return _NO_STATUS_AUTH
+        known = self._authenticate(request, self._query_authenticators)
         if isinstance(known, Refused):
             return known
-        early = self._counted_by_name(asked, known.name)
+        early = self._limit_by_producer(request, known.name)
         return Admitted(known.name, known.headers, answer) if early is None else early
 
     @property
-    def asks_who(self) -> bool:
+    def requires_auth(self) -> bool:
         """Whether the route requires authentication."""
         return bool(self._proofs)
 
     @property
-    def answers_browsers(self) -> bool:
+    def has_cors(self) -> bool:
         """Whether the route has a CORS policy, and so responds to preflights."""
-        return self._origins is not None
+        return self._cors is not None
 
     def preflight(self, headers: Sequence[Field]) -> tuple[Field, ...] | Refused:
         """Return the response headers for a CORS preflight, or a rejection."""
-        return _NO_PAGES if self._origins is None else self._origins.preflight(headers)
+        return _NO_BROWSERS if self._cors is None else self._cors.preflight(headers)
 
     def shown(self, headers: Sequence[Field]) -> tuple[Field, ...]:
         """Return the CORS headers for an error response to a request with `headers`."""
-        return () if self._origins is None else self._origins.shown(headers)
+        return () if self._cors is None else self._cors.shown(headers)
 
-    def at_head(self, asked: Asked, body_bytes: int | None, *, waits: bool) -> Refused | None:
+    def at_head(self, request: Asked, body_bytes: int | None, *, waits: bool) -> Refused | None:
         """Return a rejection that the request head alone justifies, or None.
 
         `body_bytes` is the declared body size, if known. `waits` is true if the client awaits 100
@@ -157,60 +157,62 @@ class Door:
         """
         content = self._content
         if waits or body_bytes is None or body_bytes > EARLY_BYTES:
-            refused = self._early(asked, body_bytes)
+            refused = self._check_head(request, body_bytes)
             if refused is not None:
-                return self._counted(asked) or refused
-        return None if content is None else content.head(asked.headers, body_bytes or 0)
+                return self._limit_by_address(request) or refused
+        return None if content is None else content.head(request.headers, body_bytes or 0)
 
-    def _early(self, asked: Asked, body_bytes: int | None) -> Refused | None:
-        page = self._page(asked)
+    def _check_head(self, request: Asked, body_bytes: int | None) -> Refused | None:
+        page = self._check_origin(request)
         if isinstance(page, Refused):
             return page
         if self._keys is not None and (not self._any or len(self._proofs) == 1):
-            known = self._keys.known(asked)
+            known = self._keys.known(request)
             if isinstance(known, Refused):
                 return known
         # A DELETE needs no Content-Type if its body turns out to be empty.
-        if self._content is None or (asked.method == b"DELETE" and not body_bytes):
+        if self._content is None or (request.method == b"DELETE" and not body_bytes):
             return None
-        return self._content.type(asked)
+        return self._content.type(request)
 
-    def _counted(self, asked: Asked) -> Refused | None:
+    def _limit_by_address(self, request: Asked) -> Refused | None:
         """Apply the per-address rate limit. It precedes authentication, so guesses count too."""
         if self._rate is None or not self._rate.by_address:
             return None
-        return self._rate.take(neighbourhood(asked.client), asked.now_s)
+        return self._rate.take(client_key(request.client), request.now_s)
 
-    def _counted_by_name(self, asked: Asked, name: str) -> Refused | None:
+    def _limit_by_producer(self, request: Asked, name: str) -> Refused | None:
         """Apply the per-producer rate limit, after authentication."""
         if self._rate is None or self._rate.by_address:
             return None
-        return self._rate.take(name, asked.now_s)
+        return self._rate.take(name, request.now_s)
 
-    def _page(self, asked: Asked) -> tuple[Field, ...] | Refused:
+    def _check_origin(self, request: Asked) -> tuple[Field, ...] | Refused:
         return (
             ()
-            if self._origins is None
-            else self._origins.look(asked.headers, over_tls=asked.over_tls)
+            if self._cors is None
+            else self._cors.look(request.headers, over_tls=request.over_tls)
         )
 
-    def _known(self, asked: Asked, proofs: Sequence[Proofs]) -> KnownProducer | Refused:
-        """Authenticate by all or any of `proofs`. The first that succeeds names the producer."""
+    def _authenticate(self, request: Asked, methods: Sequence[Proofs]) -> KnownProducer | Refused:
+        """Authenticate by all or any of `methods`. The first that succeeds names the producer."""
         if self._any:
-            return self._known_by_any(asked, proofs)
+            return self._authenticate_any(request, methods)
         found: KnownProducer | None = None
-        for each in proofs:
-            known = each.known(asked)
+        for each in methods:
+            known = each.known(request)
             if isinstance(known, Refused):
                 return known
             # API keys come first, so the forwarded headers are those with the key removed.
             found = found or known
-        return found or KnownProducer("", asked.headers)
+        return found or KnownProducer("", request.headers)
 
-    def _known_by_any(self, asked: Asked, proofs: Sequence[Proofs]) -> KnownProducer | Refused:
+    def _authenticate_any(
+        self, request: Asked, methods: Sequence[Proofs]
+    ) -> KnownProducer | Refused:
         refusals: list[Refused] = []
-        for each in proofs:
-            known = each.known(asked)
+        for each in methods:
+            known = each.known(request)
             if isinstance(known, KnownProducer):
                 if self._keys is None or each is self._keys:
                     return known
@@ -219,7 +221,7 @@ class Door:
         # Prefer a temporary failure to check, because a retry may succeed. Next prefer a wrong
         # credential, which is more informative than a missing one.
         refusals.sort(key=lambda each: (each.reason is not Reason.UNCHECKED, each.absent))
-        return refusals[0] if refusals else KnownProducer("", asked.headers)
+        return refusals[0] if refusals else KnownProducer("", request.headers)
 
 
 def passed(known: Admitted, found: CheckedBody | Refused) -> Verdict:

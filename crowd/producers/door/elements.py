@@ -19,7 +19,7 @@ from msgspec import Raw
 
 from crowd.model.cloudevent import EVENT, EVENTS
 from crowd.producers.door.asked import Reason, Refused
-from crowd.producers.door.content import decoded, refused_as_malformed
+from crowd.producers.door.content import decoded, malformed_refusal
 from crowd.producers.door.document import NotJsonError, malformed, not_utf8, too_deep
 
 if TYPE_CHECKING:
@@ -36,8 +36,10 @@ BYTES_MAX: Final = 1 << 20
 """Maximum size of a bulk body. A log entry could not hold more."""
 
 JSON: Final = b"application/json"
-_LINES: Final = frozenset({b"application/x-ndjson", b"application/ndjson", b"application/jsonl"})
-MANY: Final = _LINES | {JSON, EVENTS}
+_NDJSON_TYPES: Final = frozenset(
+    {b"application/x-ndjson", b"application/ndjson", b"application/jsonl"}
+)
+MANY: Final = _NDJSON_TYPES | {JSON, EVENTS}
 
 _ARRAY: Final = re.compile(rb"[ \t\r\n]*\[")
 _SPACE: Final = b" \t\r"
@@ -75,16 +77,16 @@ class Many:
         """Limit decompressed bodies to `bytes_max`."""
         self._bytes_max = bytes_max
 
-    def elements(self, asked: Asked) -> Elements | Refused | None:
+    def elements(self, request: Asked) -> Elements | Refused | None:
         """Return the request's elements, a rejection, or None if it is a single message.
 
         Unless it is a CloudEvents batch, a request with a ``ce-specversion`` header is a single
         event whose body is the event's data.
         """
-        media = asked.media_type()
-        if media not in MANY or (media != EVENTS and asked.values(b"ce-specversion")):
+        media = request.media_type()
+        if media not in MANY or (media != EVENTS and request.values(b"ce-specversion")):
             return None
-        body = decoded(asked, self._bytes_max)
+        body = decoded(request, self._bytes_max)
         if isinstance(body, Refused):
             return body
         if media == JSON and not _ARRAY.match(body):
@@ -98,19 +100,19 @@ class Many:
 def _split(media: bytes, body: bytes) -> Sequence[Raw] | Refused:
     """Split `body` according to its media type, or return a rejection."""
     if len(body) > BYTES_MAX:
-        words = f"over {BYTES_MAX} bytes for many messages; split them over several requests"
-        return Refused(Reason.BODY, words)
+        detail = f"over {BYTES_MAX} bytes for many messages; split them over several requests"
+        return Refused(Reason.BODY, detail)
     if media == EVENTS and not _ARRAY.match(body):
-        words = "the body is no JSON array; expected the events of a batch in one"
-        return Refused(Reason.MALFORMED, words)
+        detail = "the body is no JSON array; expected the events of a batch in one"
+        return Refused(Reason.MALFORMED, detail)
     try:
-        bodies = split_lines(body) if media in _LINES else split_array(body)
+        bodies = split_lines(body) if media in _NDJSON_TYPES else split_array(body)
     except TooManyError:
-        words = f"over {ELEMENTS_MAX} messages; split them over several requests"
-        return Refused(Reason.BODY, words)
+        detail = f"over {ELEMENTS_MAX} messages; split them over several requests"
+        return Refused(Reason.BODY, detail)
     except NotElementsError as error:
         facts = () if error.index is None else (("index", error.index),)
-        return refused_as_malformed(error, body, facts)
+        return malformed_refusal(error, body, facts)
     return bodies or Refused(Reason.MALFORMED, "found no message; expected one at least")
 
 
@@ -127,15 +129,15 @@ def split_lines(body: bytes) -> Sequence[Raw]:
     try:
         values = _values_of(body)
     except (RecursionError, UnicodeDecodeError, msgspec.MsgspecError):
-        return _line_by_line(lines)
+        return _parse_lines(lines)
     # The decoder also accepts values that share a line or span lines. This comparison rules both
     # out.
     if len(values) == len(lines) and body.isascii() and b"\n".join(values) == body:
         return values
-    return _line_by_line(lines)
+    return _parse_lines(lines)
 
 
-def _line_by_line(lines: Sequence[bytes]) -> Sequence[Raw]:
+def _parse_lines(lines: Sequence[bytes]) -> Sequence[Raw]:
     """Parse each line separately: the slow path, which handles whitespace and locates errors."""
     found: list[Raw] = []
     start = 0
@@ -143,12 +145,12 @@ def _line_by_line(lines: Sequence[bytes]) -> Sequence[Raw]:
         value = line.strip(_SPACE)
         if value:
             at = start + len(line) - len(line.lstrip(_SPACE))
-            found.append(_one(value, at, len(found)))
+            found.append(_parse_line(value, at, len(found)))
         start += len(line) + 1
     return found
 
 
-def _one(line: bytes, at: int, index: int) -> Raw:
+def _parse_line(line: bytes, at: int, index: int) -> Raw:
     """Return the single JSON value in `line`, which starts at offset `at` of the body."""
     try:
         values = _values_of(line)
@@ -156,9 +158,9 @@ def _one(line: bytes, at: int, index: int) -> Raw:
     except RecursionError:
         raise NotElementsError(too_deep(_DEPTH_WORDS), at, index) from None
     except UnicodeDecodeError:
-        raise _placed(not_utf8(line), at, index) from None
+        raise _locate_error(not_utf8(line), at, index) from None
     except msgspec.MsgspecError as error:
-        raise _placed(malformed(str(error), line), at, index) from None
+        raise _locate_error(malformed(str(error), line), at, index) from None
     if len(values) != 1:
         raise NotElementsError("a line has more than one value", at, index)
     return values[0]
@@ -178,17 +180,17 @@ def split_array(body: bytes) -> Sequence[Raw]:
         raise NotElementsError(too_deep(_DEPTH_WORDS), None, index) from None
     except UnicodeDecodeError:
         error = not_utf8(body)
-        raise _placed(error, 0, _index_at(body, error.offset or 0)) from None
+        raise _locate_error(error, 0, _index_at(body, error.offset or 0)) from None
     except msgspec.MsgspecError as why:
         error = malformed(str(why), body)
         index = _index_at(body, len(body) if error.offset is None else error.offset)
-        raise _placed(error, 0, index) from None
+        raise _locate_error(error, 0, index) from None
     if len(values) > ELEMENTS_MAX:
         raise TooManyError
     return values
 
 
-def _placed(error: NotJsonError, at: int, index: int | None) -> NotElementsError:
+def _locate_error(error: NotJsonError, at: int, index: int | None) -> NotElementsError:
     offset = None if error.offset is None else at + error.offset
     return NotElementsError(error.words, offset, index)
 
@@ -205,22 +207,22 @@ def _index_at(body: bytes, offset: int) -> int | None:
     text = body[:offset].decode("latin-1")
     at = opened.end()
     for index in range(ELEMENTS_MAX):
-        at = _past_spaces(text, at)
+        at = _skip_spaces(text, at)
         try:
             _, end = _value_at(text, at)
         except (ValueError, RecursionError):
             return None if body[at : at + 1] in {b"", b"]"} else index
-        end = _past_spaces(text, end)
+        end = _skip_spaces(text, end)
         sign = text[end : end + 1]
         if sign != ",":
             # Either data follows the array, or the error was only detected at the end of this
             # element.
-            return None if sign == "]" and _past_spaces(text, end + 1) < len(text) else index
+            return None if sign == "]" and _skip_spaces(text, end + 1) < len(text) else index
         at = end + 1
     raise TooManyError
 
 
-def _past_spaces(text: str, at: int) -> int:
+def _skip_spaces(text: str, at: int) -> int:
     found = _SPACES.match(text, at)
     assert found is not None, "no spaces will do"
     return found.end()

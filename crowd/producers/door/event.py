@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
-from crowd.model.cloudevent import EVENT, from_field
+from crowd.model.cloudevent import EVENT, decode_header_value
 from crowd.producers.door.asked import Reason, Refused
 from crowd.producers.door.content import decoded
 
@@ -36,59 +36,59 @@ class _Named(msgspec.Struct, gc=False):
     id: _Text
 
 
-_name_of: Final = msgspec.json.Decoder(_Named).decode
+_decode_identity: Final = msgspec.json.Decoder(_Named).decode
 
 
-def event_names(
-    asked: Asked, elements: Elements | None, bytes_max: int
+def event_identities(
+    request: Asked, elements: Elements | None, bytes_max: int
 ) -> Sequence[EventName] | Refused:
     """Return the source and id of each message in the request; empty if it has no events.
 
     The result is also empty if there is an Idempotency-Key, which takes precedence. An event
     without a source or id is rejected. `bytes_max` limits the decompressed body.
     """
-    if asked.values(b"idempotency-key"):
+    if request.values(b"idempotency-key"):
         return ()
     if elements is not None:
-        return _of_batch(elements) if elements.content_type == EVENT else ()
-    if asked.media_type() == EVENT:
-        body = decoded(asked, bytes_max)
+        return _batch_identities(elements) if elements.content_type == EVENT else ()
+    if request.media_type() == EVENT:
+        body = decoded(request, bytes_max)
         if isinstance(body, Refused):
             return body
-        name = _structured(body)
+        name = _structured_identity(body)
         return Refused(Reason.MALFORMED, name) if isinstance(name, str) else (name,)
-    return _binary(asked) if asked.values(b"ce-specversion") else ()
+    return _binary_identity(request) if request.values(b"ce-specversion") else ()
 
 
-def _of_batch(elements: Elements) -> Sequence[EventName] | Refused:
+def _batch_identities(elements: Elements) -> Sequence[EventName] | Refused:
     names = []
     for index, body in enumerate(elements.bodies):
-        name = _structured(body)
+        name = _structured_identity(body)
         if isinstance(name, str):
             return Refused(Reason.MALFORMED, f"element {index}: {name}", facts=(("index", index),))
         names.append(name)
     return names
 
 
-def _structured(body: bytes | msgspec.Raw) -> EventName | str:
+def _structured_identity(body: bytes | msgspec.Raw) -> EventName | str:
     """Return the source and id of a JSON-encoded event, or an error message."""
     try:
-        named = _name_of(body)
-        return named.source.encode("utf-8"), named.id.encode("utf-8")
+        identity = _decode_identity(body)
+        return identity.source.encode("utf-8"), identity.id.encode("utf-8")
     except (RecursionError, ValueError) as error:  # msgspec's errors are ValueErrors
         return f"this is no event with a source and an id: {str(error) or 'nested too deep'}"
 
 
-def _binary(asked: Asked) -> Sequence[EventName] | Refused:
+def _binary_identity(request: Asked) -> Sequence[EventName] | Refused:
     name = []
     for field in (b"ce-source", b"ce-id"):
-        values = asked.values(field)
+        values = request.values(field)
         try:
-            value = from_field(values[0]).encode("utf-8") if len(values) == 1 else b""
+            value = decode_header_value(values[0]).encode("utf-8") if len(values) == 1 else b""
         except UnicodeDecodeError:
             value = b""
         if not 0 < len(value) <= 4_096:
-            words = f"an event has one {field.decode('ascii')} of 1 to 4096 bytes in UTF-8"
-            return Refused(Reason.MALFORMED, words)
+            detail = f"an event has one {field.decode('ascii')} of 1 to 4096 bytes in UTF-8"
+            return Refused(Reason.MALFORMED, detail)
         name.append(value)
     return ((name[0], name[1]),)

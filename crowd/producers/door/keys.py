@@ -35,7 +35,7 @@ class ProducerKeys:
         self._bearer = "bearer" in places
         self._basic = "basic" in places
         fields = [place[7:].encode("ascii") for place in places if place.startswith("header:")]
-        self._watched = frozenset(
+        self._key_headers = frozenset(
             [*fields, *([_AUTHORIZATION] if self._bearer or self._basic else [])]
         )
         self._missing = Refused(
@@ -49,10 +49,10 @@ class ProducerKeys:
             Reason.UNKNOWN_CREDENTIAL, "the key is not one of this route's", _challenge(places)
         )
 
-    def known(self, asked: Asked) -> KnownProducer | Refused:
+    def known(self, request: Asked) -> KnownProducer | Refused:
         """Identify the producer by its API key, and remove the key from the forwarded headers."""
-        headers, found = asked.headers, asked.found
-        return self.remembered(headers, found) or self._look(headers, found)
+        headers, found = request.headers, request.found
+        return self.remembered(headers, found) or self._verify(headers, found)
 
     def remembered(self, headers: list[Field], found: dict[object, Any]) -> KnownProducer | None:
         """Return the producer from the connection's cache `found` (see `Asked`), or None."""
@@ -64,29 +64,31 @@ class ProducerKeys:
 
     def without_keys(self, headers: list[Field]) -> list[Field]:
         """Return `headers` without any that carry an API key, for when another method succeeded."""
-        return [field for field in headers if self._read(*field) is None]
+        return [field for field in headers if self._parse_header(*field) is None]
 
-    def _look(self, headers: list[Field], found: dict[object, Any]) -> KnownProducer | Refused:
+    def _verify(self, headers: list[Field], found: dict[object, Any]) -> KnownProducer | Refused:
         """Find and verify the key in `headers`, and cache a successful result in `found`."""
-        shown = [
-            (n, read) for n, field in enumerate(headers) if (read := self._read(*field)) is not None
+        presented = [
+            (n, read)
+            for n, field in enumerate(headers)
+            if (read := self._parse_header(*field)) is not None
         ]
-        if len(shown) != 1:
-            return self._several if shown else self._missing
-        place, (user, key) = shown[0]
+        if len(presented) != 1:
+            return self._several if presented else self._missing
+        place, (user, key) = presented[0]
         name = self._names.get(sha256(key).digest()) if key else None
         if name is None or user not in (None, name):
             return self._unknown
         known = KnownProducer(name, _without(headers, place))
-        if _IDEMPOTENCY not in self._watched:
+        if _IDEMPOTENCY not in self._key_headers:
             found.clear()  # drop the entry of an instance that a reload replaced
             found[self] = headers, known, place
         return known
 
-    def _read(self, field: bytes, value: bytes) -> tuple[str | None, bytes] | None:
+    def _parse_header(self, field: bytes, value: bytes) -> tuple[str | None, bytes] | None:
         """Return the user (Basic only) and key in a header, or None if it is not a key header."""
         field = field.lower()
-        if field not in self._watched:
+        if field not in self._key_headers:
             return None
         if field != _AUTHORIZATION:
             return None, value
@@ -112,14 +114,14 @@ def _user_and_key(encoded: bytes) -> tuple[str, bytes]:
     return (user.decode("ascii", "replace"), key) if colon else ("", b"")
 
 
-def _challenge(places: Sequence[str]) -> tuple[Field, ...]:
+def _challenge(sources: Sequence[str]) -> tuple[Field, ...]:
     """Return the WWW-Authenticate headers that a 401 requires (RFC 9110 section 11.6.1)."""
     schemes = {"basic": b'Basic realm="crowd", charset="UTF-8"', "bearer": b'Bearer realm="crowd"'}
-    named = [schemes[place] for place in places if place in schemes]
+    named = [schemes[place] for place in sources if place in schemes]
     # No scheme is registered for a key in a custom header; Bearer is the closest.
     return tuple((b"WWW-Authenticate", each) for each in named or [schemes["bearer"]])
 
 
-def _expected(places: Sequence[str]) -> str:
+def _expected(sources: Sequence[str]) -> str:
     words = {"bearer": "'Authorization: Bearer KEY'", "basic": "'Authorization: Basic' with a key"}
-    return " or ".join(words.get(place, f"a key in {place[7:]}") for place in places)
+    return " or ".join(words.get(place, f"a key in {place[7:]}") for place in sources)

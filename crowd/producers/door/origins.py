@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from crowd.config.policy import CorsPolicy
     from crowd.producers.door.asked import Field
 
-ASKED_FIELDS_BYTES_MAX: Final = 4_096
+REQUEST_HEADERS_BYTES_MAX: Final = 4_096
 """Longest ``Access-Control-Request-Headers`` value that is echoed. Browsers list only a few names.
 """
 
 _ORIGIN: Final = b"origin"
-_OWN_PORTS: Final = {
+_DEFAULT_PORTS: Final = {
     b"http": b":80",
     b"https": b":443",
 }  # default ports, which browsers omit but proxies may include
@@ -41,14 +41,14 @@ class Origins:
     def __init__(self, policy: CorsPolicy, methods: Sequence[str]) -> None:
         self._all = "*" in policy.origins
         self._exact = frozenset(each.encode("ascii") for each in policy.origins)
-        self._under = tuple(
+        self._wildcards = tuple(
             tuple(each.encode("ascii").split(b"*", 1)) for each in policy.origins if "://*." in each
         )
-        self._any_field = "*" in policy.headers
+        self._any_header = "*" in policy.headers
         self._any_method = ANY_METHOD in methods
         self._methods = ", ".join(sorted(methods)).encode("ascii")
         self._max_age = (b"Access-Control-Max-Age", b"%d" % policy.max_age_s)
-        self._allowed_fields = ", ".join(policy.headers).encode("ascii")
+        self._allowed_headers = ", ".join(policy.headers).encode("ascii")
         self._credentials: tuple[Field, ...] = (
             ((b"Access-Control-Allow-Credentials", b"true"),) if policy.credentials else ()
         )
@@ -65,9 +65,9 @@ class Origins:
         if not origins:
             return () if self._all else (_VARY_ORIGIN,)
         if len(origins) == 1:
-            if self._may(origins[0]):
+            if self._is_allowed(origins[0]):
                 return self._answer(origins[0])
-            if _is_own(origins[0], headers, over_tls=over_tls):
+            if _is_same_origin(origins[0], headers, over_tls=over_tls):
                 return (_VARY_ORIGIN,)
         return Refused(
             Reason.FOREIGN_PAGE,
@@ -77,28 +77,28 @@ class Origins:
 
     def shown(self, headers: Sequence[Field]) -> tuple[Field, ...]:
         """Return the CORS headers for an error response; empty if the Origin is not allowed."""
-        looked = self.look(headers)
-        return () if isinstance(looked, Refused) else looked
+        verdict = self.look(headers)
+        return () if isinstance(verdict, Refused) else verdict
 
     def preflight(self, headers: Sequence[Field]) -> tuple[Field, ...] | Refused:
         """Return the response headers for a CORS preflight, or a rejection."""
-        asked = {name.lower(): value for name, value in headers}
-        origin = asked.get(_ORIGIN, b"")
-        if not self._may(origin):
+        by_name = {name.lower(): value for name, value in headers}
+        origin = by_name.get(_ORIGIN, b"")
+        if not self._is_allowed(origin):
             return Refused(
                 Reason.FOREIGN_PAGE,
                 "pages from this Origin may not post to this route",
                 headers=(_VARY_PREFLIGHT,),
             )
-        allowed = self._allowed_fields
-        wanted = asked.get(b"access-control-request-headers", b"")
-        if self._any_field and len(wanted) <= ASKED_FIELDS_BYTES_MAX:
-            allowed = wanted
+        allowed = self._allowed_headers
+        requested = by_name.get(b"access-control-request-headers", b"")
+        if self._any_header and len(requested) <= REQUEST_HEADERS_BYTES_MAX:
+            allowed = requested
         fields = ((b"Access-Control-Allow-Headers", allowed),) if allowed else ()
         own = [each for each in self._answer(origin) if each not in (_VARY_ORIGIN, *self._exposed)]
         methods = self._methods
         if self._any_method:  # browsers ignore "*" for requests with credentials
-            methods = asked.get(b"access-control-request-method", methods)
+            methods = by_name.get(b"access-control-request-method", methods)
         leave = ((b"Access-Control-Allow-Methods", methods), self._max_age)
         return (*own, *leave, *fields, _VARY_PREFLIGHT)
 
@@ -112,7 +112,7 @@ class Origins:
             _VARY_ORIGIN,
         )
 
-    def _may(self, origin: bytes) -> bool:
+    def _is_allowed(self, origin: bytes) -> bool:
         if self._all:
             return bool(origin)
         if origin in self._exact:
@@ -120,7 +120,7 @@ class Origins:
         return any(
             len(origin) > len(front) + len(end) and origin.startswith(front) and origin.endswith(end)
             and _is_host(origin[len(front) : -len(end)])
-            for front, end in self._under
+            for front, end in self._wildcards
         )  # fmt: skip
 
 
@@ -130,15 +130,15 @@ def _is_host(text: bytes) -> bool:
     return text.replace(b".", b"").replace(b"-", b"").replace(b"_", b"").isalnum()
 
 
-def _is_own(origin: bytes, headers: Sequence[Field], *, over_tls: bool) -> bool:
+def _is_same_origin(origin: bytes, headers: Sequence[Field], *, over_tls: bool) -> bool:
     """Return whether `origin` matches the request's own Host.
 
     An http origin does not match a TLS connection (RFC 6454, section 5). An https origin does match
     a plaintext connection, because a proxy may have terminated TLS.
     """
     hosts = [value for name, value in headers if name.lower() == b"host"]
-    scheme, _, place = origin.partition(b"://")
-    port = _OWN_PORTS.get(scheme, b"")
+    scheme, _, authority = origin.partition(b"://")
+    port = _DEFAULT_PORTS.get(scheme, b"")
     if len(hosts) != 1 or (over_tls and scheme != b"https"):
         return False
-    return place.removesuffix(port) == hosts[0].lower().removesuffix(port) != b""
+    return authority.removesuffix(port) == hosts[0].lower().removesuffix(port) != b""

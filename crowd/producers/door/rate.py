@@ -35,14 +35,14 @@ class ProducerRate:
     def __init__(self, policy: RatePolicy) -> None:
         self.by_address = policy.by == "address"
         self._interval_s = 1.0 / policy.per_s
-        self._ahead_s = self._interval_s * (policy.burst - 1)
-        self._even_at_s: dict[str | bytes, float] = {}  # theoretical arrival times, in LRU order
+        self._tolerance_s = self._interval_s * (policy.burst - 1)
+        self._arrival_s: dict[str | bytes, float] = {}  # theoretical arrival times, in LRU order
 
     def take(self, producer: str | bytes, now_s: float) -> Refused | None:
         """Count a request of `producer`; return a rejection if it exceeds the rate, else None."""
-        known = self._even_at_s
+        known = self._arrival_s
         even_at_s = max(known.pop(producer, now_s), now_s)
-        early_s = even_at_s - now_s - self._ahead_s
+        early_s = even_at_s - now_s - self._tolerance_s
         # Allow a nanosecond for floating-point error in the sum of intervals.
         if early_s > 1e-9:
             known[producer] = even_at_s
@@ -58,7 +58,7 @@ class ProducerRate:
 
 
 @lru_cache(maxsize=4_096)  # Holds the frequent clients; the set of addresses is unlimited.
-def neighbourhood(client: bytes) -> bytes:
+def client_key(client: bytes) -> bytes:
     """Return the key that identifies a client: its IPv4 address, or its IPv6 /64 prefix."""
     if b":" not in client:
         return client

@@ -129,15 +129,13 @@ class Signatures:
         self._several = self._refused(
             f"found more than one {form.header}, or more than {SIGNATURES_MAX} signatures in it"
         )
-        self._timeless = self._refused(
+        self._no_timestamp = self._refused(
             f"found no time of the signature; expected whole seconds since 1970 in "
             f"{form.timestamp or f't= of {form.header}'}, once"
         )
-        self._nameless = self._refused(
-            f"found no id; expected one without a dot in {form.id}, once"
-        )
-        self._wrong = self._refused(f"the signature in {form.header} is not that of this body")
-        self._old = self._refused(
+        self._no_id = self._refused(f"found no id; expected one without a dot in {form.id}, once")
+        self._mismatch = self._refused(f"the signature in {form.header} is not that of this body")
+        self._expired = self._refused(
             f"the signature's time is more than {policy.tolerance_s:g} s from this node's"
         )
 
@@ -145,42 +143,42 @@ class Signatures:
     def _refused(detail: str, *, absent: bool = False) -> Refused:
         return Refused(Reason.SIGNATURE, detail, absent=absent)
 
-    def known(self, asked: Asked) -> KnownProducer | Refused:
+    def known(self, request: Asked) -> KnownProducer | Refused:
         """Verify the signature. Its headers are forwarded, so the consumer can verify it too."""
-        shown = self._shown(asked)
-        if isinstance(shown, Refused):
-            return shown
-        given, stamp, name = shown
+        presented = self._extract(request)
+        if isinstance(presented, Refused):
+            return presented
+        given, stamp, name = presented
         try:
             secrets = self._secrets.current()
         except SecretUnreadableError:
             return Refused(
                 Reason.UNCHECKED, "the secrets of its signatures are not there", retry_after_s=5
             )
-        content = self._content(asked.body, stamp, name)
+        content = self._signed_content(request.body, stamp, name)
         found = [each.verifies(self._form, content, given) for each in secrets]
         if not any(found):
-            return self._wrong
-        if stamp and abs(asked.wall_s - int(stamp)) > self._tolerance_s:
-            return self._old
-        return KnownProducer(self._name, asked.headers)
+            return self._mismatch
+        if stamp and abs(request.wall_s - int(stamp)) > self._tolerance_s:
+            return self._expired
+        return KnownProducer(self._name, request.headers)
 
-    def _shown(self, asked: Asked) -> tuple[list[bytes], bytes, bytes] | Refused:
+    def _extract(self, request: Asked) -> tuple[list[bytes], bytes, bytes] | Refused:
         """Extract the signatures, and the timestamp and id if the scheme has them."""
-        values = asked.values(self._header)
+        values = request.values(self._header)
         if not values:
             return self._missing
-        given, stamps = self._read(asked, values[0])
+        given, stamps = self._parse_header(request, values[0])
         if len(values) > 1 or len(given) > SIGNATURES_MAX:
             return self._several
         if stamps is not None and (len(stamps) != 1 or not _SECONDS.match(stamps[0])):
-            return self._timeless
-        ids = asked.values(self._id) if self._id else [b"-"]
+            return self._no_timestamp
+        ids = request.values(self._id) if self._id else [b"-"]
         if len(ids) != 1 or not _ID.match(ids[0]):
-            return self._nameless
-        return (given, stamps[0] if stamps else b"", ids[0]) if given else self._wrong
+            return self._no_id
+        return (given, stamps[0] if stamps else b"", ids[0]) if given else self._mismatch
 
-    def _read(self, asked: Asked, value: bytes) -> tuple[list[bytes], list[bytes] | None]:
+    def _parse_header(self, request: Asked, value: bytes) -> tuple[list[bytes], list[bytes] | None]:
         """Return the signatures in `value`, and the timestamps (None if the scheme has none)."""
         if self._form.list == "pairs":
             prefix = self._form.prefix.encode("ascii")
@@ -190,9 +188,9 @@ class Signatures:
         given = value.split() if self._form.list == "spaces" else [value.strip()]
         if not self._timestamp:
             return given, None
-        return given, [each.strip() for each in asked.values(self._timestamp)]
+        return given, [each.strip() for each in request.values(self._timestamp)]
 
-    def _content(self, body: bytes, stamp: bytes, name: bytes) -> bytes:
+    def _signed_content(self, body: bytes, stamp: bytes, name: bytes) -> bytes:
         """Build the signed content from the scheme's template."""
         values = {"{body}": body, "{timestamp}": stamp, "{id}": name}
         return b"".join([values.get(part, part.encode("ascii")) for part in self._parts])

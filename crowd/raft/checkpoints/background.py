@@ -97,14 +97,14 @@ class Work(Generic[T]):
     ) -> None:
         self._background, self._what, self._steps, self._done = background, what, steps, done
         self._stopped = False
-        self._go_on()
+        self._submit_step()
 
     def stop(self) -> None:
         """Stop after the current step. If that is the last step, `done` still gets the result."""
         self._stopped = True
 
-    def _go_on(self) -> None:
-        self._background.do(self._what, self._step, self._stepped)
+    def _submit_step(self) -> None:
+        self._background.do(self._what, self._step, self._on_step_done)
 
     def _step(self) -> _Ended[T] | None:
         try:
@@ -113,14 +113,14 @@ class Work(Generic[T]):
             return _Ended(end.value)
         return None
 
-    def _stepped(self, ended: _Ended[T] | None) -> None:
+    def _on_step_done(self, ended: _Ended[T] | None) -> None:
         if ended is not None:
             self._done(ended.value)
         elif self._stopped:
             # Close the generator in the thread, which owns its open files.
             self._background.do(self._what, self._steps.close, self._closed)
         else:
-            self._go_on()
+            self._submit_step()
 
     def _closed(self, _: None) -> None:
         self._done(None)

@@ -30,7 +30,7 @@ RECEIVED: Final = ".install"
 PART: Final = ".part"
 NAME: Final = re.compile(r"([0-9]{16,19})(\.checkpoint|\.floor|\.install)")
 
-SYNC_EVERY_PIECES: Final = 16
+SYNC_EVERY_CHUNKS: Final = 16
 """Sync every 4 MiB, because one large sync at the end would delay the journal's next batch."""
 
 
@@ -38,19 +38,19 @@ class Files:
     """Operations on the checkpoint files of one directory. Methods may raise OSError."""
 
     def __init__(
-        self, filesystem: FileSystem, directory: str, cluster: str, piece_bytes: int
+        self, filesystem: FileSystem, directory: str, cluster: str, chunk_bytes: int
     ) -> None:
         self.filesystem = filesystem
         self.directory = directory
         self.cluster = cluster
-        self.piece_bytes = piece_bytes
+        self.chunk_bytes = chunk_bytes
         self._parts = 0
 
     def path(self, index: int, suffix: str) -> str:
         """Return the path of a checkpoint's file."""
         return f"{self.directory}/{index:016d}{suffix}"
 
-    def new_part(self) -> str:
+    def new_temp_path(self) -> str:
         """Return a temporary path that is unique within this process. Reactor thread only."""
         self._parts += 1
         return f"{self.directory}/{self._parts:016d}{PART}"
@@ -80,7 +80,7 @@ class Files:
         file.uncache()
         verifier = CheckpointVerifier(path, self.cluster, keep=keep)
         offset = 0
-        while data := file.read(self.piece_bytes, offset):
+        while data := file.read(self.chunk_bytes, offset):
             verifier.feed(data)
             offset += len(data)
             yield
@@ -98,11 +98,11 @@ class Files:
             # Preallocate the whole file, so that a full disk is detected before any write.
             file.allocate(encoding.size_bytes)
             offset = 0
-            for number, piece in enumerate(encoding, 1):
-                file.write(piece, offset)
-                offset += len(piece)
+            for number, chunk in enumerate(encoding, 1):
+                file.write(chunk, offset)
+                offset += len(chunk)
                 yield
-                if number % SYNC_EVERY_PIECES == 0:
+                if number % SYNC_EVERY_CHUNKS == 0:
                     sync(file)
                     yield
             # Sync before the rename, so that a named checkpoint was complete when written.
@@ -131,7 +131,7 @@ class Files:
         self.filesystem.sync_directory(self.directory)
         return None
 
-    def make_floor(self, index: int, suffix: str) -> None:
+    def promote_to_base(self, index: int, suffix: str) -> None:
         """Durably promote a checkpoint to be the base checkpoint. Raises OSError."""
         self.filesystem.rename(self.path(index, suffix), self.path(index, FLOOR))
         # Sync before the log is compacted and older checkpoints are deleted. Otherwise a restart

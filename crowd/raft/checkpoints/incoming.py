@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.model.errors import MalformedError, NoSpaceError
 from crowd.raft.checkpoints.background import sync
-from crowd.raft.checkpoints.files import RECEIVED, SYNC_EVERY_PIECES, verified
+from crowd.raft.checkpoints.files import RECEIVED, SYNC_EVERY_CHUNKS, verified
 from crowd.raft.checkpoints.shape import SIZE_BYTES_MIN, Checkpoint
 from crowd.raft.journal.spare import NO_SPACE
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from crowd.raft.checkpoints.files import Files
     from crowd.raft.journal.ports import File
 
-PENDING_PIECES_MAX: Final = 4
+PENDING_CHUNKS_MAX: Final = 4
 """Maximum chunks waiting to be written (1 MiB). Matches the sender's window."""
 TOTAL_BYTES_MAX: Final = 4 << 30
 """Maximum checkpoint size. At a few bytes of ledger per entry, it fits a billion entries."""
@@ -58,9 +58,9 @@ class Incoming:
         self._cancelled = False
         self._work: Work[Received] | None = None
         # The remaining attributes belong to the background thread.
-        self._path = files.new_part()
+        self._path = files.new_temp_path()
         self._file: File | None = None
-        self._pieces = 0
+        self._chunks = 0
 
     @property
     def complete(self) -> bool:
@@ -74,7 +74,7 @@ class Incoming:
         far (not synced), or once with NoSpaceError, which cancels the transfer. Raises
         MalformedError if the chunk extends past the announced size.
         """
-        holds = self._pending == PENDING_PIECES_MAX or self._background.disk.hangs
+        holds = self._pending == PENDING_CHUNKS_MAX or self._background.disk.hangs
         if self._cancelled or offset != self.offset or holds:
             return self.offset
         if offset + len(data) > self.total_bytes:
@@ -97,7 +97,7 @@ class Incoming:
         assert self.complete
         assert self._work is None
         what = "verify a received checkpoint"
-        self._work = self._background.run(what, self._finish(), partial(self._finished, done))
+        self._work = self._background.run(what, self._finish(), partial(self._on_finished, done))
 
     def cancel(self) -> None:
         """Abort the transfer and delete the partial file. No callback fires afterwards."""
@@ -107,7 +107,7 @@ class Incoming:
         if self._work is None:
             self._discard()
         else:
-            self._work.stop()  # `_finished` then deletes the file
+            self._work.stop()  # `_on_finished` then deletes the file
 
     def _wrote(
         self, offset: int, done: Callable[[int | NoSpaceError], None], result: NoSpaceError | None
@@ -121,7 +121,7 @@ class Incoming:
             self.cancel()
         done(offset if result is None else result)
 
-    def _finished(self, done: Callable[[Received], None], result: Received | None) -> None:
+    def _on_finished(self, done: Callable[[Received], None], result: Received | None) -> None:
         if self._cancelled:
             self._discard()
             return
@@ -148,8 +148,8 @@ class Incoming:
             if error.errno not in NO_SPACE:
                 raise
             return NoSpaceError(f"no space for a checkpoint of {self.total_bytes} bytes")
-        self._pieces += 1
-        if self._pieces % SYNC_EVERY_PIECES == 0:
+        self._chunks += 1
+        if self._chunks % SYNC_EVERY_CHUNKS == 0:
             sync(self._file)
         return None
 

@@ -35,11 +35,11 @@ def open_store(
     cluster: str,
     filesystem: FileSystem,
     background: Writer,
-    piece_bytes: int = PIECE_BYTES,
+    chunk_bytes: int = PIECE_BYTES,
 ) -> CheckpointStore:
     """Open the checkpoints in `directory`, which must exist and be locked by its journal.
 
-    All later I/O runs on `background`, in chunks of at most `piece_bytes`. Temporary files and
+    All later I/O runs on `background`, in chunks of at most `chunk_bytes`. Temporary files and
     obsolete checkpoints are deleted. A checkpoint with an invalid header or length is ignored and
     listed in the store's ``damaged``.
 
@@ -48,7 +48,7 @@ def open_store(
     """
     assert len(cluster) < CLUSTER_BYTES, "a cluster's name is a DNS label"
     filesystem = MendableFileSystem(filesystem)
-    files = Files(filesystem, directory, cluster, piece_bytes)
+    files = Files(filesystem, directory, cluster, chunk_bytes)
     try:
         found = _find(files)
         # A killed process may have left unsynced names. Make them durable before relying on them.

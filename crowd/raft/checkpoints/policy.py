@@ -21,7 +21,7 @@ KEPT_MAX: Final = 3
 """The base checkpoint, the next base and the newest."""
 
 
-def next_floor(indices: Sequence[int], floor: int | None, released: int) -> int | None:
+def next_base(indices: Sequence[int], floor: int | None, released: int) -> int | None:
     """Return the index of the new base checkpoint, or None if the base should not change.
 
     The new base is the newest checkpoint at or below `released`, provided it is above `floor`.

@@ -94,7 +94,9 @@ def decode_header(data: bytes) -> CheckpointHeader | str:
     """
     if len(data) < HEADER_BYTES:
         return f"a checkpoint of {len(data)} bytes; expected at least {SIZE_BYTES_MIN}"
-    magic, version, sections, index, term, tip, time_us, size, cluster = _HEADER.unpack_from(data)
+    magic, version, sections, index, term, last_position, time_us, size, cluster = (
+        _HEADER.unpack_from(data)
+    )
     if magic != MAGIC:
         return "no checkpoint (its first eight bytes are wrong)"
     if crc32c(0, data[: _HEADER.size]) != _CRC.unpack_from(data, _HEADER.size)[0]:
@@ -104,7 +106,7 @@ def decode_header(data: bytes) -> CheckpointHeader | str:
     if size < SIZE_BYTES_MIN:
         return f"a checkpoint that claims {size} bytes; expected at least {SIZE_BYTES_MIN}"
     name = cluster.rstrip(b"\0").decode("ascii", "replace")
-    return CheckpointHeader(CapturePoint(index, term, tip, time_us), sections, size, name)
+    return CheckpointHeader(CapturePoint(index, term, last_position, time_us), sections, size, name)
 
 
 class Encoding:
@@ -120,10 +122,10 @@ class Encoding:
         command: bytes,
         sections: Sequence[bytes],
         *,
-        piece_bytes: int,
+        chunk_bytes: int,
     ) -> None:
         self._bodies = (command, *sections)
-        self._piece_bytes = piece_bytes
+        self._chunk_bytes = chunk_bytes
         bodies_bytes = sum(len(body) + SECTION_OVERHEAD_BYTES for body in self._bodies)
         self.size_bytes = HEADER_BYTES + bodies_bytes + DIGEST_BYTES
         self._header = encode_header(
@@ -134,16 +136,16 @@ class Encoding:
     def __iter__(self) -> Iterator[bytes]:
         sha = hashlib.sha256()
         waiting: list[bytes | memoryview] = []
-        room = self._piece_bytes
+        room = self._chunk_bytes
         for part in self._parts():
             view = memoryview(part)
             while len(view) >= room:
-                piece = b"".join((*waiting, view[:room]))
+                chunk = b"".join((*waiting, view[:room]))
                 view = view[room:]
                 waiting.clear()
-                room = self._piece_bytes
-                sha.update(piece)
-                yield piece
+                room = self._chunk_bytes
+                sha.update(chunk)
+                yield chunk
             if view:
                 waiting.append(view)
                 room -= len(view)
@@ -151,8 +153,8 @@ class Encoding:
         sha.update(rest)
         self.digest = sha.digest()
         rest += self.digest
-        for start in range(0, len(rest), self._piece_bytes):
-            yield rest[start : start + self._piece_bytes]
+        for start in range(0, len(rest), self._chunk_bytes):
+            yield rest[start : start + self._chunk_bytes]
 
     def _parts(self) -> Iterator[bytes]:
         yield self._header
@@ -161,8 +163,8 @@ class Encoding:
             yield length
             # The checksum follows the data, so it can be computed in one pass, a chunk at a time.
             crc = crc32c(0, length)
-            for start in range(0, len(body), self._piece_bytes):
-                part = body[start : start + self._piece_bytes]
+            for start in range(0, len(body), self._chunk_bytes):
+                part = body[start : start + self._chunk_bytes]
                 crc = crc32c(crc, part)
                 yield part
             yield _CRC.pack(crc)
@@ -216,26 +218,26 @@ class CheckpointVerifier:
         view = memoryview(data)
         while view:
             if self._next is _Next.NOTHING:
-                raise self._damaged("bytes after the end", self._offset)
+                raise self._damage_error("bytes after the end", self._offset)
             if self._next is _Next.BODY:
                 part = view[: self._body_bytes_left]
-                self._take_body(bytes(part))
+                self._feed_body(bytes(part))
             else:
                 part = view[: _FIXED_BYTES[self._next] - len(self._small)]
-                self._take_fixed(part)
+                self._feed_fixed(part)
             view = view[len(part) :]
 
     def end(self) -> Checkpoint:
         """Return the verified checkpoint's metadata. Raises DamagedError if it is truncated."""
         header = self._header
         if self._next is not _Next.NOTHING or header is None:
-            raise self._damaged("a checkpoint that is cut short", self._offset)
+            raise self._damage_error("a checkpoint that is cut short", self._offset)
         head = header.head
         return Checkpoint(
             head.index, head.term, head.tip, head.log_time_us, header.size_bytes, self._digest
         )
 
-    def _take_body(self, part: bytes) -> None:
+    def _feed_body(self, part: bytes) -> None:
         self._sha.update(part)
         self._crc = crc32c(self._crc, part)
         if self._keep:
@@ -245,7 +247,7 @@ class CheckpointVerifier:
         if not self._body_bytes_left:
             self._next = _Next.CRC
 
-    def _take_fixed(self, part: memoryview) -> None:
+    def _feed_fixed(self, part: memoryview) -> None:
         self._small += part
         self._offset += len(part)
         if len(self._small) < _FIXED_BYTES[self._next]:
@@ -256,32 +258,32 @@ class CheckpointVerifier:
             self._sha.update(data)
         start = self._offset - len(data)
         if self._next is _Next.HEADER:
-            self._take_header(data)
+            self._parse_header(data)
         elif self._next is _Next.LENGTH:
-            self._take_length(data, start)
+            self._parse_length(data, start)
         elif self._next is _Next.CRC:
             if _CRC.unpack(data)[0] != self._crc:
-                raise self._damaged("a section does not match its checksum", start)
+                raise self._damage_error("a section does not match its checksum", start)
             self._end_body()
         else:
             self._digest = data
             if data != self._sha.digest():
-                raise self._damaged("a checkpoint does not match its SHA-256", start)
+                raise self._damage_error("a checkpoint does not match its SHA-256", start)
             self._next = _Next.NOTHING
 
-    def _take_header(self, data: bytes) -> None:
+    def _parse_header(self, data: bytes) -> None:
         header = decode_header(data)
         if isinstance(header, str):
-            raise self._damaged(header, 0)
+            raise self._damage_error(header, 0)
         if header.cluster != self._cluster:
-            raise self._damaged(
+            raise self._damage_error(
                 f"a checkpoint of cluster {header.cluster!r}; expected {self._cluster!r}", 0
             )
         self._header = header
         self._bodies_left = header.sections + 1
         self._next = _Next.LENGTH
 
-    def _take_length(self, data: bytes, start: int) -> None:
+    def _parse_length(self, data: bytes, start: int) -> None:
         assert self._header is not None
         self._body_bytes_left = _LENGTH.unpack(data)[0]
         if (
@@ -289,7 +291,7 @@ class CheckpointVerifier:
             > self._header.size_bytes - DIGEST_BYTES
         ):
             # Check before buffering, so that a corrupt length cannot consume memory.
-            raise self._damaged("a section is longer than its checkpoint", start)
+            raise self._damage_error("a section is longer than its checkpoint", start)
         self._crc = crc32c(0, data)
         self._next = _Next.BODY if self._body_bytes_left else _Next.CRC
 
@@ -301,7 +303,7 @@ class CheckpointVerifier:
         self._bodies_left -= 1
         self._next = _Next.LENGTH if self._bodies_left else _Next.DIGEST
         if not self._bodies_left and self._offset != self._header.size_bytes - DIGEST_BYTES:
-            raise self._damaged("a checkpoint is longer than its sections", self._offset)
+            raise self._damage_error("a checkpoint is longer than its sections", self._offset)
 
-    def _damaged(self, what: str, offset: int) -> DamagedError:
+    def _damage_error(self, what: str, offset: int) -> DamagedError:
         return DamagedError(what, place=f"{self._path}, offset {offset}")

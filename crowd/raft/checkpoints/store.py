@@ -27,7 +27,7 @@ from crowd.model.errors import DamagedError, NoSpaceError, StorageFailedError
 from crowd.raft.checkpoints.background import Background
 from crowd.raft.checkpoints.files import CHECKPOINT, FLOOR, RECEIVED, Files
 from crowd.raft.checkpoints.incoming import Incoming
-from crowd.raft.checkpoints.policy import next_floor, superfluous
+from crowd.raft.checkpoints.policy import next_base, superfluous
 from crowd.raft.checkpoints.shape import CapturePoint, Checkpoint, Encoding
 from crowd.raft.checkpoints.taking import Taking
 
@@ -80,10 +80,10 @@ class CheckpointStore:
         self.floor = found.floor
         self.received = found.received
         self._damaged = found.damaged
-        self._condemned = found.condemned
+        self._to_delete = found.condemned
         self._released = -1
-        self._next_floor: Checkpoint | None = None  # promotion to base is in flight
-        self._taking: Taking | None = None
+        self._next_base: Checkpoint | None = None  # promotion to base is in flight
+        self._writing: Taking | None = None
         self._incoming: Incoming | None = None
         self._pins: Counter[bytes] = Counter()
         self._readers: dict[bytes, File] = {}
@@ -92,7 +92,7 @@ class CheckpointStore:
         self.on_fatal: Callable[[FatalError], None] = lambda _: None
         for place in found.damaged:
             self._log.error("found damage: {place}", place=place)
-        self._tidy()
+        self._apply_retention()
 
     # --- State --------------------------------------------------------------------------------
 
@@ -114,7 +114,7 @@ class CheckpointStore:
     @property
     def busy(self) -> bool:
         """Whether a checkpoint is being written. Only one is written at a time."""
-        return self._taking is not None
+        return self._writing is not None
 
     def load(self, checkpoint: Checkpoint) -> Loaded:
         """Read, verify and return a checkpoint's contents. Blocks for about 2 ms per MiB.
@@ -133,7 +133,7 @@ class CheckpointStore:
             finally:
                 file.close()
         except DamagedError as error:
-            self._condemn(checkpoint, str(error))
+            self._mark_corrupt(checkpoint, str(error))
             raise
         except OSError as error:
             raise StorageFailedError(
@@ -162,32 +162,37 @@ class CheckpointStore:
         `done` receives the checkpoint once it is durable and listed, or NoSpaceError if the disk is
         full and nothing changed. It is not called if a received checkpoint is installed first.
         """
-        assert self._taking is None, "one at a time"
+        assert self._writing is None, "one at a time"
         assert entry[1:] == (head.index, head.term), "the entry at the checkpoint's index"
         assert self.newest is None or head.index > self.newest.index
         files = self._files
-        encoding = Encoding(head, files.cluster, entry[0], sections, piece_bytes=files.piece_bytes)
-        self._taking = Taking(
-            files, self._background, head, encoding, durable=durable, done=partial(self._took, done)
+        encoding = Encoding(head, files.cluster, entry[0], sections, chunk_bytes=files.chunk_bytes)
+        self._writing = Taking(
+            files,
+            self._background,
+            head,
+            encoding,
+            durable=durable,
+            done=partial(self._on_written, done),
         )
 
     def poke(self) -> None:
         """Signal that more of the log is durable, which a written checkpoint may be waiting for."""
-        if self._taking is not None:
-            self._taking.poke()
+        if self._writing is not None:
+            self._writing.poke()
 
-    def _took(
+    def _on_written(
         self,
         done: Callable[[Checkpoint | NoSpaceError], None],
         result: Checkpoint | NoSpaceError,
     ) -> None:
-        taking, self._taking = self._taking, None
+        taking, self._writing = self._writing, None
         assert taking is not None
         if isinstance(result, Checkpoint):
             self._kept.append(result)
             self._purge(spare=taking.name)
-            self._tidy()
-            self._advance()
+            self._apply_retention()
+            self._advance_base()
         done(result)
 
     # --- Base checkpoint ----------------------------------------------------------------------
@@ -198,32 +203,32 @@ class CheckpointStore:
         `floor` changes later, once the promotion is durable. It does not advance while pinned.
         """
         self._released = max(self._released, index)
-        self._advance()
+        self._advance_base()
 
-    def _advance(self) -> None:
-        if self._next_floor is not None or self._pins:
+    def _advance_base(self) -> None:
+        if self._next_base is not None or self._pins:
             return
         floor = None if self.floor is None else self.floor.index
-        index = next_floor([kept.index for kept in self._kept], floor, self._released)
+        index = next_base([kept.index for kept in self._kept], floor, self._released)
         if index is None:
             return
-        self._next_floor = next(kept for kept in self._kept if kept.index == index)
+        self._next_base = next(kept for kept in self._kept if kept.index == index)
         self._background.do(
             "make a checkpoint the floor",
-            partial(self._files.make_floor, index, CHECKPOINT),
-            partial(self._moved, self._next_floor),
+            partial(self._files.promote_to_base, index, CHECKPOINT),
+            partial(self._on_base_moved, self._next_base),
         )
 
-    def _moved(self, checkpoint: Checkpoint, _: None) -> None:
-        self._next_floor = None
+    def _on_base_moved(self, checkpoint: Checkpoint, _: None) -> None:
+        self._next_base = None
         if checkpoint in self._kept:  # not found corrupt or superseded in the meantime
             self.floor = checkpoint
-        self._tidy()
-        self._advance()
+        self._apply_retention()
+        self._advance_base()
 
-    def _tidy(self) -> None:
-        if self._next_floor is not None:
-            return  # the checkpoint being promoted must survive; `_moved` calls this again
+    def _apply_retention(self) -> None:
+        if self._next_base is not None:
+            return  # the checkpoint being promoted must survive; `_on_base_moved` calls this again
         floor = None if self.floor is None else self.floor.index
         indices = superfluous([kept.index for kept in self._kept], floor)
         if not indices:
@@ -255,7 +260,7 @@ class CheckpointStore:
         if not self._pins[checkpoint.digest]:
             del self._pins[checkpoint.digest]
             self._readers.pop(checkpoint.digest).close()
-            self._advance()
+            self._advance_base()
 
     def read(self, checkpoint: Checkpoint, offset: int, size_bytes: int) -> bytes:
         """Read bytes of a pinned checkpoint. They are verified by the receiver, not here.
@@ -275,7 +280,7 @@ class CheckpointStore:
 
         Raises MalformedError if `total_bytes` is not a valid checkpoint size.
         """
-        incoming = Incoming(self._files, self._background, digest, total_bytes, self._received)
+        incoming = Incoming(self._files, self._background, digest, total_bytes, self._on_received)
         if self._incoming is not None:
             self._incoming.cancel()
         self._incoming = incoming
@@ -288,9 +293,9 @@ class CheckpointStore:
         process exits before the rename is durable, the next startup finds it as `received` again.
         """
         assert checkpoint == self.received
-        if self._taking is not None:
-            self._taking.abandon()
-            self._taking = None
+        if self._writing is not None:
+            self._writing.abandon()
+            self._writing = None
         old = self._kept
         self.received = None
         self.floor = msgspec.structs.replace(checkpoint, installed=True)
@@ -298,7 +303,7 @@ class CheckpointStore:
         self._released = max(self._released, checkpoint.index)
         self._background.do(
             "install a checkpoint",
-            partial(self._files.make_floor, checkpoint.index, RECEIVED),
+            partial(self._files.promote_to_base, checkpoint.index, RECEIVED),
             lambda _: None,
         )
         name = f"{checkpoint.index:016d}{FLOOR}"
@@ -313,7 +318,7 @@ class CheckpointStore:
             self._remove([f"{self.received.index:016d}{RECEIVED}"])
             self.received = None
 
-    def _received(self, checkpoint: Checkpoint) -> None:
+    def _on_received(self, checkpoint: Checkpoint) -> None:
         if self.received is not None and self.received.index != checkpoint.index:
             self.discard()
         self.received = checkpoint
@@ -336,7 +341,9 @@ class CheckpointStore:
         self._scrubbed_index = checkpoint.index
         self._scrubbing = True
         self._background.run(
-            "scrub a checkpoint", self._scrub(checkpoint), partial(self._checked, checkpoint, done)
+            "scrub a checkpoint",
+            self._scrub(checkpoint),
+            partial(self._on_scrubbed, checkpoint, done),
         )
 
     def _scrub(self, checkpoint: Checkpoint) -> Generator[None, None, str]:
@@ -353,7 +360,7 @@ class CheckpointStore:
             return f"{error} at {path}"
         return ""
 
-    def _checked(
+    def _on_scrubbed(
         self,
         checkpoint: Checkpoint,
         done: Callable[[tuple[str, ...]], None],
@@ -363,10 +370,10 @@ class CheckpointStore:
         if not place or checkpoint not in self._kept:
             done(())  # intact, or already obsolete
             return
-        self._condemn(checkpoint, place)
+        self._mark_corrupt(checkpoint, place)
         done((place,))
 
-    def _condemn(self, checkpoint: Checkpoint, place: str) -> None:
+    def _mark_corrupt(self, checkpoint: Checkpoint, place: str) -> None:
         self._log.error("found damage: {place}", place=place)
         self._damaged.append(place)
         if checkpoint == self.received:
@@ -375,14 +382,14 @@ class CheckpointStore:
         self._kept = [kept for kept in self._kept if kept != checkpoint]
         if self.floor == checkpoint:
             self.floor = None  # no base until another checkpoint is released
-        self._condemned += self._files.names(checkpoint.index)
+        self._to_delete += self._files.names(checkpoint.index)
         if self._kept:
             self._purge()
 
     def _purge(self, spare: str = "") -> None:
         """Delete the corrupt files, except `spare`: a name that a new, valid file now has."""
-        names = [name for name in self._condemned if name != spare]
-        self._condemned = []
+        names = [name for name in self._to_delete if name != spare]
+        self._to_delete = []
         if names:
             self._remove(names)
 

@@ -38,8 +38,8 @@ class Taking:
         self._files, self._background = files, background
         self._head, self._encoding = head, encoding
         self._durable, self._done = durable, done
-        self._part = files.new_part()
-        self._written = self._naming = self._abandoned = False
+        self._part = files.new_temp_path()
+        self._written = self._renaming = self._abandoned = False
         self._work = background.run(
             "write a checkpoint", files.write(self._part, encoding), self._wrote
         )
@@ -51,20 +51,20 @@ class Taking:
 
     def poke(self) -> None:
         """Publish the checkpoint if it is written and its log entries are durable."""
-        if not self._written or self._naming or not self._durable():
+        if not self._written or self._renaming or not self._durable():
             return
-        self._naming = True
+        self._renaming = True
         self._background.do(
             "name a checkpoint",
             partial(self._files.publish, self._part, f"{self._files.directory}/{self.name}"),
-            self._named,
+            self._on_renamed,
         )
 
     def abandon(self) -> None:
         """Cancel the checkpoint and delete its file. No callback fires afterwards."""
         self._abandoned = True
-        if self._naming:
-            return  # `_named` deletes the file
+        if self._renaming:
+            return  # `_on_renamed` deletes the file
         if self._written:
             self._remove(self._part.rpartition("/")[2])
         else:
@@ -79,7 +79,7 @@ class Taking:
             self._written = True
             self.poke()
 
-    def _named(self, result: NoSpaceError | None) -> None:
+    def _on_renamed(self, result: NoSpaceError | None) -> None:
         if self._abandoned:
             self._remove(self.name)
         elif result is not None:

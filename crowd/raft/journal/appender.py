@@ -18,7 +18,7 @@ from twisted.logger import Logger
 
 from crowd.model.errors import DamagedError, NoSpaceError, StorageFailedError
 from crowd.raft.journal.memory import FILE_NAME as MEMORY
-from crowd.raft.journal.memory import create_memory
+from crowd.raft.journal.memory import create_metadata
 from crowd.raft.journal.shape import (
     SEGMENT_HEADER_BYTES,
     Cut,
@@ -102,7 +102,7 @@ class Appender:
         self,
         filesystem: MendableFileSystem,
         directory: str,
-        memory_file: MemoryFile,
+        metadata_file: MemoryFile,
         tail: Tail,
         file: File | None,
         *,
@@ -112,7 +112,7 @@ class Appender:
     ) -> None:
         self._filesystem = filesystem
         self._directory = directory
-        self._memory_file = memory_file
+        self._metadata_file = metadata_file
         self.renewed = 0
         """Number of times the active segment was recreated because its file was unlinked or moved.
         """
@@ -120,10 +120,10 @@ class Appender:
         self._file = file
         self._segment_bytes = segment_bytes
         self._seconds = seconds
-        self._draw = draw
-        self._begun: list[Begun] = []
-        self._is_cut = False  # a failed write was rolled back, and the rollback is not synced
-        self._spare = Spare(filesystem, directory)
+        self._random_bytes = draw
+        self._new_segments: list[Begun] = []
+        self._is_truncated = False  # a failed write was rolled back, and the rollback is not synced
+        self._preallocated = Spare(filesystem, directory)
         self.failed = False
 
     def append(self, batch: Batch) -> Appended:
@@ -135,7 +135,7 @@ class Appender:
         self._check()
         began_s = self._seconds()
         try:
-            self._look_at_open_files()
+            self._check_open_files()
             return self._append(batch, began_s)
         except OSError as error:
             raise self._fail("append to the log", error) from error
@@ -150,12 +150,12 @@ class Appender:
         self._check()
         try:
             with suppress(NoSpaceError):
-                self._look_at_open_files()
+                self._check_open_files()
             there = set(self._filesystem.names(self._directory))
         except OSError as error:
             raise self._fail("look at the log's files", error) from error
-        memory = self._memory_file.memory
-        for number in range(memory.first_segment, self._tail.number):
+        metadata = self._metadata_file.memory
+        for number in range(metadata.first_segment, self._tail.number):
             if segment_name(number) not in there:
                 self.failed = True
                 raise DamagedError(
@@ -163,13 +163,13 @@ class Appender:
                     place=f"{self._directory}/{segment_name(number)}",
                 )
 
-    def _look_at_open_files(self) -> None:
+    def _check_open_files(self) -> None:
         """Recreate open files that were unlinked, and detect a truncated active segment."""
         path = f"{self._directory}/{MEMORY}"
-        if not self._memory_file.is_at(path):
+        if not self._metadata_file.is_at(path):
             _log.error("{path} was removed while the node runs: written again", path=path)
-            old = self._memory_file
-            self._memory_file = create_memory(self._filesystem, self._directory, old.memory)
+            old = self._metadata_file
+            self._metadata_file = create_metadata(self._filesystem, self._directory, old.memory)
             old.close()
         file, used_bytes = self._file, self._tail.used_bytes
         if file is None:
@@ -209,32 +209,34 @@ class Appender:
         """
         self._check()
         try:
-            self._spare.reserve(self._segment_bytes)
+            self._preallocated.reserve(self._segment_bytes)
             if self._is_zeroing or wholly:
-                self._spare.prepare(self._segment_bytes)
-            while wholly and self._spare.is_wanted(self._segment_bytes):
-                self._spare.prepare(self._segment_bytes)
+                self._preallocated.prepare(self._segment_bytes)
+            while wholly and self._preallocated.is_wanted(self._segment_bytes):
+                self._preallocated.prepare(self._segment_bytes)
         except OSError as error:
             raise self._fail("prepare a segment", error) from error
 
     @property
     def reserved(self) -> bool:
         """Whether disk space is reserved for the next segment. Safe to read from the reactor."""
-        return self._spare.reserved
+        return self._preallocated.reserved
 
     def reserve(self) -> None:
         """Reserve disk space for the next segment, if available. Raises StorageFailedError."""
         self._check()
         try:
-            self._spare.reserve(self._segment_bytes)
+            self._preallocated.reserve(self._segment_bytes)
         except OSError as error:
             raise self._fail("keep room for a segment", error) from error
 
-    def change_memory(self, **changes: object) -> None:
+    def update_metadata(self, **changes: object) -> None:
         """Durably update fields of the metadata file. Raises StorageFailedError."""
         self._check()
         try:
-            self._memory_file.write(msgspec.structs.replace(self._memory_file.memory, **changes))
+            self._metadata_file.write(
+                msgspec.structs.replace(self._metadata_file.memory, **changes)
+            )
         except OSError as error:
             # ENOSPC is fatal too: both slots were allocated when the file was created.
             raise self._fail("write term and vote", error) from error
@@ -242,7 +244,7 @@ class Appender:
     def remove_segments(self, numbers: range) -> None:
         """Delete the oldest segments to free their space. Raises StorageFailedError."""
         # Record the new first segment durably first, or a missing file would count as corruption.
-        self.change_memory(first_segment=numbers.stop)
+        self.update_metadata(first_segment=numbers.stop)
         try:
             for number in numbers:
                 self._filesystem.remove(f"{self._directory}/{segment_name(number)}")
@@ -263,21 +265,21 @@ class Appender:
 
     def close(self) -> None:
         """Close the files."""
-        self._spare.close()
+        self._preallocated.close()
         if self._file is not None:
             self._file.close()
-        self._memory_file.close()
+        self._metadata_file.close()
 
     def _append(self, batch: Batch, began_s: float) -> Appended:
         tail = self._tail
         cut = batch.cut
         if cut is not None and cut.kind is RecordKind.CUT and cut.index >= tail.next_index - 1:
             cut = None  # the truncated entries never reached the disk
-        next_index = after_cut(cut, tail.next_index)
+        next_index = index_after_truncation(cut, tail.next_index)
         assert not batch.entries or batch.entries[0][1] == next_index, "a gap in the log"
         data, offsets = self._encode(batch, cut)
         if self._file is None or tail.used_bytes + len(data) > self._segment_bytes:
-            self._begin_segment(len(data))
+            self._start_segment(len(data))
             data, offsets = self._encode(batch, cut)  # the new segment has a new salt
         assert self._file is not None
         start = tail.used_bytes
@@ -289,24 +291,24 @@ class Appender:
             # Roll back so that the retry starts clean. No sync is needed while this is the last
             # segment: if these bytes reappear after a crash, they are an unacknowledged torn tail.
             self._file.truncate(start)
-            self._is_cut = True
+            self._is_truncated = True
             raise NoSpaceError(f"no space for a batch of {len(data)} bytes") from error
         # The batch may be acknowledged only after this sync returns (invariant I1). Any error is
         # fatal, even ENOSPC, because the kernel may have dropped the dirty pages (invariant I8).
         self._file.sync()
-        self._is_cut = False
+        self._is_truncated = False
         tail.used_bytes = start + len(data)
         tail.batch += 1
         tail.next_index = next_index + len(batch.entries)
-        begun, self._begun = tuple(self._begun), []
+        begun, self._new_segments = tuple(self._new_segments), []
         took_s = self._seconds() - began_s
         # Reserve the next segment's space immediately, in case the disk fills up. Delay
         # zero-filling until this segment is half full, so that a burst of batches does not wait for
         # it.
-        prepare = self._spare.is_unasked or (
+        prepare = self._preallocated.needs_reservation or (
             self._is_zeroing
             and len(data) < BULK_BYTES
-            and self._spare.is_wanted(self._segment_bytes)
+            and self._preallocated.is_wanted(self._segment_bytes)
         )
         return Appended(begun, start, tail.used_bytes, offsets, took_s, prepare)
 
@@ -318,17 +320,17 @@ class Appender:
         tail = self._tail
         return encode_batch(tail.salt, tail.batch, batch.commit_index, cut, batch.entries)
 
-    def _begin_segment(self, batch_bytes: int) -> None:
-        if self._file is not None and self._is_cut:
+    def _start_segment(self, batch_bytes: int) -> None:
+        if self._file is not None and self._is_truncated:
             # Make the rollback durable first. Once a later segment exists, rolled-back bytes that
             # reappear after a crash would count as corruption.
             self._file.sync()
-            self._is_cut = False
+            self._is_truncated = False
         tail = self._tail
         number = tail.number + 1
-        salt = int.from_bytes(self._draw(4), "little")
-        memory = self._memory_file.memory
-        header = SegmentHeader(salt, number, tail.batch, tail.next_index, memory.journal_id)
+        salt = int.from_bytes(self._random_bytes(4), "little")
+        metadata = self._metadata_file.memory
+        header = SegmentHeader(salt, number, tail.batch, tail.next_index, metadata.journal_id)
         path = f"{self._directory}/{segment_name(number)}"
         # A batch never spans segments, so an oversized batch gets a larger segment.
         size_bytes = max(self._segment_bytes, SEGMENT_HEADER_BYTES + batch_bytes)
@@ -339,7 +341,7 @@ class Appender:
         # Durable before a batch in this segment is acknowledged, so that the file's loss is
         # detected. A crash just before this leaves an empty, unrecorded segment, which recovery
         # accepts.
-        self.change_memory(last_segment=number)
+        self.update_metadata(last_segment=number)
         if self._file is not None:
             # The old segment is synced, so free its unused space. If a crash undoes this, the
             # trailing zeros also mark the end of the segment.
@@ -347,11 +349,11 @@ class Appender:
             self._file.close()
         self._file = file
         tail.number, tail.salt, tail.used_bytes = number, salt, SEGMENT_HEADER_BYTES
-        self._begun.append(Begun(segment_name(number), header))
+        self._new_segments.append(Begun(segment_name(number), header))
 
     def _make_file(self, path: str, size_bytes: int, header: bytes) -> File:
         try:
-            file = self._spare.take(size_bytes, header)
+            file = self._preallocated.take(size_bytes, header)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
@@ -359,8 +361,8 @@ class Appender:
         # Sync the header and length before the rename. Every named segment then has a header, so a
         # bad header always means corruption and never a crash.
         file.sync()
-        self._filesystem.rename(self._spare.path, path)
-        self._spare.taken()
+        self._filesystem.rename(self._preallocated.path, path)
+        self._preallocated.taken()
         return file
 
     def _check(self) -> None:
@@ -372,7 +374,7 @@ class Appender:
         return StorageFailedError(f"{self._directory}: could not {what}: {error}")
 
 
-def after_cut(cut: Cut | None, next_index: int) -> int:
+def index_after_truncation(cut: Cut | None, next_index: int) -> int:
     """Return the index of the next entry after applying an optional truncation or reset."""
     if cut is None:
         return next_index

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from crowd.raft.journal.memory import FOUNDING_BYTES_MAX
+from crowd.raft.journal.memory import BOOTSTRAP_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -27,13 +27,13 @@ class Ballot:
     completed write.
     """
 
-    def __init__(self, memory: Memory, change: Change, stored_anew: Callable[[], object]) -> None:
-        self.term, self.vote = self.stored = (memory.term, memory.vote)
-        self.founding = memory.founding
+    def __init__(self, metadata: Memory, change: Change, stored_anew: Callable[[], object]) -> None:
+        self.term, self.vote = self.stored = (metadata.term, metadata.vote)
+        self.founding = metadata.founding
         self._change = change
-        self._stored_anew = stored_anew
+        self._on_stored = stored_anew
         self._wanted: tuple[bytes, Callable[[], object]] | None = None
-        self._changing = False
+        self._writing = False
 
     @property
     def pending(self) -> bool:
@@ -47,15 +47,15 @@ class Ballot:
 
     def remember(self, founding: bytes, done: Callable[[], object]) -> None:
         """Start persisting a bootstrap record, and call `done` once it is durable."""
-        assert len(founding) <= FOUNDING_BYTES_MAX
+        assert len(founding) <= BOOTSTRAP_BYTES_MAX
         assert self._wanted is None, "one founding record at a time"
         self._wanted = (founding, done)
         self._store()
 
     def _store(self) -> None:
-        if self._changing or not (self.pending or self._wanted):
+        if self._writing or not (self.pending or self._wanted):
             return
-        self._changing = True
+        self._writing = True
         promise, wanted = (self.term, self.vote), self._wanted
         fields: dict[str, object] = {"term": promise[0], "vote": promise[1]}
         if wanted is not None:
@@ -65,11 +65,11 @@ class Ballot:
     def _stored(
         self, promise: tuple[int, str | None], wanted: tuple[bytes, Callable[[], object]] | None
     ) -> None:
-        self._changing = False
+        self._writing = False
         self.stored = promise
         if wanted is not None:
             self.founding, done = wanted
             self._wanted = None
             done()
         self._store()
-        self._stored_anew()
+        self._on_stored()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from crowd.model.errors import DamagedError, StorageFailedError
 from crowd.raft.journal.filesystem import DiskFileSystem
 from crowd.raft.journal.memory import FILE_NAME, Memory, read_slots
-from crowd.raft.journal.recovery import batches, recover, segments_expected
+from crowd.raft.journal.recovery import batches, list_segments, recover
 from crowd.raft.journal.scrub import Scrubbed, Scrubber, ScrubTarget
 from crowd.raft.journal.sectors import MendableFileSystem
 from crowd.raft.journal.shape import SEGMENT_HEADER_BYTES, RecordKind, decode_segment_header
@@ -33,22 +33,22 @@ def describe(directory: str, filesystem: FileSystem | None = None) -> Iterator[s
     """
     filesystem = MendableFileSystem(filesystem or DiskFileSystem())
     try:
-        memory = _memory(filesystem, directory)
-        yield f"journal {memory.journal_id.hex()} of node {memory.node} of cluster {memory.cluster}"
-        yield f"term {memory.term}, vote {memory.vote or 'none'}"
-        names, stray = segments_expected(filesystem, directory, memory)
+        metadata = _describe_metadata(filesystem, directory)
+        yield f"journal {metadata.journal_id.hex()} of node {metadata.node} of cluster {metadata.cluster}"
+        yield f"term {metadata.term}, vote {metadata.vote or 'none'}"
+        names, stray = list_segments(filesystem, directory, metadata)
         for name in stray:
             yield f"{name}: no part of the log; the next start removes it"
         for name in names:
-            yield from _segment(filesystem, directory, name, is_last=name == names[-1])
-        yield from _state(filesystem, directory, memory)
+            yield from _describe_segment(filesystem, directory, name, is_last=name == names[-1])
+        yield from _state(filesystem, directory, metadata)
     except DamagedError as error:
         yield f"damaged: {error}"
     except OSError as error:
         raise StorageFailedError(f"{directory}: could not read the journal: {error}") from error
 
 
-def _memory(filesystem: FileSystem, directory: str) -> Memory:
+def _describe_metadata(filesystem: FileSystem, directory: str) -> Memory:
     path = f"{directory}/{FILE_NAME}"
     file = filesystem.open(path)
     try:
@@ -60,7 +60,9 @@ def _memory(filesystem: FileSystem, directory: str) -> Memory:
     return max(good, key=lambda slot: slot[0])[1]
 
 
-def _segment(filesystem: FileSystem, directory: str, name: str, *, is_last: bool) -> Iterator[str]:
+def _describe_segment(
+    filesystem: FileSystem, directory: str, name: str, *, is_last: bool
+) -> Iterator[str]:
     file = filesystem.open(f"{directory}/{name}")
     try:
         header = decode_segment_header(file.read(SEGMENT_HEADER_BYTES, 0))
@@ -74,11 +76,11 @@ def _segment(filesystem: FileSystem, directory: str, name: str, *, is_last: bool
         said = _index(filesystem, directory, header, is_last=is_last)
         yield f"{name}: {file.size()} bytes, from batch {header.first_batch}; {said}"
         for batch in batches(file, header.salt, header.first_batch):
-            yield f"  {_batch(batch)}"
+            yield f"  {_describe_batch(batch)}"
     finally:
         file.close()
     if not is_last:
-        yield from _flaws(filesystem, directory, name, header)
+        yield from _describe_corruptions(filesystem, directory, name, header)
 
 
 def _known_header(filesystem: FileSystem, directory: str, number: int) -> SegmentHeader | None:
@@ -100,7 +102,7 @@ def _index(filesystem: FileSystem, directory: str, header: SegmentHeader, *, is_
     return "its index file is missing or bad, the next start makes it"
 
 
-def _flaws(
+def _describe_corruptions(
     filesystem: FileSystem, directory: str, name: str, header: SegmentHeader
 ) -> Iterator[str]:
     """Yield a line for each corruption in a segment that has a valid index file."""
@@ -112,17 +114,17 @@ def _flaws(
     try:
         while not result.finished:
             result = scrubber.step(ScrubTarget(name, header, summary))
-            for flaw in result.flaws:
-                entries = range(flaw.first_index, flaw.last_index + 1)
+            for corruption in result.flaws:
+                entries = range(corruption.first_index, corruption.last_index + 1)
                 what = f"entry {entries[0]}" if entries else "what is no entry of the log"
-                yield f"  bad: {what} at {flaw.place}; a running node mends it from its peers"
+                yield f"  bad: {what} at {corruption.place}; a running node mends it from its peers"
             for rewrite in result.rewrites:
                 yield f"  bad: a header at offset {rewrite.start}; a running node mends it"
     finally:
         scrubber.close()
 
 
-def _batch(batch: FoundBatch) -> str:
+def _describe_batch(batch: FoundBatch) -> str:
     said = []
     entries = [record for record in batch.records if record[0] == RecordKind.ENTRY]
     for kind, index, _, _ in batch.records[:1]:
@@ -140,8 +142,8 @@ def _batch(batch: FoundBatch) -> str:
     )
 
 
-def _state(filesystem: FileSystem, directory: str, memory: Memory) -> Iterator[str]:
-    found = recover(filesystem, directory, memory)
+def _state(filesystem: FileSystem, directory: str, metadata: Memory) -> Iterator[str]:
+    found = recover(filesystem, directory, metadata)
     last_index = found.tail.next_index - 1
     if found.torn_bytes:
         yield f"a torn write after entry {last_index}; the next start cuts it"

@@ -34,7 +34,7 @@ class Gathered:
     def __bool__(self) -> bool:
         return bool(self.entries) or self.cut is not None
 
-    def cut_above(self, last_kept: int) -> None:
+    def truncate_above(self, last_kept: int) -> None:
         """Drop buffered entries above `last_kept`, and queue a truncation record if needed."""
         self._drop_above(last_kept)
         if self.entries or (self.cut is not None and self.cut.kind is RecordKind.RESET):

@@ -42,7 +42,7 @@ class Holdings:
         self._reader = reader
         self.recent = Recent(cache_bytes)
         self.counters = Counters()
-        self._changing: Entry | None = None  # being overwritten, so not safe to read from disk
+        self._replacement: Entry | None = None  # being overwritten, so not safe to read from disk
 
     @property
     def first_index(self) -> int:
@@ -56,17 +56,17 @@ class Holdings:
 
     def entry(self, index: int) -> Entry:
         """Return the entry at `index`. Raises the same errors as `Reader.entries`."""
-        if self._changing is not None and self._changing[1] == index:
-            return self._changing
+        if self._replacement is not None and self._replacement[1] == index:
+            return self._replacement
         return self.recent.get(index) or self._reader.entries(index, index, 0)[0]
 
     def replacing(self, entry: Entry) -> None:
         """Serve `entry` for its index while its record is overwritten, until `replaced` is called."""
-        self._changing = entry
+        self._replacement = entry
 
     def replaced(self, entry: Entry, *, is_whole: bool) -> None:
         """End the override set by `replacing`, and update the cache if the write succeeded."""
-        self._changing = None
+        self._replacement = None
         if is_whole:
             self.recent.replace(entry)
 
@@ -109,18 +109,18 @@ class Holdings:
 
     def take(self, batch: Batch, appended: Appended) -> None:
         """Record a durable batch: its new segments, truncation and entries, in that order."""
-        places = self._places
+        segment_table = self._places
         for begun in appended.begun:
-            places.add_segment(
+            segment_table.add_segment(
                 Segment(begun.header, begun.name, Summary(begun.header, SEGMENT_HEADER_BYTES))
             )
         if batch.cut is not None:
             if batch.cut.kind is RecordKind.RESET:
-                places.reset(batch.cut.index)
+                segment_table.reset(batch.cut.index)
             else:
-                places.cut(batch.cut.index)
-        places.extend(len(batch.entries), appended.end)
-        summary = places.segments[-1].summary
+                segment_table.cut(batch.cut.index)
+        segment_table.extend(len(batch.entries), appended.end)
+        summary = segment_table.segments[-1].summary
         assert summary is not None, "the last segment has no index file"
         summary.take(
             appended.start, appended.end, batch.commit_index, batch.cut, appended.offsets,

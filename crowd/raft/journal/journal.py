@@ -75,7 +75,7 @@ class Journal:
     def __init__(  # noqa: PLR0913  constructed only by open_journal
         self,
         found: RecoveredJournal,
-        memory: Memory,
+        metadata: Memory,
         appender: Appender,
         writer: Writer,
         background: Writer,
@@ -90,22 +90,22 @@ class Journal:
         self._appender, self._writer, self._lock = appender, writer, lock
         offsets = Offsets(filesystem, directory)
         reader = Reader(filesystem, directory, found.places, offsets)
-        self._holdings = Holdings(found.places, reader, cache_bytes)
-        self._upkeep = Upkeep(
+        self._entry_store = Holdings(found.places, reader, cache_bytes)
+        self._maintenance = Upkeep(
             filesystem, directory, found.places, offsets, reader, appender, writer, background,
             self._fail,
         )  # fmt: skip
-        self._upkeep.last_start = found.last_start
-        self.upkeep_counters = self._upkeep.counters
-        self._recent, self._terms = self._holdings.recent, found.terms
-        self.counters = self._holdings.counters
-        self.journal_id = memory.journal_id
+        self._maintenance.last_start = found.last_start
+        self.maintenance_counters = self._maintenance.counters
+        self._tail_cache, self._terms = self._entry_store.recent, found.terms
+        self.counters = self._entry_store.counters
+        self.journal_id = metadata.journal_id
         self.first_index = found.places.first_index
         self.last_index = self.durable_index = found.places.last_index
         self.last_term = found.terms.last
         self._first: Entry | None = None
         self._last: Entry | None = None
-        self._gathered = Gathered()  # changes not yet submitted to the writer
+        self._write_buffer = Gathered()  # changes not yet submitted to the writer
         self._cleared = False
         self._scheduled = False
         # The batch being written, and the highest index that survived truncations during that
@@ -115,25 +115,25 @@ class Journal:
         self._commit_index = max(1, found.commit_index)
         self._written_commit_index = found.commit_index
         self._confirmed = found.confirmed
-        self._preparing = self._looking = False
+        self._preallocating = self._checking_files = False
         self._renewed = 0
-        self._ballot = Ballot(memory, self._change_memory, self._memory_changed)
+        self._hard_state = Ballot(metadata, self._update_metadata, self._on_metadata_updated)
         self.vote_pending = False
         self.full = False
         self.on_durable: Callable[[], None] = _ignore
         self.on_fatal: Callable[[FatalError], None] = _ignore
         self._failed = self._closed = False
-        self._upkeep.write_indexes()
+        self._maintenance.write_indexes()
 
     @property
     def pending_bytes(self) -> int:
         """The size of the commands not yet submitted to the writer, for backpressure."""
-        return self._gathered.size_bytes
+        return self._write_buffer.size_bytes
 
     @property
     def stored_bytes(self) -> int:
         """The log's size on disk, excluding preallocated space."""
-        return self._holdings.stored_bytes
+        return self._entry_store.stored_bytes
 
     @property
     def reserved(self) -> bool:
@@ -143,7 +143,7 @@ class Journal:
     @property
     def founding(self) -> bytes:
         """The bootstrap record last stored by `remember`; initially empty."""
-        return self._ballot.founding
+        return self._hard_state.founding
 
     # --- Reading the log ----------------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class Journal:
         """
         if not self.first_index <= index <= self.last_index:
             raise IndexError(f"no entry {index} in {self.first_index}..{self.last_index}")
-        return self._holdings.entry(index)
+        return self._entry_store.entry(index)
 
     def entries(self, from_index: int, bytes_max: int) -> list[Entry]:
         """Return consecutive entries: at least one, and at most `bytes_max` beyond the first.
@@ -198,7 +198,7 @@ class Journal:
             return []
         if not self.first_index <= from_index <= self.last_index:
             raise IndexError(f"no entry {from_index} in {self.first_index}..{self.last_index}")
-        return self._holdings.entries(from_index, self.last_index, bytes_max)
+        return self._entry_store.entries(from_index, self.last_index, bytes_max)
 
     def stretch(self, index: int, last_index: int, bytes_max: int) -> Stretch:
         """Return the file location of durable entries from `index`, for another process to read.
@@ -206,7 +206,7 @@ class Journal:
         The range covers at least one entry, and at most `bytes_max` beyond it. No entries are read.
         Raises the same errors as `entry`.
         """
-        return self._holdings.stretch(index, min(last_index, self.durable_index), bytes_max)
+        return self._entry_store.stretch(index, min(last_index, self.durable_index), bytes_max)
 
     def term_at(self, index: int) -> int:
         """Return the term of the entry at `index`. Raises IndexError if it is not in the log."""
@@ -230,16 +230,16 @@ class Journal:
             or size_bytes > COMMAND_BYTES_MAX
             or self._cleared
         ):
-            self._begin(size_bytes, idx, term)
+            self._restart_at(size_bytes, idx, term)
         if term != self.last_term or idx == self.first_index:
             self._terms.add(idx, term)
             self.last_term = term
         entry = (command, idx, term)
         self.last_index = idx
         self._last = entry
-        gathered, recent = self._gathered, self._recent
-        gathered.entries.append(entry)
-        gathered.size_bytes += size_bytes
+        buffered, recent = self._write_buffer, self._tail_cache
+        buffered.entries.append(entry)
+        buffered.size_bytes += size_bytes
         recent.entries.append(entry)
         recent.size_bytes += size_bytes + ENTRY_OVERHEAD_BYTES
         if self._in_flight is None and not self._scheduled:
@@ -252,7 +252,7 @@ class Journal:
         log or the start of the new one (pysyncobj defect D5).
         """
         self._forget_above(-1)
-        self._gathered.clear()
+        self._write_buffer.clear()
         self._cleared = True
         self.first_index = self.last_index + 1
         self.durable_index = self._flight_limit = 0
@@ -267,7 +267,7 @@ class Journal:
             return
         assert last_kept >= self.first_index - 1
         self._forget_above(last_kept)
-        self._gathered.cut_above(last_kept)
+        self._write_buffer.truncate_above(last_kept)
         self.last_index = last_kept
         self.durable_index = min(self.durable_index, last_kept)
         self._flight_limit = min(self._flight_limit, last_kept)
@@ -285,15 +285,15 @@ class Journal:
         requested; see `first_index`. Entries that are not yet durable are always kept.
         """
         keep_from = min(self.first_index + entryTo, self.durable_index)
-        numbers = self._holdings.drop_below(keep_from, segments_max)
+        numbers = self._entry_store.drop_below(keep_from, segments_max)
         if not numbers:
             return
-        self.first_index = self._holdings.first_index
+        self.first_index = self._entry_store.first_index
         self._terms.drop_below(self.first_index)
         self._first = None
         self._submit_other(
             partial(self._appender.remove_segments, numbers),
-            partial(self._upkeep.dropped, numbers),
+            partial(self._maintenance.dropped, numbers),
         )
 
     # --- Commit index, term and vote ----------------------------------------------------------
@@ -308,27 +308,27 @@ class Journal:
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
         """Start persisting the term and vote. `vote_pending` is true until they are durable."""
-        self._ballot.set(term, votedForNodeId)
-        self.vote_pending = self._ballot.pending
+        self._hard_state.set(term, votedForNodeId)
+        self.vote_pending = self._hard_state.pending
 
     def getCurrentTerm(self) -> int:  # noqa: N802  pysyncobj's name
         """Return the latest term, even if it is not yet durable."""
-        return self._ballot.term
+        return self._hard_state.term
 
     def getVotedForNodeId(self) -> str | None:  # noqa: N802  pysyncobj's name
         """Return the latest vote, even if it is not yet durable."""
-        return self._ballot.vote
+        return self._hard_state.vote
 
     def vote_durable(self, term: int, vote: str | None) -> bool:
         """Return whether exactly this term and vote are on disk."""
-        return self._ballot.stored == (term, vote)
+        return self._hard_state.stored == (term, vote)
 
     def remember(self, data: bytes, done: Callable[[], object]) -> None:
         """Persist the engine's bootstrap record, then set `founding` and call `done`.
 
-        `data` is limited to `FOUNDING_BYTES_MAX`. Only one call may be in flight.
+        `data` is limited to `BOOTSTRAP_BYTES_MAX`. Only one call may be in flight.
         """
-        self._ballot.remember(data, done)
+        self._hard_state.remember(data, done)
 
     # --- Scrubbing and repair -----------------------------------------------------------------
 
@@ -339,11 +339,11 @@ class Journal:
         segment, a new pass starts. Corrupt headers and index files are rewritten automatically;
         corrupt entries need `repair`. Only one call may be in flight, and the caller sets the pace.
         """
-        self._upkeep.scrub(done)
+        self._maintenance.scrub(done)
 
     def uncache(self, index: int) -> None:
         """Make the next read of an unreadable entry retry the disk."""
-        self._holdings.uncache(index)
+        self._entry_store.uncache(index)
 
     def repair(self, entry: Entry, done: Callable[[bool], object]) -> None:
         """Overwrite a corrupt record with a copy of its entry fetched from a peer.
@@ -357,7 +357,7 @@ class Journal:
         if not self.first_index <= index <= self.durable_index or self._failed or self._closed:
             self._writer.soon(partial(done, False))
             return
-        self._upkeep.repair(entry, self._terms.at(index), done)
+        self._maintenance.repair(entry, self._terms.at(index), done)
 
     def replace(self, entry: Entry, done: Callable[[bool], object]) -> None:
         """Overwrite an intact entry with another of the same length.
@@ -368,14 +368,14 @@ class Journal:
         if not self.first_index <= index <= self.durable_index or self._failed or self._closed:
             self._writer.soon(partial(done, False))
             return
-        self._holdings.replacing(entry)
+        self._entry_store.replacing(entry)
 
         def replaced(is_whole: bool) -> None:  # noqa: FBT001  writer callback
             self._first = self._last = None
-            self._holdings.replaced(entry, is_whole=is_whole)
+            self._entry_store.replaced(entry, is_whole=is_whole)
             done(is_whole)
 
-        self._upkeep.repair(entry, self._terms.at(index), replaced, is_good=True)
+        self._maintenance.repair(entry, self._terms.at(index), replaced, is_good=True)
 
     # --- Timers and shutdown ------------------------------------------------------------------
 
@@ -383,9 +383,9 @@ class Journal:
         """Check for stalled I/O threads and missing log files. Call every `LOOK_S` seconds."""
         self.disk.look()
         self._background.look()
-        if not self._looking:
-            self._looking = True
-            self._submit_other(self._appender.look, self._looked)
+        if not self._checking_files:
+            self._checking_files = True
+            self._submit_other(self._appender.look, self._on_files_checked)
 
     def flush(self) -> None:
         """Start writing the buffered changes, unless a write is in flight.
@@ -395,8 +395,8 @@ class Journal:
         """
         if self._in_flight is not None or self.full or self._failed or self._closed:
             return
-        if self._gathered:
-            self._submit(self._gathered.take(self._commit_index))
+        if self._write_buffer:
+            self._submit(self._write_buffer.take(self._commit_index))
 
     def retry(self) -> None:
         """Retry a write that failed because the disk was full."""
@@ -415,10 +415,10 @@ class Journal:
         """
         self.retry()
         self.flush()
-        self._upkeep.write_indexes(again=True)
-        if not (self.reserved or self._preparing or self._failed or self._closed):
-            self._preparing = True
-            self._submit_other(self._appender.reserve, self._prepared)
+        self._maintenance.write_indexes(again=True)
+        if not (self.reserved or self._preallocating or self._failed or self._closed):
+            self._preallocating = True
+            self._submit_other(self._appender.reserve, self._on_preallocated)
         idle = self._in_flight is None and not (self.full or self._failed or self._closed)
         if idle and not (self._confirmed and self._written_commit_index == self._commit_index):
             self._submit(Batch(None, [], self._commit_index))
@@ -436,10 +436,10 @@ class Journal:
         self._closed = True
         # The commit index refers to the log in memory. If part of that log is unwritten, the disk
         # may hold different, uncommitted entries at the same indices.
-        is_whole = self._in_flight is None and not self._gathered
+        is_whole = self._in_flight is None and not self._write_buffer
         commit_index = self._commit_index if is_whole else self._written_commit_index
         try:
-            self._upkeep.close()
+            self._maintenance.close()
             self._writer.close()
             if not self._failed:
                 self._appender.append(Batch(None, [], commit_index))
@@ -447,7 +447,7 @@ class Journal:
             # The log is valid without the confirmation; its last batch is just unconfirmed.
             self._log.warn("closed without confirming the last batch: {error}", error=error)
         finally:
-            self._holdings.close()
+            self._entry_store.close()
             self._appender.close()
             self._lock.close()
 
@@ -457,7 +457,7 @@ class Journal:
 
     # --- Internals ----------------------------------------------------------------------------
 
-    def _begin(self, size_bytes: int, index: int, term: int) -> None:
+    def _restart_at(self, size_bytes: int, index: int, term: int) -> None:
         """Start a cleared log at `index`, or raise ValueError for an invalid entry."""
         if size_bytes > COMMAND_BYTES_MAX:
             raise ValueError(f"a command of {size_bytes} bytes; expected {COMMAND_BYTES_MAX}")
@@ -467,11 +467,11 @@ class Journal:
             raise ValueError(f"entry {index} after entry {self.last_index}")
         self._cleared = False
         self.first_index = index
-        self._gathered.reset_to(index)
+        self._write_buffer.reset_to(index)
 
     def _forget_above(self, last_kept: int) -> None:
         """Drop the cached entries and terms above `last_kept`."""
-        self._recent.cut(last_kept)
+        self._tail_cache.cut(last_kept)
         self._terms.cut(last_kept)
         self.last_term = self._terms.last
         self._first = self._last = None
@@ -494,50 +494,50 @@ class Journal:
         if self._closed:
             return
         if isinstance(result, NoSpaceError):
-            self._gathered.put_back(batch, self._flight_limit)
+            self._write_buffer.put_back(batch, self._flight_limit)
             self.full = True
             self._log.error("no space: {error}; nothing more becomes durable", error=result)
             return
         if isinstance(result, BaseException):
             self._fail(result)
             return
-        self._read_renewed()
-        self._holdings.take(batch, result)
-        self._upkeep.last_start = result.start
+        self._reopen_if_recreated()
+        self._entry_store.take(batch, result)
+        self._maintenance.last_start = result.start
         before = self.durable_index
         if batch.entries:
             # Entries truncated during the write are on disk but no longer in the log.
             self.durable_index = max(before, min(batch.entries[-1][1], self._flight_limit))
         self._confirmed = batch.cut is None and not batch.entries
         self._written_commit_index = batch.commit_index
-        self._recent.evict(self.durable_index)
+        self._tail_cache.evict(self.durable_index)
         self.flush()  # first, so that the next write overlaps with the engine's callback
-        if result.prepare and not self._preparing:
-            self._preparing = True
-            self._submit_other(self._appender.prepare, self._prepared)
+        if result.prepare and not self._preallocating:
+            self._preallocating = True
+            self._submit_other(self._appender.prepare, self._on_preallocated)
         if result.begun:
-            self._upkeep.write_indexes()
+            self._maintenance.write_indexes()
         if self.durable_index > before:
             self.on_durable()
 
-    def _looked(self) -> None:
-        self._looking = False
-        self._read_renewed()
+    def _on_files_checked(self) -> None:
+        self._checking_files = False
+        self._reopen_if_recreated()
 
-    def _read_renewed(self) -> None:
+    def _reopen_if_recreated(self) -> None:
         """Reopen the segments if the active one was recreated, since the old file is now stale."""
         if self._renewed != self._appender.renewed:
             self._renewed = self._appender.renewed
-            self._holdings.close()  # files are reopened on the next read
+            self._entry_store.close()  # files are reopened on the next read
 
-    def _prepared(self) -> None:
-        self._preparing = False
+    def _on_preallocated(self) -> None:
+        self._preallocating = False
 
-    def _change_memory(self, fields: dict[str, object], then: Callable[[], object]) -> None:
-        self._submit_other(partial(self._appender.change_memory, **fields), then)
+    def _update_metadata(self, fields: dict[str, object], then: Callable[[], object]) -> None:
+        self._submit_other(partial(self._appender.update_metadata, **fields), then)
 
-    def _memory_changed(self) -> None:
-        self.vote_pending = self._ballot.pending
+    def _on_metadata_updated(self) -> None:
+        self.vote_pending = self._hard_state.pending
         self.on_durable()
 
     def _submit_other(self, job: Callable[[], None], then: Callable[[], object]) -> None:
@@ -559,7 +559,7 @@ class Journal:
         if self._failed:
             return
         self._failed = True
-        self._upkeep.stop()
+        self._maintenance.stop()
         if not isinstance(error, FatalError):
             fatal = StorageFailedError(f"the journal's writer failed: {error!r}")
             fatal.__cause__ = error

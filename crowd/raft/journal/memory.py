@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 FILE_NAME: Final = "memory"
 SLOT_BYTES: Final = 8192
 """Two pages, so that the slots never share a page."""
-FOUNDING_BYTES_MAX: Final = 7 << 10
+BOOTSTRAP_BYTES_MAX: Final = 7 << 10
 """Limit for the bootstrap record. It holds the Raft configuration, which stays below 6 KiB."""
 
 _MAGIC: Final = b"\x89crowdM\n"
@@ -49,8 +49,8 @@ class Memory(msgspec.Struct, frozen=True, array_like=True):
     founding: bytes = b""
 
 
-def _encode(memory: Memory, sequence: int) -> bytes:
-    body = pack(msgspec.structs.astuple(memory))
+def _encode(metadata: Memory, sequence: int) -> bytes:
+    body = pack(msgspec.structs.astuple(metadata))
     rest = struct.pack("<IQI", _FORMAT, sequence, len(body)) + body
     data = _MAGIC + struct.pack("<I", crc32c(rest)) + rest
     assert len(data) <= SLOT_BYTES
@@ -75,21 +75,21 @@ def _decode(slot: bytes) -> tuple[int, Memory] | None:
 class MemoryFile:
     """The open metadata file. Not thread-safe: only the writer thread uses it."""
 
-    def __init__(self, file: File, memory: Memory, sequence: int, newest_slot: int) -> None:
+    def __init__(self, file: File, metadata: Memory, sequence: int, newest_slot: int) -> None:
         self._file = file
         self._sequence = sequence
         self._newest_slot = newest_slot
-        self.memory = memory
+        self.memory = metadata
 
-    def write(self, memory: Memory) -> None:
-        """Persist `memory`. On OSError, either the old or the new value is durable."""
+    def write(self, metadata: Memory) -> None:
+        """Persist `metadata`. On OSError, either the old or the new value is durable."""
         self._sequence += 1
-        data = _encode(memory, self._sequence)
+        data = _encode(metadata, self._sequence)
         for slot in (1 - self._newest_slot, self._newest_slot):
             self._file.write(data, slot * SLOT_BYTES)
             # Sync each slot before touching the other, so that a crash tears at most one.
             self._file.sync()
-        self.memory = memory
+        self.memory = metadata
 
     def is_at(self, path: str) -> bool:
         """Return whether `path` still refers to this open file."""
@@ -100,17 +100,17 @@ class MemoryFile:
         self._file.close()
 
 
-def create_memory(filesystem: FileSystem, directory: str, memory: Memory) -> MemoryFile:
+def create_metadata(filesystem: FileSystem, directory: str, metadata: Memory) -> MemoryFile:
     """Durably create the metadata file with both slots written. Raises OSError."""
     path = f"{directory}/{FILE_NAME}"
     file = filesystem.open(f"{path}.new", create=True)
-    file.write(_encode(memory, 1) * 2, 0)
+    file.write(_encode(metadata, 1) * 2, 0)
     # Sync before the rename, so that a file with the final name is always complete.
     file.sync()
     filesystem.rename(f"{path}.new", path)
     # Make the name durable before anything depends on this journal's ID.
     filesystem.sync_directory(directory)
-    return MemoryFile(file, memory, 1, 0)
+    return MemoryFile(file, metadata, 1, 0)
 
 
 def read_slots(file: File) -> list[tuple[int, Memory] | None]:
@@ -118,7 +118,7 @@ def read_slots(file: File) -> list[tuple[int, Memory] | None]:
     return [_decode(file.read(SLOT_BYTES, slot * SLOT_BYTES)) for slot in (0, 1)]
 
 
-def open_memory(filesystem: FileSystem, directory: str) -> tuple[MemoryFile, bool]:
+def open_metadata(filesystem: FileSystem, directory: str) -> tuple[MemoryFile, bool]:
     """Open the metadata file; also return whether a corrupt or stale slot was rewritten.
 
     Raises FileNotFoundError if the file is missing, DamagedError if both slots are corrupt, and
@@ -135,9 +135,9 @@ def open_memory(filesystem: FileSystem, directory: str) -> tuple[MemoryFile, boo
     if not good:
         file.close()
         raise DamagedError("neither copy of term and vote is whole", place=f"{path}, offset 0")
-    sequence, memory, newest = max(good, key=lambda found: found[0])
-    opened = MemoryFile(file, memory, sequence, newest)
-    mended = slots[0] != slots[1]
-    if mended:
-        opened.write(memory)
-    return opened, mended
+    sequence, metadata, newest = max(good, key=lambda found: found[0])
+    opened = MemoryFile(file, metadata, sequence, newest)
+    repaired = slots[0] != slots[1]
+    if repaired:
+        opened.write(metadata)
+    return opened, repaired

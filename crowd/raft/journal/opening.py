@@ -17,7 +17,7 @@ from crowd.model.errors import DamagedError, DirectoryError, StorageFailedError
 from crowd.raft.journal import redo
 from crowd.raft.journal.appender import SUFFIX, Appender, Batch, segment_name
 from crowd.raft.journal.journal import Journal
-from crowd.raft.journal.memory import FILE_NAME, Memory, MemoryFile, create_memory, open_memory
+from crowd.raft.journal.memory import FILE_NAME, Memory, MemoryFile, create_metadata, open_metadata
 from crowd.raft.journal.places import Segment
 from crowd.raft.journal.recovery import RecoveredJournal, recover
 from crowd.raft.journal.sectors import MendableFileSystem
@@ -75,31 +75,31 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
         filesystem.make_directory(directory)
         lock = filesystem.lock(f"{directory}/{LOCK_NAME}")
     except PermissionError as error:
-        words = f"user {os.geteuid()} may not write there; expected a folder of its own"
-        raise DirectoryError(f"{directory}: {words} (`node.directory`)") from error
+        detail = f"user {os.geteuid()} may not write there; expected a folder of its own"
+        raise DirectoryError(f"{directory}: {detail} (`node.directory`)") from error
     except OSError as error:
         raise DirectoryError(f"{directory}: cannot be used: {error}") from error
     try:
-        memory_file = _open_memory(filesystem, directory, cluster, node, draw)
+        metadata_file = _open_metadata(filesystem, directory, cluster, node, draw)
         if name := redo.finish(filesystem, directory):
             _log.info(
                 "{directory}: finished what was being erased in {name}",
                 directory=directory,
                 name=name,
             )
-        found = recover(filesystem, directory, memory_file.memory, checkpoint_index())
-        file = _mend(filesystem, directory, found)
-        if found.terms.last > memory_file.memory.term:
+        found = recover(filesystem, directory, metadata_file.memory, checkpoint_index())
+        file = _clean_up_after_crash(filesystem, directory, found)
+        if found.terms.last > metadata_file.memory.term:
             # An entry became durable before its term did. No vote was sent in that term, because a
             # vote is sent only once it is durable.
             later = {"term": found.terms.last, "vote": None}
-            memory_file.write(msgspec.structs.replace(memory_file.memory, **later))
+            metadata_file.write(msgspec.structs.replace(metadata_file.memory, **later))
         appender = Appender(
-            filesystem, directory, memory_file, found.tail, file,
+            filesystem, directory, metadata_file, found.tail, file,
             segment_bytes=segment_bytes, seconds=seconds, draw=draw,
         )  # fmt: skip
         if found.tail.batch == 1:
-            _begin(found, appender)
+            _write_first_entry(found, appender)
         # The previous run's reserve was deleted along with the other temporary files.
         appender.reserve()
     except OSError as error:
@@ -109,49 +109,53 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
         lock.close()
         raise
     return Journal(
-        found, memory_file.memory, appender, writer, background or writer, lock, filesystem,
+        found, metadata_file.memory, appender, writer, background or writer, lock, filesystem,
         directory, cache_bytes=cache_bytes,
     )  # fmt: skip
 
 
-def _open_memory(
+def _open_metadata(
     filesystem: FileSystem,
     directory: str,
     cluster: str,
     node: str,
-    draw: Callable[[int], bytes],
+    random_bytes: Callable[[int], bytes],
 ) -> MemoryFile:
     try:
-        memory_file, mended = open_memory(filesystem, directory)
+        metadata_file, repaired = open_metadata(filesystem, directory)
     except FileNotFoundError:
-        return _new_memory(filesystem, directory, Memory(draw(JOURNAL_ID_BYTES), cluster, node))
-    if mended:
-        _log.warn("{directory}: one copy of term and vote was bad; mended", directory=directory)
-    memory = memory_file.memory
-    if (memory.cluster, memory.node) != (cluster, node):
-        memory_file.close()
-        raise DirectoryError(
-            f"{directory}: found the journal of node {memory.node!r} of cluster "
-            f"{memory.cluster!r}; expected node {node!r} of cluster {cluster!r}"
+        return _new_metadata(
+            filesystem, directory, Memory(random_bytes(JOURNAL_ID_BYTES), cluster, node)
         )
-    return memory_file
+    if repaired:
+        _log.warn("{directory}: one copy of term and vote was bad; mended", directory=directory)
+    metadata = metadata_file.memory
+    if (metadata.cluster, metadata.node) != (cluster, node):
+        metadata_file.close()
+        raise DirectoryError(
+            f"{directory}: found the journal of node {metadata.node!r} of cluster "
+            f"{metadata.cluster!r}; expected node {node!r} of cluster {cluster!r}"
+        )
+    return metadata_file
 
 
-def _new_memory(filesystem: FileSystem, directory: str, memory: Memory) -> MemoryFile:
+def _new_metadata(filesystem: FileSystem, directory: str, metadata: Memory) -> MemoryFile:
     """Create the metadata file of a new journal. It must exist before any segment does."""
     if any(name.endswith(SUFFIX) for name in filesystem.names(directory)):
         raise DamagedError(
             "a log without its term and vote", place=f"{directory}/{FILE_NAME}, offset 0"
         )
-    return create_memory(filesystem, directory, memory)
+    return create_metadata(filesystem, directory, metadata)
 
 
-def _mend(filesystem: MendableFileSystem, directory: str, found: RecoveredJournal) -> File | None:
+def _clean_up_after_crash(
+    filesystem: MendableFileSystem, directory: str, found: RecoveredJournal
+) -> File | None:
     """Clean up after a crash, and return the last segment's file, ready for appending."""
     for name in found.stray:
         filesystem.remove(f"{directory}/{name}")
     for header in found.bad_headers:
-        _mend_header(filesystem, directory, header)
+        _repair_header(filesystem, directory, header)
     # A killed process may not have synced the last segment's name, and that segment's entries are
     # about to be reported as durable.
     filesystem.sync_directory(directory)
@@ -182,7 +186,7 @@ def _mend(filesystem: MendableFileSystem, directory: str, found: RecoveredJourna
     return file
 
 
-def _mend_header(filesystem: MendableFileSystem, directory: str, header: SegmentHeader) -> None:
+def _repair_header(filesystem: MendableFileSystem, directory: str, header: SegmentHeader) -> None:
     """Durably restore a segment's header from the copy in its index file.
 
     An unreadable block is skipped, because its entries must first be fetched from a peer.
@@ -199,20 +203,20 @@ def _mend_header(filesystem: MendableFileSystem, directory: str, header: Segment
     _log.warn("{directory}: mended the header of {name}", directory=directory, name=name)
 
 
-def _begin(found: RecoveredJournal, appender: Appender) -> None:
+def _write_first_entry(found: RecoveredJournal, appender: Appender) -> None:
     """Write the first entry of a new log, or of a log whose creation was interrupted."""
-    places = found.places
-    if not places.segments:
+    segment_table = found.places
+    if not segment_table.segments:
         appender.prepare(wholly=True)  # delays no request yet; later ones are filled in chunks
     appended = appender.append(Batch(None, [FIRST_ENTRY], 1))
     for begun in appended.begun:
-        places.add_segment(
+        segment_table.add_segment(
             Segment(begun.header, begun.name, Summary(begun.header, SEGMENT_HEADER_BYTES))
         )
-    summary = places.segments[-1].summary
+    summary = segment_table.segments[-1].summary
     assert summary is not None
     summary.take(appended.start, appended.end, 1, None, appended.offsets, [FIRST_ENTRY])
-    places.extend(1, appended.end)
+    segment_table.extend(1, appended.end)
     found.last_start = appended.start
     found.terms.add(1, 0)
     found.confirmed = False

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.model.errors import DamagedError
-from crowd.raft.journal.appender import SUFFIX, Tail, after_cut, segment_name
+from crowd.raft.journal.appender import SUFFIX, Tail, index_after_truncation, segment_name
 from crowd.raft.journal.places import Places, Segment, Terms
 from crowd.raft.journal.shape import (
     BATCH_HEADER_BYTES,
@@ -89,7 +89,7 @@ class FoundBatch(msgspec.Struct, frozen=True):
 
 
 def recover(
-    filesystem: FileSystem, directory: str, memory: Memory, checkpoint_index: int = 0
+    filesystem: FileSystem, directory: str, metadata: Memory, checkpoint_index: int = 0
 ) -> RecoveredJournal:
     """Read and verify the segments, and return the recovered state.
 
@@ -98,10 +98,12 @@ def recover(
 
     Raises DamagedError, with the file, offset and index, and OSError.
     """
-    names, stray = segments_expected(filesystem, directory, memory)
+    names, stray = list_segments(filesystem, directory, metadata)
     found = RecoveredJournal(Places(), Terms(), Tail(0, 0, 0, 1, 1), stray=stray)
-    for number, name in enumerate(names, memory.first_segment):
-        reading = _Reading(filesystem, directory, memory, found, number, is_last=name == names[-1])
+    for number, name in enumerate(names, metadata.first_segment):
+        reading = _Reading(
+            filesystem, directory, metadata, found, number, is_last=name == names[-1]
+        )
         file = filesystem.open(reading.path)
         try:
             if reading.is_last:
@@ -117,8 +119,8 @@ def recover(
     return found
 
 
-def segments_expected(
-    filesystem: FileSystem, directory: str, memory: Memory
+def list_segments(
+    filesystem: FileSystem, directory: str, metadata: Memory
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the names of the log's segments, and of stray files left by a crash.
 
@@ -127,7 +129,7 @@ def segments_expected(
     names = filesystem.names(directory)
     present = {int(name[:16]) for name in names if _SEGMENT_NAME.fullmatch(name)}
     # One unrecorded segment may exist if it was created just before a crash.
-    expected = range(memory.first_segment, max(memory.last_segment, *present, 0) + 1)
+    expected = range(metadata.first_segment, max(metadata.last_segment, *present, 0) + 1)
     for number in expected:
         if number not in present:
             raise DamagedError(
@@ -151,7 +153,7 @@ class _Reading:
         self,
         filesystem: FileSystem,
         directory: str,
-        memory: Memory,
+        metadata: Memory,
         found: RecoveredJournal,
         number: int,
         *,
@@ -163,7 +165,7 @@ class _Reading:
         self._directory = directory
         self._number = number
         self._is_first = not found.places.segments
-        self._memory = memory
+        self._metadata = metadata
         self._found = found
 
     def read(self, file: File, checkpoint_index: int) -> None:
@@ -201,16 +203,16 @@ class _Reading:
         if isinstance(header, str):
             # The index file has a copy of the header, with its own checksum.
             if head is None:
-                raise self._damaged(header)
+                raise self._damage_error(header)
             header = head.header
             self._found.bad_headers.append(header)
         tail = self._found.tail
         if self._is_first:
             tail.batch, tail.next_index = header.first_batch, header.next_index
-        if (header.number, header.journal_id) != (self._number, self._memory.journal_id):
-            raise self._damaged("a segment of another journal, or with another's name")
+        if (header.number, header.journal_id) != (self._number, self._metadata.journal_id):
+            raise self._damage_error("a segment of another journal, or with another's name")
         if (header.first_batch, header.next_index) != (tail.batch, tail.next_index):
-            raise self._damaged(
+            raise self._damage_error(
                 f"batches {tail.batch} to {header.first_batch - 1}, up to index "
                 f"{header.next_index - 1}, are missing before this"
             )
@@ -219,24 +221,24 @@ class _Reading:
     def _apply(self, summary: Summary, kept: Summary | None) -> None:
         """Add a segment's entries, and apply its truncations to earlier segments."""
         found, tail, header = self._found, self._found.tail, summary.header
-        places, terms = found.places, found.terms
-        places.add_segment(Segment(header, segment_name(self._number), kept))
+        segment_table, terms = found.places, found.terms
+        segment_table.add_segment(Segment(header, segment_name(self._number), kept))
         if summary.reset:
-            places.reset(summary.base)
+            segment_table.reset(summary.base)
             terms.cut(-1)
         elif summary.base < header.next_index:
-            places.cut(summary.base - 1)
+            segment_table.cut(summary.base - 1)
             terms.cut(summary.base - 1)
         for first, term in summary.terms.runs:
             if term < terms.last:
-                raise self._damaged(f"entry {first} of term {term} is misplaced")
+                raise self._damage_error(f"entry {first} of term {term} is misplaced")
             terms.add(first, term)
-        places.extend(summary.count, summary.used_bytes)
+        segment_table.extend(summary.count, summary.used_bytes)
         tail.number, tail.salt, tail.used_bytes = self._number, header.salt, summary.used_bytes
         tail.batch, tail.next_index = summary.end_batch, summary.last_index + 1
         found.commit_index = max(found.commit_index, summary.commit_index)
 
-    def _damaged(self, what: str) -> DamagedError:
+    def _damage_error(self, what: str) -> DamagedError:
         next_index = self._found.tail.next_index
         place = f"{self.path}, offset 0, where index {next_index} belongs"
         return DamagedError(what, place=place)
@@ -266,9 +268,9 @@ class Scan:
             self._offset = batch.end
         torn_bytes = rest(file, salt, summary.used_bytes, summary.end_batch)
         if torn_bytes is None:
-            raise self._damaged("a batch does not match its checksum, and later ones follow")
+            raise self._damage_error("a batch does not match its checksum, and later ones follow")
         if torn_bytes and not is_last:
-            raise self._damaged("a batch does not match its checksum, and a segment follows")
+            raise self._damage_error("a batch does not match its checksum, and a segment follows")
         return torn_bytes
 
     def _read_batch(self, batch: FoundBatch) -> None:
@@ -280,18 +282,21 @@ class Scan:
             if kind not in (RecordKind.CUT, RecordKind.RESET) or (
                 kind == RecordKind.CUT and index > summary.last_index
             ):
-                raise self._damaged(f"a record of kind {kind} is misplaced")
+                raise self._damage_error(f"a record of kind {kind} is misplaced")
             cut = Cut(RecordKind(kind), index)
             records = records[1:]
         offsets = array("I")
-        next_index, last_term = after_cut(cut, summary.last_index + 1), summary.terms.last
+        next_index, last_term = (
+            index_after_truncation(cut, summary.last_index + 1),
+            summary.terms.last,
+        )
         if cut is not None:
             last_term = 0  # the preceding term is only known once the summaries are merged
         for kind, index, term, start in records:
             if kind != RecordKind.ENTRY:
-                raise self._damaged(f"a record of kind {kind} is misplaced")
+                raise self._damage_error(f"a record of kind {kind} is misplaced")
             if index != next_index or term < last_term:
-                raise self._damaged(f"entry {index} of term {term} is misplaced")
+                raise self._damage_error(f"entry {index} of term {term} is misplaced")
             offsets.append(start - batch.start)
             next_index, last_term = index + 1, term
         summary.take(
@@ -300,7 +305,7 @@ class Scan:
         )  # fmt: skip
         self.confirmed = not batch.records
 
-    def _damaged(self, what: str) -> DamagedError:
+    def _damage_error(self, what: str) -> DamagedError:
         place = (
             f"{self._path}, offset {self._offset}, "
             f"where index {self.summary.last_index + 1} belongs"

@@ -43,7 +43,7 @@ class Rewrite(msgspec.Struct, frozen=True):
 
     `is_copied` means that a peer has this entry, and therefore its neighbours, so an unreadable
     block may be overwritten entirely. Otherwise such a block is left alone, as it may become
-    readable again. `is_noted` means that the existing record is intact and needs a redo file to
+    readable again. `uses_redo` means that the existing record is intact and needs a redo file to
     protect it from tearing.
     """
 
@@ -53,7 +53,7 @@ class Rewrite(msgspec.Struct, frozen=True):
     data: bytes
     next_start: int
     is_copied: bool = False
-    is_noted: bool = False
+    uses_redo: bool = False
 
     def do(self, filesystem: MendableFileSystem, directory: str) -> bool:
         """Durably write the data if it fits; return whether it reads back. Raises OSError."""
@@ -66,11 +66,11 @@ class Rewrite(msgspec.Struct, frozen=True):
                 return False
             # Proceed even without space for the redo file: the erased data may be what fills the
             # disk.
-            is_noted = self.is_noted and redo.note(
+            uses_redo = self.uses_redo and redo.note(
                 filesystem, directory, self.name, self.start, self.data
             )
             is_whole = self._write(file)
-            if is_noted and is_whole:
+            if uses_redo and is_whole:
                 redo.forget(filesystem, directory)
             return is_whole
         finally:

@@ -17,7 +17,7 @@ import msgspec
 
 from crowd.model.errors import DamagedError
 from crowd.raft.journal.appender import segment_name
-from crowd.raft.journal.recovery import Scan, segments_expected
+from crowd.raft.journal.recovery import Scan, list_segments
 from crowd.raft.journal.shape import (
     BATCH_HEADER_BYTES,
     RECORD_HEADER_BYTES,
@@ -30,7 +30,7 @@ from crowd.raft.journal.shape import (
     encode_batch,
     encode_segment_header,
 )
-from crowd.raft.journal.sidecar import index_name, open_index, read_head, remove_if_there
+from crowd.raft.journal.sidecar import index_name, open_index, read_head, remove_if_exists
 from crowd.raft.journal.spare import NEW_SUFFIX
 
 if TYPE_CHECKING:
@@ -59,14 +59,14 @@ class Salvaged(msgspec.Struct, frozen=True):
 
 
 def read_log(
-    filesystem: FileSystem, directory: str, memory: Memory, last_index: int
+    filesystem: FileSystem, directory: str, metadata: Memory, last_index: int
 ) -> Iterator[Salvaged]:
     """Salvage and yield each segment in order. The log is known to have reached `last_index`.
 
     Raises DamagedError if a segment is missing, if both copies of its header are corrupt, or if the
     log contains a truncation. Raises OSError on an I/O error.
     """
-    names, _ = segments_expected(filesystem, directory, memory)
+    names, _ = list_segments(filesystem, directory, metadata)
     headers = [_header(filesystem, directory, int(name[:16])) for name in names]
     for name, header, following in zip_longest(names, headers, headers[1:]):
         path, is_last, is_damaged = f"{directory}/{name}", following is None, False
@@ -160,7 +160,7 @@ def rewrite(
         file.allocate(max(len(old), len(data)))  # the last segment needs space for appends
         file.sync()
     # Delete the stale index file first, or startup would trust it.
-    remove_if_there(filesystem, f"{directory}/{index_name(header.number)}")
+    remove_if_exists(filesystem, f"{directory}/{index_name(header.number)}")
     filesystem.sync_directory(directory)
     filesystem.rename(f"{directory}/{name}{NEW_SUFFIX}", f"{directory}/{name}")
     filesystem.sync_directory(directory)

@@ -70,7 +70,7 @@ class Scrubbed(msgspec.Struct):
     flaws: list[Flaw] = []
     rewrites: list[Rewrite] = []
     finished: bool = False
-    index_mended: bool = False
+    index_repaired: bool = False
 
 
 class Scrubber:
@@ -79,7 +79,7 @@ class Scrubber:
     def __init__(self, filesystem: FileSystem, directory: str) -> None:
         self._filesystem = filesystem
         self._directory = directory
-        self._walk: _Walk | None = None
+        self._cursor: _Walk | None = None
 
     def step(self, target: ScrubTarget) -> Scrubbed:
         """Verify the next chunk of `target`, from the start if it is a new target.
@@ -87,32 +87,32 @@ class Scrubber:
         A segment that no longer exists is reported as finished and intact. Raises OSError.
         """
         result = Scrubbed()
-        walk = self._walk
-        if walk is None or walk.header != target.header:
+        cursor = self._cursor
+        if cursor is None or cursor.header != target.header:
             self.close()
             try:
-                walk = self._begin(target, result)
+                cursor = self._begin(target, result)
             except FileNotFoundError:
-                walk = None
-            if walk is None:
+                cursor = None
+            if cursor is None:
                 result.finished = True
                 return result
-            self._walk = walk
-        walk.step(result)
+            self._cursor = cursor
+        cursor.step(result)
         if result.finished:
             self.close()
         return result
 
     def forget(self, numbers: range) -> None:
         """Close the current segment if it was deleted, since an open file still occupies space."""
-        if self._walk is not None and self._walk.header.number in numbers:
+        if self._cursor is not None and self._cursor.header.number in numbers:
             self.close()
 
     def close(self) -> None:
         """Close the file."""
-        if self._walk is not None:
-            self._walk.file.close()
-            self._walk = None
+        if self._cursor is not None:
+            self._cursor.file.close()
+            self._cursor = None
 
     def _begin(self, target: ScrubTarget, result: Scrubbed) -> _Walk | None:
         path = f"{self._directory}/{target.name}"
@@ -139,7 +139,7 @@ class Scrubber:
         try:
             summary = scan_segment(self._filesystem, self._directory, target.header)
             write_index(self._filesystem, self._directory, summary)
-            result.index_mended = True
+            result.index_repaired = True
         except NoSpaceError:
             pass  # the next pass retries
         except DamagedError as error:
@@ -184,7 +184,7 @@ class _Walk:
         size_bytes = min(PIECE_BYTES, used_bytes - start)
         data = self._read(start, size_bytes)
         while self._at < used_bytes:
-            missing_bytes = self._look(data, start, result)
+            missing_bytes = self._verify_next(data, start, result)
             if missing_bytes:
                 if self._at > start:
                     break
@@ -205,7 +205,7 @@ class _Walk:
         if self.file.read(len(data), 0) != data:
             result.rewrites.append(self._rewrite(0, data))
 
-    def _look(self, data: bytes, base: int, result: Scrubbed) -> int:
+    def _verify_next(self, data: bytes, base: int, result: Scrubbed) -> int:
         """Verify the next header or record. Return the number of bytes missing from `data`, or 0."""
         at = self._at
         here = at - base
@@ -225,7 +225,7 @@ class _Walk:
                 self._clean = True  # earlier batches do not affect this reconstruction
                 self._begin_bad_batch(at)
                 return 0
-        return self._look_at_record(data, base, result)
+        return self._verify_record(data, base, result)
 
     def _is_next(self, header: BatchHeader, at: int) -> bool:
         if at + BATCH_HEADER_BYTES + header.body_bytes > self._summary.used_bytes:
@@ -234,7 +234,7 @@ class _Walk:
             return header.number >= self._batch  # tolerate gaps after multiple corruptions
         return header.number == self._batch
 
-    def _look_at_record(self, data: bytes, base: int, result: Scrubbed) -> int:
+    def _verify_record(self, data: bytes, base: int, result: Scrubbed) -> int:
         at = self._at
         here = at - base
         place = bisect_left(self._offsets, at)
@@ -262,8 +262,8 @@ class _Walk:
         self._clean = False
         index = self._summary.base + place
         last = index if known else index - 1
-        result.flaws.append(Flaw(self._place(at), index, last))
-        self._at = self._after_flaw(data, base, limit)
+        result.flaws.append(Flaw(self._describe_offset(at), index, last))
+        self._at = self._resume_offset(data, base, limit)
         return 0
 
     def _is_gap(self, gap_bytes: int) -> bool:
@@ -273,7 +273,7 @@ class _Walk:
             RECORD_HEADER_BYTES,
         )
 
-    def _after_flaw(self, data: bytes, base: int, limit: int) -> int:
+    def _resume_offset(self, data: bytes, base: int, limit: int) -> int:
         """Return the offset at which to resume: the next known record, or the end of the batch.
 
         If the end of the batch is unknown, search for the next valid batch header.
@@ -312,11 +312,11 @@ class _Walk:
             result.rewrites += self._guessed
         else:
             first = self._summary.base
-            result.flaws.append(Flaw(self._place(self._bad_start), first, first - 1))
+            result.flaws.append(Flaw(self._describe_offset(self._bad_start), first, first - 1))
         self._guessed = []
 
     def _rewrite(self, start: int, data: bytes) -> Rewrite:
         return Rewrite(self._name, self._salt, start, data, start + len(data))
 
-    def _place(self, offset: int) -> str:
+    def _describe_offset(self, offset: int) -> str:
         return f"{self._path}, offset {offset}"

@@ -123,7 +123,7 @@ def write_index(filesystem: FileSystem, directory: str, summary: Summary) -> Non
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
-            remove_if_there(filesystem, path + NEW_SUFFIX)
+            remove_if_exists(filesystem, path + NEW_SUFFIX)
             raise NoSpaceError(f"no space for {path}") from error
         # Sync before the rename, so that a named index file was complete when written. The
         # directory is not synced: if a crash loses the name, the segment is scanned. A sync error
@@ -134,7 +134,7 @@ def write_index(filesystem: FileSystem, directory: str, summary: Summary) -> Non
     filesystem.rename(path + NEW_SUFFIX, path)
 
 
-def remove_if_there(filesystem: FileSystem, path: str) -> None:
+def remove_if_exists(filesystem: FileSystem, path: str) -> None:
     """Delete a file if it exists."""
     with suppress(FileNotFoundError):
         filesystem.remove(path)

@@ -50,7 +50,7 @@ class Spare:
         return self._reserved_bytes > 0
 
     @property
-    def is_unasked(self) -> bool:
+    def needs_reservation(self) -> bool:
         """Whether no reservation has been attempted since the last file was used."""
         return not (self.reserved or self._refused)
 
@@ -81,8 +81,8 @@ class Spare:
             return
         try:
             file = self._open()
-            piece_bytes = min(PIECE_BYTES, size_bytes - self._written_bytes)
-            file.write(_ZEROS[:piece_bytes], self._written_bytes)
+            chunk_bytes = min(PIECE_BYTES, size_bytes - self._written_bytes)
+            file.write(_ZEROS[:chunk_bytes], self._written_bytes)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
@@ -90,7 +90,7 @@ class Spare:
                 self.discard()
             self._refused = True
             return
-        self._written_bytes += piece_bytes
+        self._written_bytes += chunk_bytes
         # Sync each chunk, because one large sync at the end would delay the next batch.
         file.sync()
 

@@ -64,16 +64,16 @@ class Summary:
         """
         assert self.offsets is not None
         if cut is not None:
-            self._cut(cut)
+            self._truncate(cut)
         if offsets:
             self.offsets.extend(array("I", [start + offset for offset in offsets]))
             self.count += len(offsets)
-            self._take_terms(terms)
+            self._add_terms(terms)
         self.end_batch += 1
         self.used_bytes = end
         self.commit_index = max(self.commit_index, commit_index)
 
-    def _cut(self, cut: Cut) -> None:
+    def _truncate(self, cut: Cut) -> None:
         assert self.offsets is not None
         next_index = cut.index if cut.kind is RecordKind.RESET else cut.index + 1
         if cut.kind is RecordKind.RESET:
@@ -87,7 +87,7 @@ class Summary:
             self.count = next_index - self.base
         del self.offsets[self.count :]
 
-    def _take_terms(self, terms: Sequence[tuple[object, int, int]]) -> None:
+    def _add_terms(self, terms: Sequence[tuple[object, int, int]]) -> None:
         first, last = terms[0], terms[-1]
         self.terms.add(first[1], first[2])
         if first[2] != last[2]:  # terms never decrease, so equal ends mean a single run

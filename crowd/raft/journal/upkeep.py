@@ -16,7 +16,7 @@ from crowd.model.errors import DamagedError, NoSpaceError
 from crowd.raft.journal.rewrite import Rewrite
 from crowd.raft.journal.scrub import Flaw, Scrubbed, Scrubber, ScrubTarget
 from crowd.raft.journal.shape import encode_record
-from crowd.raft.journal.sidecar import index_name, remove_if_there, write_index
+from crowd.raft.journal.sidecar import index_name, remove_if_exists, write_index
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -103,14 +103,14 @@ class Upkeep:
         This runs in the background thread, so it is ordered after any index write in flight.
         """
         if not self._closed:
-            self._background.submit(partial(self._remove, numbers), self._removed)
+            self._background.submit(partial(self._remove, numbers), self._on_removed)
 
     def _remove(self, numbers: range) -> None:
         self._scrubber.forget(numbers)
         for number in numbers:
-            remove_if_there(self._filesystem, f"{self._directory}/{index_name(number)}")
+            remove_if_exists(self._filesystem, f"{self._directory}/{index_name(number)}")
 
-    def _removed(self, result: BaseException | None) -> None:
+    def _on_removed(self, result: BaseException | None) -> None:
         if result is not None:
             self._fail(result)
 
@@ -145,10 +145,10 @@ class Upkeep:
         self._scrub_number = segment.number
         target = ScrubTarget(segment.name, segment.header, segment.summary)
         self._background.submit(
-            partial(self._scrubber.step, target), partial(self._scrubbed, segment, done)
+            partial(self._scrubber.step, target), partial(self._on_scrubbed, segment, done)
         )
 
-    def _scrubbed(
+    def _on_scrubbed(
         self,
         segment: Segment,
         done: Callable[[ScrubResult], object],
@@ -162,42 +162,44 @@ class Upkeep:
             return
         if result.finished:
             self._scrub_number = segment.number + 1
-        flaws = tuple(self._alive(segment, flaw) for flaw in result.flaws)
+        flaws = tuple(self._clip_to_live(segment, corruption) for corruption in result.flaws)
         if segment not in self._places.segments:
             flaws = ()
         counters = self.counters
         counters.scrubbed_bytes += result.read_bytes
-        counters.flaws += len(flaws) + len(result.rewrites) + result.index_mended
-        counters.mended += result.index_mended
-        for flaw in flaws:
+        counters.flaws += len(flaws) + len(result.rewrites) + result.index_repaired
+        counters.mended += result.index_repaired
+        for corruption in flaws:
             self._log.error(
                 "damaged: {place}, entries {first} to {last}",
-                place=flaw.place, first=flaw.first_index, last=flaw.last_index,
+                place=corruption.place, first=corruption.first_index, last=corruption.last_index,
             )  # fmt: skip
-        told = ScrubResult(result.read_bytes, flaws)
+        report = ScrubResult(result.read_bytes, flaws)
         if not result.rewrites:
-            done(told)
+            done(report)
             return
         for rewrite in result.rewrites:
             is_last = rewrite is result.rewrites[-1]
-            self._rewrite(rewrite, partial(self._header_mended, done if is_last else None, told))
+            self._rewrite(
+                rewrite, partial(self._on_header_repaired, done if is_last else None, report)
+            )
 
-    def _alive(self, segment: Segment, flaw: Flaw) -> Flaw:
+    def _clip_to_live(self, segment: Segment, corruption: Flaw) -> Flaw:
         """Restrict a corrupt range to the entries that are still live in this segment."""
-        first = max(flaw.first_index, segment.base)
-        last = max(first - 1, min(flaw.last_index, segment.last_index))
-        return Flaw(flaw.place, first, last)
+        first = max(corruption.first_index, segment.base)
+        last = max(first - 1, min(corruption.last_index, segment.last_index))
+        return Flaw(corruption.place, first, last)
 
-    def _header_mended(
+    def _on_header_repaired(
         self,
         done: Callable[[ScrubResult], object] | None,
-        told: ScrubResult,
+        report: ScrubResult,
         good: bool,  # noqa: FBT001
     ) -> None:
         if not good:
             self._log.warn("{directory}: a header is still bad", directory=self._directory)
         if done is not None:
-            done(told)
+            done(report)
 
     # --- Repair -------------------------------------------------------------------------------
 
@@ -220,7 +222,7 @@ class Upkeep:
             return
         data = encode_record(segment.salt, entry)
         rewrite = Rewrite(
-            segment.name, segment.salt, start, data, next_start, is_copied=True, is_noted=is_good
+            segment.name, segment.salt, start, data, next_start, is_copied=True, uses_redo=is_good
         )
         self._rewrite(rewrite, done)
 
@@ -231,7 +233,7 @@ class Upkeep:
             if isinstance(result, BaseException):
                 self._fail(result)
                 return
-            if result and not rewrite.is_noted:
+            if result and not rewrite.uses_redo:
                 self.counters.mended += 1
                 self._log.info(
                     "mended {name} at offset {offset}", name=rewrite.name, offset=rewrite.start

@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 LOOK_S: Final = 0.5
 """Interval at which the owner must call `Watch.look`."""
-LOOKS_MAX: Final = 3
+STALLED_CHECKS_MAX: Final = 3
 """Polls after which a job counts as stalled, having run for over a second. Most jobs take
 milliseconds, and even the largest write (8 MiB) is that slow only on a failing disk.
 """
@@ -44,25 +44,25 @@ class Watch:
         self._writer = writer
         self._fail = fail
         self._work = work
-        self._under_way = 0
-        self._looks = 0
+        self._in_flight = 0
+        self._checks = 0
 
     @property
     def hangs(self) -> bool:
         """Whether the current job has been running for more than a second."""
-        return self._looks >= LOOKS_MAX
+        return self._checks >= STALLED_CHECKS_MAX
 
     @property
     def words(self) -> str:
         """A description of the stall for `/readyz`, or an empty string if there is none."""
-        return f"the disk has not answered for {self._looks * LOOK_S:.0f} s" if self.hangs else ""
+        return f"the disk has not answered for {self._checks * LOOK_S:.0f} s" if self.hangs else ""
 
     def look(self) -> None:
         """Count one `LOOK_S` interval, and log an error when a job becomes stalled."""
-        if not self._under_way:
+        if not self._in_flight:
             return
-        self._looks += 1
-        if self._looks == LOOKS_MAX:
+        self._checks += 1
+        if self._checks == STALLED_CHECKS_MAX:
             self._log.error(
                 "{words}: {work} waits for it; look at the disk, or replace it",
                 words=self.words, work=self._work,
@@ -70,12 +70,12 @@ class Watch:
 
     def submit(self, job: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
         """Run `job` in the I/O thread. See `Writer.submit`."""
-        self._under_way += 1
+        self._in_flight += 1
         self._writer.submit(job, partial(self._done, done))
 
     def soon(self, call: Callable[[], object]) -> None:
         """Schedule `call` after the current reactor turn."""
-        self._writer.soon(partial(self._use, call))
+        self._writer.soon(partial(self._run_guarded, call))
 
     def close(self) -> None:
         """Wait for submitted jobs and stop the thread.
@@ -87,13 +87,13 @@ class Watch:
         self._writer.close()
 
     def _done(self, done: Callable[[T | BaseException], None], result: T | BaseException) -> None:
-        self._under_way -= 1
+        self._in_flight -= 1
         if self.hangs:
             self._log.warn("the disk answers again: {work} goes on", work=self._work)
-        self._looks = 0
-        self._use(partial(done, result))
+        self._checks = 0
+        self._run_guarded(partial(done, result))
 
-    def _use(self, call: Callable[[], object]) -> None:
+    def _run_guarded(self, call: Callable[[], object]) -> None:
         try:
             call()
         except FatalError as error:

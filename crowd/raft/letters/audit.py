@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 ROWS_AT_ONCE: Final = 128
 """Stored letters compared per reactor turn. A ledger lookup takes about ten microseconds."""
-LETTERS_AT_ONCE: Final = 1024
+LETTERS_PER_STEP: Final = 1024
 """Maximum ledger letters compared per turn when few are stored: about a millisecond."""
 
 
@@ -40,10 +40,10 @@ class Audit:
     ) -> None:
         self._store = store
         self._ledger = ledger
-        self._lacking = lacking
+        self._on_missing = lacking
         self._run = 0
         self._numbers: list[int] = []
-        self._place = 0
+        self._cursor = 0
         self.is_done = False
         """Whether every letter in the ledger has been checked since `begin`."""
 
@@ -52,11 +52,11 @@ class Audit:
         self._run += 1
         # Sorting a million letters takes 10 ms, negligible next to restoring the ledger.
         self._numbers = sorted(self._ledger.letters)
-        self._place = 0
+        self._cursor = 0
         self.is_done = not self._numbers
-        self._ask(0)
+        self._request_rows(0)
 
-    def _ask(self, after: int) -> None:
+    def _request_rows(self, after: int) -> None:
         self._store.rows(after, ROWS_AT_ONCE, partial(self._compare, self._run))
 
     def _compare(self, run: int, rows: list[tuple[int, bytes]]) -> None:
@@ -65,20 +65,20 @@ class Audit:
             return
         upto = rows[-1][0] if len(rows) == ROWS_AT_ONCE else None
         end = len(self._numbers) if upto is None else bisect_right(self._numbers, upto)
-        if end - self._place > LETTERS_AT_ONCE:
-            end = self._place + LETTERS_AT_ONCE
+        if end - self._cursor > LETTERS_PER_STEP:
+            end = self._cursor + LETTERS_PER_STEP
             upto = self._numbers[end - 1]
-        expected, self._place = self._numbers[self._place : end], end
+        expected, self._cursor = self._numbers[self._cursor : end], end
         stored = dict(rows if upto is None else [row for row in rows if row[0] <= upto])
         self._find(expected, stored)
         if upto is None:
             self._numbers, self.is_done = [], True
         else:
-            self._ask(upto)
+            self._request_rows(upto)
 
     def _find(self, expected: list[int], stored: dict[int, bytes]) -> None:
         letters, store = self._ledger.letters, self._store
-        lacking = [
+        missing = [
             number
             for number in expected
             # The ledger may have changed since `begin`; new letters are stored as they apply.
@@ -89,8 +89,8 @@ class Audit:
         superfluous = [
             number for number in stored if number not in letters and not store.is_pending(number)
         ]
-        if lacking:
-            self._lacking(lacking)
+        if missing:
+            self._on_missing(missing)
         if superfluous:
             store.change((), superfluous)
 
@@ -106,7 +106,7 @@ class Scrub:
     ) -> None:
         self._store = store
         self._ledger = ledger
-        self._lacking = lacking
+        self._on_missing = lacking
         self._after = 0
         self._busy = False
 
@@ -114,12 +114,12 @@ class Scrub:
         """Verify the next few letters, unless the previous step is still running."""
         if not self._busy and self._ledger.letters:
             self._busy = True
-            self._store.verify(self._after, self._verified)
+            self._store.verify(self._after, self._on_verified)
 
-    def _verified(self, last: int, bad: list[int]) -> None:
+    def _on_verified(self, last: int, bad: list[int]) -> None:
         self._busy = False
         self._after = last
         letters, store = self._ledger.letters, self._store
         found = [n for n in bad if n in letters and not store.is_pending(n)]
         if found:
-            self._lacking(found)
+            self._on_missing(found)

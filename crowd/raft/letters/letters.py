@@ -38,31 +38,31 @@ class NodeLetters:
         self._store = store
         self._ledger = ledger
         self._changed = changed
-        self._fetching = Fetching(clock, store, ledger, send, peers)
-        self._audit = Audit(store, ledger, self._fetching.lack)
-        self._scrub = Scrub(store, ledger, self._fetching.lack)
+        self._fetcher = Fetching(clock, store, ledger, send, peers)
+        self._reconciler = Audit(store, ledger, self._fetcher.lack)
+        self._scrubber = Scrub(store, ledger, self._fetcher.lack)
         self._reading: dict[int, int] = {}
-        store.on_durable = self._durable
+        store.on_durable = self._on_durable
         store.on_damaged = self.begin
-        self.asked, self.fetched = self._fetching.asked, self._fetching.fetched_from
-        self.left = self._fetching.left
+        self.asked, self.fetched = self._fetcher.asked, self._fetcher.on_fetched
+        self.left = self._fetcher.left
         self.durable_through = store.durable_through
 
     def begin(self) -> None:
         """Start reconciling the store with a new or freshly restored ledger."""
-        self._fetching.forget()
-        self._audit.begin()
+        self._fetcher.forget()
+        self._reconciler.begin()
 
     def apply(self, index: int, kept: Sequence[tuple[int, bytes]], gone: Sequence[int]) -> None:
         """Store the letters that the entry at `index` added, and delete those it removed."""
         self._store.change(kept, gone, index=index)
-        self._fetching.have(gone)
+        self._fetcher.have(gone)
 
     def look(self) -> None:
         """Retry fetches and out-of-space writes, and scrub a few letters. Call periodically."""
         self._store.retry()
-        self._fetching.look()
-        self._scrub.step()
+        self._fetcher.look()
+        self._scrubber.step()
 
     def letter(self, number: int) -> bytes | None:
         """Return a letter's verified payload, or None if it is not in memory.
@@ -73,32 +73,32 @@ class NodeLetters:
         letter = self._ledger.letters.get(number)
         if letter is None:
             return None
-        message = self._store.at_hand(number)
+        message = self._store.cached(number)
         if message is not None:
             return message
-        if self._fetching.is_lacking(number):
-            self._fetching.first(number)
+        if self._fetcher.is_missing(number):
+            self._fetcher.first(number)
         elif number not in self._reading and self._may_read(letter.size):
-            reads = self._store.read(number, letter.sha256, partial(self._read, number))
+            reads = self._store.read(number, letter.sha256, partial(self._on_read, number))
             if reads:
                 self._reading[number] = letter.size
         return None
 
     def _may_read(self, size_bytes: int) -> bool:
         """Return whether one more read fits in the cache along with those in flight."""
-        under_way_bytes = sum(self._reading.values())
-        return not under_way_bytes or under_way_bytes + size_bytes <= CACHE_BYTES_MAX
+        reading_bytes = sum(self._reading.values())
+        return not reading_bytes or reading_bytes + size_bytes <= CACHE_BYTES_MAX
 
-    def _read(self, number: int, found: bytes | None) -> None:
+    def _on_read(self, number: int, found: bytes | None) -> None:
         self._reading.pop(number, None)
         if found is None and number in self._ledger.letters and not self._store.is_pending(number):
-            self._fetching.lack([number])
-            self._fetching.first(number)
+            self._fetcher.lack([number])
+            self._fetcher.first(number)
         self._changed()
 
-    def _durable(self, numbers: Iterable[int]) -> None:
-        self._fetching.have(numbers)
-        self._fetching.look()
+    def _on_durable(self, numbers: Iterable[int]) -> None:
+        self._fetcher.have(numbers)
+        self._fetcher.look()
         self._changed()
 
     # --- Status ---------------------------------------------------------------------------------
@@ -106,17 +106,17 @@ class NodeLetters:
     @property
     def whole(self) -> bool:
         """Whether the payload of every letter in the ledger is in the local store or log."""
-        return self._audit.is_done and not self._fetching.lacking
+        return self._reconciler.is_done and not self._fetcher.lacking
 
     @property
     def lacking(self) -> int:
         """The number of letters known to be missing. A lower bound while `whole` is False."""
-        return self._fetching.lacking
+        return self._fetcher.lacking
 
     @property
     def fetched_letters(self) -> int:
         """The number of letters fetched from peers since startup."""
-        return self._fetching.fetched
+        return self._fetcher.fetched
 
     @property
     def pending_bytes(self) -> int:

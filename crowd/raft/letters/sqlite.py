@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 FILE_NAME: Final = "letters.sqlite"
-ASIDE: Final = ".damaged"
+QUARANTINE_SUFFIX: Final = ".damaged"
 """Suffix of a quarantined corrupt file. It replaces any earlier one."""
 FORMAT: Final = 1
 """The file's format version, stored in SQLite's ``user_version``."""
 CACHE_KIB: Final = 2048
 """SQLite page cache size: enough for the interior B-tree pages of about 100,000 letters."""
 
-_FIRST: Final = "PRAGMA auto_vacuum = FULL"
+_AUTO_VACUUM: Final = "PRAGMA auto_vacuum = FULL"
 """Frees the space of deleted letters. Set only on a new file, before the first table: on an
 existing file it would write, and fail on a full disk.
 """
@@ -91,12 +91,12 @@ class SqliteShelf:
             raise StorageFailedError(str(error)) from error
 
     def _open(self) -> sqlite3.Connection:
-        with self._translated("open"):
+        with self._translate_errors("open"):
             self._make_file()
             db = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
             try:
                 is_new = not Path(self.path).stat().st_size
-                for setting in (_FIRST, *_SETTINGS) if is_new else _SETTINGS:
+                for setting in (_AUTO_VACUUM, *_SETTINGS) if is_new else _SETTINGS:
                     db.execute(setting).fetchall()
                 self._check(db)
             except BaseException:
@@ -118,7 +118,7 @@ class SqliteShelf:
             with self._transaction(db):
                 db.execute(_TABLE)
                 db.execute(f"PRAGMA user_version = {FORMAT}")
-            self._sync_name()
+            self._sync_directory()
         elif version != FORMAT:
             raise DirectoryError(f"{self.path}: found format {version}; expected {FORMAT}")
 
@@ -126,7 +126,7 @@ class SqliteShelf:
         """Store and delete letters in one transaction. See `Shelf.write`."""
         rows = [(number, hashlib.sha256(message).digest(), message) for number, message in kept]
         try:
-            with self._translated("write"), self._transaction(self._db):
+            with self._translate_errors("write"), self._transaction(self._db):
                 self._db.executemany("DELETE FROM letters WHERE number = ?", ((n,) for n in gone))
                 self._db.executemany("INSERT OR REPLACE INTO letters VALUES (?, ?, ?)", rows)
         except NoSpaceError as error:
@@ -135,7 +135,7 @@ class SqliteShelf:
 
     def read(self, number: int) -> Row | None:
         """Return a letter's unverified row, or None if it is absent or unreadable."""
-        with self._translated("read"):
+        with self._translate_errors("read"):
             try:
                 found = self._db.execute(
                     "SELECT sha256, message FROM letters WHERE number = ?", (number,)
@@ -153,7 +153,7 @@ class SqliteShelf:
 
     def rows(self, after: int, limit: int) -> list[tuple[int, bytes]]:
         """Return the numbers and hashes of letters above `after`, without reading payloads."""
-        with self._translated("read"):
+        with self._translate_errors("read"):
             return self._db.execute(
                 "SELECT number, sha256 FROM letters WHERE number > ? ORDER BY number LIMIT ?",
                 (after, limit),
@@ -162,14 +162,14 @@ class SqliteShelf:
     def renew(self) -> None:
         """Quarantine the file and create an empty one."""
         self.close()
-        aside = self.path + ASIDE
+        quarantined = self.path + QUARANTINE_SUFFIX
         try:
-            Path(self.path).replace(aside)
+            Path(self.path).replace(quarantined)
             # Move the rollback journal too, or SQLite would replay it into the new file.
             rest = Path(f"{self.path}-journal")
             if rest.exists():
-                rest.replace(f"{aside}-journal")
-            self._sync_name()
+                rest.replace(f"{quarantined}-journal")
+            self._sync_directory()
         except OSError as error:
             raise StorageFailedError(f"could not set {self.path} aside: {error}") from error
         try:
@@ -184,7 +184,7 @@ class SqliteShelf:
 
     # --- Internals ----------------------------------------------------------------------------
 
-    def _sync_name(self) -> None:
+    def _sync_directory(self) -> None:
         """Make the file's name durable."""
         descriptor = os.open(str(Path(self.path).parent), os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -206,7 +206,7 @@ class SqliteShelf:
             raise
 
     @contextmanager
-    def _translated(self, what: str) -> Iterator[None]:
+    def _translate_errors(self, what: str) -> Iterator[None]:
         """Translate SQLite errors to NoSpaceError, DamagedError or StorageFailedError."""
         try:
             yield

@@ -43,7 +43,7 @@ _Batch = dict[int, bytes | None]
 
 
 class LetterStore:
-    """One node's letter payloads. Takes over `shelf` and uses it only in `writer`'s thread.
+    """One node's letter payloads. Takes over `backend` and uses it only in `writer`'s thread.
 
     `holds` signals backpressure at `pending_bytes_max`; the buffer can exceed that limit by one
     entry's letters.
@@ -56,19 +56,19 @@ class LetterStore:
     _log = Logger()
 
     def __init__(
-        self, shelf: Shelf, writer: Writer, *, pending_bytes_max: int = PENDING_BYTES_MAX
+        self, backend: Shelf, writer: Writer, *, pending_bytes_max: int = PENDING_BYTES_MAX
     ) -> None:
         self._pending_bytes_max = pending_bytes_max
-        self._shelf = shelf
+        self._backend = backend
         self._background = Background(writer, self._fail, work="a letter")
         self.disk = self._background.disk
-        self._gathered: _Batch = {}
+        self._buffered: _Batch = {}
         self._writing: _Batch = {}
         # The lowest log index with letters in the buffer, and in the write in flight.
-        self._gathered_index: int | None = None
+        self._buffered_index: int | None = None
         self._writing_index: int | None = None
         self._scheduled = self._busy = False
-        self._flaw: DamagedError | None = None  # corruption found while a write was in flight
+        self._corruption: DamagedError | None = None  # corruption found while a write was in flight
         self._reading = 0
         self._cache: OrderedDict[int, bytes] = OrderedDict()
         self._cached_bytes = 0
@@ -96,14 +96,14 @@ class LetterStore:
         calls. It is omitted for changes from a peer or from reconciliation, which no checkpoint
         waits for.
         """
-        if kept and index is not None and self._gathered_index is None:
-            self._gathered_index = index
+        if kept and index is not None and self._buffered_index is None:
+            self._buffered_index = index
         for number, message in kept:
-            self._gather(number, message)
+            self._buffer(number, message)
         for number in gone:
-            self._gather(number, None)
-            self._forget(number)
-        self._soon()
+            self._buffer(number, None)
+            self._evict(number)
+        self._schedule_write()
 
     def is_pending(self, number: int) -> bool:
         """Return whether a letter is buffered but not yet durable."""
@@ -111,52 +111,54 @@ class LetterStore:
 
     def durable_through(self, index: int) -> bool:
         """Return whether the letters of all entries up to `index` are durable."""
-        firsts = (self._gathered_index, self._writing_index)
+        firsts = (self._buffered_index, self._writing_index)
         return all(first is None or first > index for first in firsts)
 
     def retry(self) -> None:
         """Retry a write that failed because the disk was full."""
         if self.full:
-            self._soon()
+            self._schedule_write()
 
     def _pending(self, number: int) -> bytes | None:
-        if number in self._gathered:
-            return self._gathered[number]
+        if number in self._buffered:
+            return self._buffered[number]
         return self._writing.get(number)
 
-    def _gather(self, number: int, message: bytes | None) -> None:
-        self.pending_bytes += _size(message) - _size(self._gathered.get(number))
-        self._gathered[number] = message
+    def _buffer(self, number: int, message: bytes | None) -> None:
+        self.pending_bytes += _size(message) - _size(self._buffered.get(number))
+        self._buffered[number] = message
 
-    def _soon(self) -> None:
+    def _schedule_write(self) -> None:
         """Schedule a write after this reactor turn, which may add more changes."""
-        if self._gathered and not self._scheduled and not self._busy:
+        if self._buffered and not self._scheduled and not self._busy:
             self._scheduled = True
             self._background.soon(self._write)
 
     def _write(self) -> None:
         self._scheduled = False
-        if self._busy or not self._gathered or self._background.closed:
+        if self._busy or not self._buffered or self._background.closed:
             return
         self._busy = True
-        self._writing, self._gathered = self._gathered, {}
-        self._writing_index, self._gathered_index = self._gathered_index, None
+        self._writing, self._buffered = self._buffered, {}
+        self._writing_index, self._buffered_index = self._buffered_index, None
         kept = [(n, message) for n, message in self._writing.items() if message is not None]
         gone = [n for n, message in self._writing.items() if message is None]
         self._background.do(
-            "keep letters", partial(_try, partial(self._shelf.write, kept, gone)), self._wrote
+            "keep letters",
+            partial(_catch_damage, partial(self._backend.write, kept, gone)),
+            self._wrote,
         )
 
     def _wrote(self, result: NoSpaceError | DamagedError | None) -> None:
         self._busy = False
-        flaw, self._flaw = self._flaw, None
+        corruption, self._corruption = self._corruption, None
         if isinstance(result, DamagedError):
-            flaw = result
-        if flaw is not None:
-            self._take_back()
-            self._renew(flaw)
+            corruption = result
+        if corruption is not None:
+            self._requeue_failed()
+            self._recreate(corruption)
         elif isinstance(result, NoSpaceError):
-            self._take_back()
+            self._requeue_failed()
             if not self.full:
                 self._log.error("letters wait: {error}", error=result)
             self.full = True
@@ -169,39 +171,39 @@ class LetterStore:
         written, self._writing, self._writing_index = self._writing, {}, None
         self.pending_bytes -= sum(map(_size, written.values()))
         self.on_durable([number for number, message in written.items() if message is not None])
-        self._soon()
+        self._schedule_write()
 
-    def _take_back(self) -> None:
+    def _requeue_failed(self) -> None:
         """Return a failed write to the buffer. Changes buffered since then take precedence."""
-        gathered, self._gathered, self._writing = self._gathered, self._writing, {}
+        buffered, self._buffered, self._writing = self._buffered, self._writing, {}
         first, self._writing_index = self._writing_index, None
-        self._gathered_index = first if first is not None else self._gathered_index
-        for number, message in gathered.items():
-            self.pending_bytes -= _size(self._gathered.get(number))
-            self._gathered[number] = message
+        self._buffered_index = first if first is not None else self._buffered_index
+        for number, message in buffered.items():
+            self.pending_bytes -= _size(self._buffered.get(number))
+            self._buffered[number] = message
 
     # --- Corruption ---------------------------------------------------------------------------
 
     def _damaged(self, error: DamagedError) -> None:
         if self._busy:
-            self._flaw = error
+            self._corruption = error
         else:
-            self._renew(error)
+            self._recreate(error)
 
-    def _renew(self, error: DamagedError) -> None:
+    def _recreate(self, error: DamagedError) -> None:
         """Replace the corrupt table with an empty one, to be refilled from peers."""
         self._log.error("damaged: {error}; letters are fetched from the peers", error=error)
         self._busy = True
-        self._background.do("begin letters anew", self._shelf.renew, self._renewed)
+        self._background.do("begin letters anew", self._backend.renew, self._on_recreated)
 
-    def _renewed(self, _: None) -> None:
-        self._busy, self._flaw = False, None
+    def _on_recreated(self, _: None) -> None:
+        self._busy, self._corruption = False, None
         self.on_damaged()
-        self._soon()
+        self._schedule_write()
 
     # --- Reading ------------------------------------------------------------------------------
 
-    def at_hand(self, number: int) -> bytes | None:
+    def cached(self, number: int) -> bytes | None:
         """Return a payload from the write buffer or the read cache, or None."""
         message = self._pending(number)
         if message is None and number in self._cache:
@@ -220,12 +222,12 @@ class LetterStore:
         self._reading += 1
         self._background.do(
             "read a letter",
-            partial(_try, partial(_verified, self._shelf, number, sha256)),
-            partial(self._read, number, done),
+            partial(_catch_damage, partial(_read_verified, self._backend, number, sha256)),
+            partial(self._on_read, number, done),
         )
         return True
 
-    def _read(
+    def _on_read(
         self,
         number: int,
         done: Callable[[bytes | None], object],
@@ -243,7 +245,7 @@ class LetterStore:
                 self._cached_bytes -= len(oldest)
         done(result)
 
-    def _forget(self, number: int) -> None:
+    def _evict(self, number: int) -> None:
         message = self._cache.pop(number, None)
         self._cached_bytes -= _size(message)
 
@@ -259,7 +261,9 @@ class LetterStore:
                 done(result)
 
         self._background.do(
-            "list letters", partial(_try, partial(self._shelf.rows, after, limit)), listed
+            "list letters",
+            partial(_catch_damage, partial(self._backend.rows, after, limit)),
+            listed,
         )
 
     def verify(self, after: int, done: Callable[[int, list[int]], object]) -> None:
@@ -277,7 +281,9 @@ class LetterStore:
                 done(*result)
 
         self._background.do(
-            "verify letters", partial(_try, partial(_next_bad, self._shelf, after)), verified
+            "verify letters",
+            partial(_catch_damage, partial(_verify_next, self._backend, after)),
+            verified,
         )
 
     def check(self, message: bytes, sha256: bytes, done: Callable[[bool], None]) -> None:
@@ -291,7 +297,7 @@ class LetterStore:
     def close(self) -> None:
         """Stop new jobs and callbacks. Submitted jobs still run; close the writer afterwards."""
         if not self._background.closed:
-            self._background.do("close letters", self._shelf.close, lambda _: None)
+            self._background.do("close letters", self._backend.close, lambda _: None)
         self._background.closed = True
 
     def _fail(self, error: FatalError) -> None:
@@ -303,7 +309,7 @@ def _size(message: bytes | None) -> int:
     return 0 if message is None else len(message)
 
 
-def _try(job: Callable[[], T]) -> T | DamagedError:
+def _catch_damage(job: Callable[[], T]) -> T | DamagedError:
     """Run a job and return a DamagedError instead of raising it, since it is recoverable."""
     try:
         return job()
@@ -311,20 +317,20 @@ def _try(job: Callable[[], T]) -> T | DamagedError:
         return error
 
 
-def _verified(shelf: Shelf, number: int, sha256: bytes) -> bytes | None:
+def _read_verified(backend: Shelf, number: int, sha256: bytes) -> bytes | None:
     """Return a stored payload if it matches `sha256`, otherwise None. Runs in the I/O thread."""
-    row: Row | None = shelf.read(number)
+    row: Row | None = backend.read(number)
     if row is None or hashlib.sha256(row.message).digest() != sha256:
         return None
     return row.message
 
 
-def _next_bad(shelf: Shelf, after: int) -> tuple[int, list[int]]:
+def _verify_next(backend: Shelf, after: int) -> tuple[int, list[int]]:
     """Verify the next letters; return the last number checked and the corrupt numbers."""
     bad: list[int] = []
     last, size_bytes = 0, 0
-    for number, sha256 in shelf.rows(after, VERIFIED_ROWS):
-        message = _verified(shelf, number, sha256)
+    for number, sha256 in backend.rows(after, VERIFIED_ROWS):
+        message = _read_verified(backend, number, sha256)
         if message is None:
             bad.append(number)
         last, size_bytes = number, size_bytes + _size(message)

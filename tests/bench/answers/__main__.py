@@ -33,7 +33,7 @@ from crowd.config.file import load_file
 from crowd.tools import dead
 from crowd.tools.admin_port import ports_of
 from tests.bench.answers.api import ANSWERS, FRAMEWORKS, GOOD
-from tests.bench.answers.figures import delays, doings, done_again
+from tests.bench.answers.figures import delays, done_again, processed_by_order
 from tests.bench.answers.producer import Producer
 from tests.bench.steady import WARM_S, kill_the_leader
 from tests.checker import lines
@@ -61,7 +61,7 @@ class Stage:
         self.nodes = Nodes(directory, extra=content)
         self.producer = Producer([node.http for node in self.nodes.nodes.values()])
         self.orders: list[dict] = []
-        self._chance = random.Random(0)
+        self._rng = random.Random(0)
         command = [sys.executable, "-m", "tests.bench.answers.api", framework, str(port), self.log]
         self.nodes.children.append(subprocess.Popen(command))
 
@@ -79,9 +79,9 @@ class Stage:
         others = [name for name in ANSWERS if name != GOOD]
         shares = [ANSWERS[name].share for name in others]
         orders = [
-            {"number": number, "answer": answer if self._chance.random() < bad else GOOD}
+            {"number": number, "answer": answer if self._rng.random() < bad else GOOD}
             for number, answer in enumerate(
-                self._chance.choices(others, shares, k=int(rate * seconds)), len(self.orders)
+                self._rng.choices(others, shares, k=int(rate * seconds)), len(self.orders)
             )
         ]
         self.orders += orders
@@ -93,7 +93,7 @@ class Stage:
 
     def done(self):
         """Return the API's records of processed requests, by order number."""
-        return doings(lines([self.log]))
+        return processed_by_order(lines([self.log]))
 
     def missing(self, done):
         """Return the number of good orders that were accepted but not processed."""

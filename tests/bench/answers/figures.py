@@ -15,7 +15,7 @@ processed this much later, which is still before the next leader starts.
 """
 
 
-def doings(handlings):
+def processed_by_order(handlings):
     """Return the records of processed requests by order number, sorted by start time."""
     done = defaultdict(list)
     for one in sorted(handlings, key=lambda one: one["began"]):
@@ -24,7 +24,7 @@ def doings(handlings):
     return done
 
 
-def why_again(first, second, outage, timeout_s):
+def duplicate_cause(first, second, outage, timeout_s):
     """Return why an order was processed twice: "kill", "timeout" or "other"."""
     if first["id"] != second["id"]:
         return "other"  # stored twice
@@ -44,7 +44,7 @@ def done_again(done, outage, timeout_s):
     """Count the orders that were processed more than once, by cause."""
     count = {"other": 0, "timeout": 0, "kill": 0}
     for handlings in done.values():
-        reasons = {why_again(*pair, outage, timeout_s) for pair in pairwise(handlings)}
+        reasons = {duplicate_cause(*pair, outage, timeout_s) for pair in pairwise(handlings)}
         if reasons:
             count[next(reason for reason in count if reason in reasons)] += 1
     return count

@@ -8,9 +8,9 @@ from typing import Any
 from confluent_kafka import Producer
 
 
-def send(table: dict[str, Any], body: bytes, count: int, under_way: int) -> float:
-    """Return the seconds to send `count` records with at most `under_way` in flight."""
-    linger_ms = 0 if under_way == 1 else 1
+def send(table: dict[str, Any], body: bytes, count: int, in_flight: int) -> float:
+    """Return the seconds to send `count` records with at most `in_flight` in flight."""
+    linger_ms = 0 if in_flight == 1 else 1
     brokers = table["url"].partition("://")[2]
     settings = {"acks": "all", "linger.ms": linger_ms, "bootstrap.servers": brokers}
     producer, topic, left = Producer(settings), table["kafka"]["topic"], [0]
@@ -30,7 +30,7 @@ def send(table: dict[str, Any], body: bytes, count: int, under_way: int) -> floa
     producer.flush()  # connects
     began_s = time.perf_counter()
     for _ in range(count):
-        while left[0] >= under_way:
+        while left[0] >= in_flight:
             producer.poll(1)
         write()
     producer.flush()

@@ -11,19 +11,19 @@ import asyncpg
 from tests.bench.destinations import BATCH
 
 
-def send(table, body, count, under_way):
+def send(table, body, count, in_flight):
     """Return the seconds to insert `count` rows. Truncates the table before and after."""
-    return asyncio.run(_send(table, body, count, under_way))
+    return asyncio.run(_send(table, body, count, in_flight))
 
 
-async def _send(table, body, count, under_way):
+async def _send(table, body, count, in_flight):
     parts, name = urlsplit(table["url"]), table["postgresql"]["table"]
-    size = BATCH if under_way > BATCH else 1
+    size = BATCH if in_flight > BATCH else 1
     connections = [
         await asyncpg.connect(
             host=parts.hostname, port=parts.port, user="crowd", database=parts.path[1:], ssl=False
         )
-        for _ in range(min(8, under_way // size))
+        for _ in range(min(8, in_flight // size))
     ]
     await connections[0].execute(f'TRUNCATE "{name}"')
     insert = f"""INSERT INTO "{name}" (id, position, headers, body) VALUES ($1, $2, '{{}}', $3)

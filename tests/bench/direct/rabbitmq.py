@@ -12,8 +12,8 @@ from pika import BasicProperties, ConnectionParameters
 from pika.adapters.asyncio_connection import AsyncioConnection
 
 
-def send(table: dict[str, Any], body: bytes, count: int, under_way: int) -> float:
-    """Return the seconds to send `count` messages with at most `under_way` in flight."""
+def send(table: dict[str, Any], body: bytes, count: int, in_flight: int) -> float:
+    """Return the seconds to send `count` messages with at most `in_flight` in flight."""
     loop = asyncio.new_event_loop()
     queue, url = table["amqp"]["queue"], urlsplit(table["url"])
     sent, began_s, channel = 0, 0.0, None
@@ -22,7 +22,7 @@ def send(table: dict[str, Any], body: bytes, count: int, under_way: int) -> floa
     def write() -> None:
         nonlocal sent
         assert channel is not None
-        while sent < count and len(unconfirmed) < under_way:
+        while sent < count and len(unconfirmed) < in_flight:
             sent += 1
             unconfirmed[sent] = None
             properties = BasicProperties(

@@ -13,15 +13,15 @@ from botocore.session import get_session
 THREADS_MAX = 32
 
 
-def send(table: dict[str, Any], body: bytes, count: int, under_way: int) -> float:
-    """Return the seconds to send `count` messages with at most `under_way` in flight.
+def send(table: dict[str, Any], body: bytes, count: int, in_flight: int) -> float:
+    """Return the seconds to send `count` messages with at most `in_flight` in flight.
 
-    Uses batches of ten if `under_way` exceeds `THREADS_MAX`.
+    Uses batches of ten if `in_flight` exceeds `THREADS_MAX`.
     """
     url, endpoint = urlsplit(table["url"]), table["sqs"]["endpoint"]
     queue = {"QueueUrl": endpoint + url.path}
-    size = 1 if under_way <= THREADS_MAX else 10
-    group = {"MessageGroupId": "all"} if under_way == 1 else {}
+    size = 1 if in_flight <= THREADS_MAX else 10
+    group = {"MessageGroupId": "all"} if in_flight == 1 else {}
     mine = local()
 
     def connect() -> None:
@@ -44,9 +44,9 @@ def send(table: dict[str, Any], body: bytes, count: int, under_way: int) -> floa
         else:
             assert not mine.client.send_message_batch(**queue, Entries=entries).get("Failed")
 
-    with ThreadPoolExecutor(min(THREADS_MAX, under_way), initializer=connect) as threads:
+    with ThreadPoolExecutor(min(THREADS_MAX, in_flight), initializer=connect) as threads:
         # creates each thread's client
-        list(threads.map(lambda _: time.sleep(0.05), range(under_way)))
+        list(threads.map(lambda _: time.sleep(0.05), range(in_flight)))
         began_s = time.perf_counter()
         list(threads.map(write, range(1, count + 1, size)))
         return time.perf_counter() - began_s

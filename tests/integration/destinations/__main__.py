@@ -32,8 +32,8 @@ def post(nodes, name, text):
         status, headers, body = nodes.post(name, json.dumps({"message": text}).encode())
         return (headers["Crowd-Message-Id"], body.decode()) if status == 200 else None
 
-    lead, said = eventually(f"node {name} takes a lead", accepted)
-    print(f"\nlead {lead} posted to node {name}: 200 {said}")
+    lead, response_text = eventually(f"node {name} takes a lead", accepted)
+    print(f"\nlead {lead} posted to node {name}: 200 {response_text}")
     return lead
 
 
@@ -54,8 +54,8 @@ def play(directory, servers, away):
             server.port = free_ports(1) + 9
         server.start()
         server.make("leads")
-    patience = {"retry": {"most": "2 s"}, "breaker": {"most": "2 s"}}
-    consumers = [{"name": each.name, **patience, **each.consumer("leads")} for each in servers]
+    retry_options = {"retry": {"most": "2 s"}, "breaker": {"most": "2 s"}}
+    consumers = [{"name": each.name, **retry_options, **each.consumer("leads")} for each in servers]
     nodes = Nodes(directory, extra={"consumer": consumers})
     try:
         first = post(nodes, "a", "all are there")

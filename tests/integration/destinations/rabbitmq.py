@@ -28,7 +28,7 @@ class RabbitMQ(Server):
     def __init__(self, directory):
         super().__init__(directory)
         self.port = free_ports(1) + 7
-        self._names = None  # the Erlang port mapper process (epmd)
+        self._epmd = None  # the Erlang port mapper process (epmd)
         self._had = {}
 
     @staticmethod
@@ -43,13 +43,13 @@ class RabbitMQ(Server):
 
     def start(self):
         """Start the broker in its own directory, listening on loopback only."""
-        directory, names_port = self.directory, str(self.port + 1)
+        directory, epmd_port = self.directory, str(self.port + 1)
         listens = f'{{tcp_listeners,[{{"127.0.0.1",{self.port}}}]}}'
         terms = ",".join((listens, "{max_message_size,1000000}", *self.further))
         (directory / "advanced.config").write_text(f"[{{rabbit,[{terms}]}}].\n")
-        if self._names is None:
-            names = ("epmd", "-address", "127.0.0.1", "-port", names_port)
-            self._names = subprocess.Popen(names, stdout=subprocess.DEVNULL)
+        if self._epmd is None:
+            names = ("epmd", "-address", "127.0.0.1", "-port", epmd_port)
+            self._epmd = subprocess.Popen(names, stdout=subprocess.DEVNULL)
         self.spawn(PROGRAMS / "rabbitmq-server", env=self._environment)
         # Startup takes six seconds of CPU time, and the machine may be busy.
         self.wait_for(self._listens, 180)
@@ -118,6 +118,6 @@ class RabbitMQ(Server):
 
     def close(self):
         super().close()
-        if self._names is not None:
-            self._names.kill()
-            self._names.wait()
+        if self._epmd is not None:
+            self._epmd.kill()
+            self._epmd.wait()

@@ -95,9 +95,9 @@ def main(port, *certificate):
                 queues.create_queue(name, region=REGION, **fifo)
             elif verb != "had":
                 return moto(environ, start_response)
-            there = queues.queues[name]._messages if name in queues.queues else []
+            messages = queues.queues[name]._messages if name in queues.queues else []
             start_response("200 OK", [("Content-Type", "application/json")])
-            return [json.dumps([told(message) for message in there]).encode()]
+            return [json.dumps([told(message) for message in messages]).encode()]
 
     run_simple(
         "127.0.0.1", int(port), serve, threaded=True, request_handler=MotoRequestHandler,

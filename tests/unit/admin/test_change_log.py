@@ -29,7 +29,7 @@ def said(monkeypatch):
     return said
 
 
-def test_a_change_has_one_line_with_who_asked_for_what_and_how_it_went(said):
+def test_change_logs_one_line_with_operator_request_and_outcome(said):
     body = b'{"name": "d", "address": "10.0.0.4:2105"}'
     who = "ana@ops1 from 192.168.1.1 asks for"
     (line,) = said("/api/members", fields=(SHOWN, JSON, ANA), body=body)
@@ -38,7 +38,7 @@ def test_a_change_has_one_line_with_who_asked_for_what_and_how_it_went(said):
     assert line == f"{who} DELETE /api/members/x: 404, found no member x; expected one of a, b"
 
 
-def test_who_says_no_name_is_the_dashboard_if_it_is_a_page(said):
+def test_unnamed_operator_is_logged_as_dashboard_for_same_origin_requests(said):
     own = "Origin: http://127.0.0.1:2106"
     assert said("/api/members/a", "DELETE", (SHOWN, own))[0].startswith(
         "dashboard from 192.168.1.1 "
@@ -46,7 +46,7 @@ def test_who_says_no_name_is_the_dashboard_if_it_is_a_page(said):
     assert said("/api/members/a", "DELETE")[0].startswith("somebody from 192.168.1.1 ")
 
 
-def test_text_from_outside_is_escaped_and_bounded(said):
+def test_untrusted_text_is_escaped_and_truncated(said):
     fields = (SHOWN, "Crowd-Operator: a\x1b[2Jü" + "x" * 999, "X-Forwarded-For: 10.0.0.9")
     (line,) = said("/api/members/" + "y" * 999, "DELETE", fields)
     assert line.startswith(r"a\x1b[2J\xfcxxx")
@@ -56,7 +56,7 @@ def test_text_from_outside_is_escaped_and_bounded(said):
     assert len(line) < 800
 
 
-def test_reads_have_no_line_but_refused_ones_some_a_minute(said):
+def test_reads_are_not_logged_and_rejections_are_rate_limited(said):
     assert said("/api/status", "GET") == []
     (line,) = said("/api/dead", "GET", (ANA,))
     assert line.startswith("ana@ops1 from 192.168.1.1 is refused GET /api/dead: 401, found none")
@@ -67,7 +67,7 @@ def test_reads_have_no_line_but_refused_ones_some_a_minute(said):
     assert len(said("/api/members/a", "DELETE", at_s=60)) == 1
 
 
-def test_which_letters_are_meant_is_told_and_nothing_that_may_be_secret(said):
+def test_letter_selection_is_logged_but_possible_secrets_are_not(said):
     body = (
         b'{"consumer": "audit", "all": true, "url": "http://h/hush", "auth": {"password": "hush"}}'
     )

@@ -75,14 +75,14 @@ def post(ask, path, body=b"", fields=(SHOWN, JSON)):
     return ask(path, "POST", fields=fields, body=body)
 
 
-def test_consumers_are_shown_to_whoever_asks(ask):
+def test_consumers_are_listed_without_a_token(ask):
     status, fields, body = ask("/api/consumers")
     assert (status, json.loads(body)) == (200, {"consumers": [{"name": "audit", "backlog": 12}]})
     assert fields[b"cache-control"] == b"no-store"
     assert ask("/api/consumers", "HEAD")[::2] == (200, b"")
 
 
-def test_who_shows_no_token_sees_no_path(ask, consumers):
+def test_url_paths_and_user_names_are_redacted_without_a_token(ask, consumers):
     """URLs may contain secrets. This endpoint needs no token, so a wrong one counts as absent."""
     whole = {
         "name": "hook",
@@ -102,7 +102,7 @@ def test_who_shows_no_token_sees_no_path(ask, consumers):
     assert json.loads(ask("/api/consumers", fields=(SHOWN,))[2]) == {"consumers": [whole]}
 
 
-def test_a_table_is_applied(ask, consumers):
+def test_consumer_definition_is_applied(ask, consumers):
     status, _, body = post(ask, "/api/consumers", b'{"name": "audit", "url": "http://h"}')
     assert (status, json.loads(body)) == (
         202, {"asked": "apply", "name": "audit", "left_behind": 12},
@@ -110,7 +110,7 @@ def test_a_table_is_applied(ask, consumers):
     assert consumers.asked == [("apply", {"name": "audit", "url": "http://h"})]
 
 
-def test_every_problem_of_a_table_is_told(ask, consumers):
+def test_all_problems_of_a_definition_are_reported(ask, consumers):
     answered = post(ask, "/api/consumers", b'{"name": "audit"}')
     assert problem(answered) == (
         400, "bad-change", "the body: url: found nothing; the body: name: no",
@@ -128,13 +128,13 @@ def test_every_problem_of_a_table_is_told(ask, consumers):
         ("remove", b'{"backlog": "drop"}', ("remove", "audit"), {"backlog": "drop"}),
     ],
 )
-def test_a_change_is_asked_for(ask, consumers, change, body, asked, told):
+def test_pause_resume_skip_and_remove_return_202(ask, consumers, change, body, asked, told):
     status, _, answer = post(ask, f"/api/consumers/audit/{change}", body)
     assert (status, json.loads(answer)) == (202, {"asked": change, "name": "audit", **told})
     assert consumers.asked == [asked]
 
 
-def test_a_removal_says_what_becomes_of_the_backlog_or_hears_how_much_there_is(ask, consumers):
+def test_removal_without_backlog_drop_returns_409_with_backlog_size(ask, consumers):
     answered = post(ask, "/api/consumers/audit/remove")
     assert problem(answered) == (409, "backlog-left", "found 12 messages")
     assert json.loads(answered[2])["backlog"] == 12
@@ -157,14 +157,14 @@ def test_a_removal_says_what_becomes_of_the_backlog_or_hears_how_much_there_is(a
         ("/api/consumers/audit/remove", b'{"backlog": \xff}', "malformed"),
     ],
 )
-def test_a_body_that_asks_for_nothing_known_changes_nothing(ask, consumers, path, body, words):
+def test_invalid_body_returns_400_and_changes_nothing(ask, consumers, path, body, words):
     status, kind, detail = problem(post(ask, path, body))
     assert (status, kind) == (400, "bad-change")
     assert words in detail
     assert consumers.asked == []
 
 
-def test_what_cannot_be_is_told(ask, consumers):
+def test_invalid_changes_return_404_409_or_415(ask, consumers):
     assert problem(post(ask, "/api/consumers/nobody/pause"))[:2] == (404, "unknown-consumer")
     assert problem(post(ask, "/api/consumers/audit/stop"))[:2] == (404, "unknown-route")
     answered = post(ask, "/api/consumers/audit/skip", b'{"through": 99}')

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.defer import succeed
 
-from crowd.admin.dead_pages import BODY_SHOWN_MAX, shown_message
+from crowd.admin.dead_pages import BODY_PREVIEW_BYTES_MAX, describe_message
 from crowd.admin.letters import Selection
 from crowd.admin.site import Operators, admin_site
 from crowd.model.errors import ChangeRefusedError, UnknownLetterError, UnknownOrderError
@@ -95,7 +95,7 @@ def post(ask, path, value, fields=(SHOWN, JSON)):
     return ask(path, "POST", fields=fields, body=body)
 
 
-def test_letters_come_in_pages(ask, letters):
+def test_letters_are_paginated_and_filtered(ask, letters):
     assert get(ask, "/api/dead") == {"letters": [{"number": 7}], "next": 7}
     get(ask, "/api/dead?consumer=audit&reason=age&state=dead&after=7&limit=1000"
         "&since=2026-11-24T12:00:00Z&until=2026-11-24T13:00:00.000001%2B01:00")  # fmt: skip
@@ -124,7 +124,7 @@ def test_letters_come_in_pages(ask, letters):
         ("%FF=red", "found an unknown key"),
     ],
 )
-def test_a_query_that_means_nothing_is_told(ask, letters, query, words):
+def test_invalid_query_returns_400(ask, letters, query, words):
     status, kind, detail = problem(ask(f"/api/dead?{query}", fields=(SHOWN,)))
     assert (status, kind) == (400, "bad-query")
     assert words in detail
@@ -142,7 +142,7 @@ def test_a_letter_is_shown_with_its_message(ask):
     assert message["body_bytes"] == len(MESSAGE.body)
 
 
-def test_a_letter_that_cannot_be_shown_is_told(ask, letters):
+def test_unknown_letter_returns_404_and_unreadable_letter_503(ask, letters):
     assert problem(ask("/api/dead/9", fields=(SHOWN,)))[:2] == (404, "unknown-letter")
     assert problem(ask("/api/dead/8", fields=(SHOWN,)))[:2] == (503, "not-here")
     letters.stored = b"no message"
@@ -152,7 +152,7 @@ def test_a_letter_that_cannot_be_shown_is_told(ask, letters):
 
 @given(st.binary(max_size=200))
 def test_any_body_is_shown_as_json(body):
-    shown = shown_message(encode_message(Message(b"P", b"/", (), body, 0, b"", b"http")))
+    shown = describe_message(encode_message(Message(b"P", b"/", (), body, 0, b"", b"http")))
     assert json.loads(json.dumps(shown)) == shown
     assert base64.b64decode(shown["body"]) == body
     assert (
@@ -164,23 +164,23 @@ def test_any_body_is_shown_as_json(body):
     "text",
     ["12\u00a0€", "👨\u200d👩\u200d👧", "\u200fמשה", "\ufeff{}", "Donau\u00addampf", "a\tb\r\n"],
 )
-def test_what_people_write_is_text(text):
+def test_unicode_formatting_characters_count_as_text(text):
     body = text.encode()
-    shown = shown_message(encode_message(Message(b"P", b"/", (), body, 0, b"", b"http")))
+    shown = describe_message(encode_message(Message(b"P", b"/", (), body, 0, b"", b"http")))
     assert shown["text"] == text
 
 
-def test_that_a_producer_waited_is_none_of_its_fields():
+def test_internal_wait_marker_is_not_shown_as_a_header():
     fields = ((b"X-A", b"b"), wait_mark(ConsumerId(1)))
-    shown = shown_message(encode_message(Message(b"P", b"/", fields, b"", 0, b"", b"http")))
+    shown = describe_message(encode_message(Message(b"P", b"/", fields, b"", 0, b"", b"http")))
     assert shown["headers"] == [["X-A", "b"]]
 
 
-def test_of_a_large_body_a_part_is_shown():
-    body = b"x" * (BODY_SHOWN_MAX + 1)
-    shown = shown_message(encode_message(Message(b"P", b"/", (), body, 0, b"", b"http")))
-    assert shown["body_bytes"] == BODY_SHOWN_MAX + 1
-    assert len(base64.b64decode(shown["body"])) == BODY_SHOWN_MAX
+def test_large_body_is_truncated():
+    body = b"x" * (BODY_PREVIEW_BYTES_MAX + 1)
+    shown = describe_message(encode_message(Message(b"P", b"/", (), body, 0, b"", b"http")))
+    assert shown["body_bytes"] == BODY_PREVIEW_BYTES_MAX + 1
+    assert len(base64.b64decode(shown["body"])) == BODY_PREVIEW_BYTES_MAX
     assert "text" not in shown
 
 
@@ -219,7 +219,7 @@ def test_letters_are_replayed_and_purged(ask, letters):
         ({"letter": [7]}, "letter"),
     ],
 )
-def test_what_means_no_letters_changes_none(ask, letters, body, words):
+def test_invalid_selection_returns_400_and_changes_nothing(ask, letters, body, words):
     for path in ("/api/dead/replay", "/api/dead/purge"):
         status, kind, detail = problem(post(ask, path, body))
         assert (status, kind) == (400, "bad-change")
@@ -227,7 +227,7 @@ def test_what_means_no_letters_changes_none(ask, letters, body, words):
     assert letters.asked == []
 
 
-def test_what_is_purged_goes_nowhere(ask, letters):
+def test_purge_with_target_and_replay_of_parked_letter_are_rejected(ask, letters):
     answered = post(ask, "/api/dead/purge", {"letters": [7], "to": "other"})
     assert problem(answered)[1:] == ("bad-change", "to: found it; expected it with a replay alone")
     letters.refusal = ChangeRefusedError("found letter 7 parked")
@@ -236,7 +236,7 @@ def test_what_is_purged_goes_nowhere(ask, letters):
     assert letters.asked == []
 
 
-def test_orders_are_shown_and_stopped(ask, letters):
+def test_letter_jobs_are_listed_and_stopped(ask, letters):
     assert get(ask, "/api/dead/orders") == {"orders": [{"order": 3}]}
     assert ask("/api/dead/orders/3", "DELETE", fields=(SHOWN,))[0] == 202
     answered = ask("/api/dead/orders/4", "DELETE", fields=(SHOWN,))
@@ -265,17 +265,17 @@ def test_without_the_token_nothing_is_read_or_changed(ask, letters, path, method
     ("body", "decoded"),
     [
         (gzip.compress('{"name": "Zoë"}'.encode()), ('{"name": "Zoë"}', True)),
-        (gzip.compress("é".encode() * BODY_SHOWN_MAX), ("é" * (BODY_SHOWN_MAX // 2), False)),
-        (gzip.compress(b"x" + "é".encode() * BODY_SHOWN_MAX), ("x" + "é" * (BODY_SHOWN_MAX // 2 - 1), False)),
+        (gzip.compress("é".encode() * BODY_PREVIEW_BYTES_MAX), ("é" * (BODY_PREVIEW_BYTES_MAX // 2), False)),
+        (gzip.compress(b"x" + "é".encode() * BODY_PREVIEW_BYTES_MAX), ("x" + "é" * (BODY_PREVIEW_BYTES_MAX // 2 - 1), False)),
         (gzip.compress(b"\0\1"), None),
         (gzip.compress(b"hello")[:-1], None),
         (b"not coded at all", None),
     ],
     ids=["whole", "long", "within a character", "no text", "cut", "plain"],
 )  # fmt: skip
-def test_a_compressed_body_is_shown_as_the_text_that_it_holds(body, decoded):
+def test_compressed_body_is_shown_as_decoded_text(body, decoded):
     fields = ((b"content-encoding", b"GZip"),)
-    shown = shown_message(encode_message(Message(b"P", b"/", fields, body, 0, b"", b"http")))
+    shown = describe_message(encode_message(Message(b"P", b"/", fields, body, 0, b"", b"http")))
     if decoded is None:
         assert "decoded" not in shown
     else:

@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 
-from crowd.admin.deliveries import ANSWER_S, ASKED_MAX, EVERY_S, OLD_S, Deliveries
+from crowd.admin.deliveries import ASKED_MAX, EVERY_S, REPLY_TIMEOUT_S, STALE_AFTER_S, Deliveries
 from crowd.admin.why import EngineWhy
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.model.command import Define
@@ -30,9 +30,9 @@ class Member:
             cluster.clock, random.Random(1), engine.ledger, engine,
             lambda definition: Courier(self, definition), lambda: False, cluster.fatal.append,
         )  # fmt: skip
-        engine.applied_hooks.append(self.dispatcher.advanced)
-        lead, unlead = self.dispatcher.lead, self.dispatcher.unlead
-        engine.leading_hooks.append(lambda leads: lead() if leads else unlead())
+        engine.applied_hooks.append(self.dispatcher.on_entries_applied)
+        lead, step_down = self.dispatcher.lead, self.dispatcher.step_down
+        engine.leading_hooks.append(lambda leads: lead() if leads else step_down())
         self.deliveries = Deliveries(cluster.clock, engine, self.dispatcher.progress)
         self.why = EngineWhy(cluster.clock, engine, self.dispatcher, self.deliveries)
 
@@ -67,7 +67,7 @@ def asked(cluster):
     return [message for _, _, message in cluster.wires.sent if isinstance(message, Ask)]
 
 
-def test_every_node_says_what_the_leader_knows(cluster):
+def test_every_node_reports_the_leaders_delivery_progress(cluster):
     cluster.fill(1, MESSAGE).run(0.2)
     for name in cluster.names:
         found = look(cluster, name)
@@ -75,7 +75,7 @@ def test_every_node_says_what_the_leader_knows(cluster):
         assert found.age_s < 0.2
 
 
-def test_a_majority_that_lost_its_data_is_not_waited_for(cluster):
+def test_data_loss_on_a_majority_is_reported_with_recovery_advice(cluster):
     """No leader can be elected again, so waiting would not help."""
     survivor, *others = cluster.names
     cluster.crash(*cluster.names)
@@ -94,7 +94,7 @@ def test_a_majority_that_lost_its_data_is_not_waited_for(cluster):
         assert "`crowd recover`" in silence.do
 
 
-def test_the_leader_is_asked_once_a_second_whoever_looks(cluster):
+def test_leader_is_queried_at_most_once_a_second(cluster):
     follower = cluster.followers[0]
     heard = [cluster.members[follower].deliveries.heard() for _ in range(5)]
     cluster.run(0.1)
@@ -106,7 +106,7 @@ def test_the_leader_is_asked_once_a_second_whoever_looks(cluster):
     assert len(asked(cluster)) == 2
 
 
-def test_a_consumer_that_is_new_is_told_of_with_the_next_word(cluster):
+def test_new_consumer_is_unknown_until_the_leaders_next_report(cluster):
     follower = cluster.followers[0]
     look(cluster, follower)
     second = msgspec.structs.replace(REST_API, name="second")
@@ -122,18 +122,18 @@ def test_a_consumer_that_is_new_is_told_of_with_the_next_word(cluster):
     assert [each.troubles for each in deliveries.progress()] == [{}, {}]
 
 
-def test_without_a_leader_a_node_says_so_and_what_it_heard_last(cluster):
+def test_node_without_leader_reports_the_last_known_progress(cluster):
     follower, other = cluster.followers
     look(cluster, follower)
     cluster.crash(cluster.leader, other)
-    cluster.run(OLD_S)
+    cluster.run(STALE_AFTER_S)
     found = look(cluster, follower)
     assert "no node leads" in found.troubles["unknown"]
     assert "s ago it was: delivering" in found.troubles["unknown"]
-    assert found.age_s > OLD_S
+    assert found.age_s > STALE_AFTER_S
 
 
-def test_a_node_that_never_heard_a_leader_says_why(cluster):
+def test_node_without_any_leader_report_names_disconnected_peers(cluster):
     follower, other = cluster.followers
     cluster.crash(cluster.leader, other)
     cluster.run(5)
@@ -142,7 +142,7 @@ def test_a_node_that_never_heard_a_leader_says_why(cluster):
     assert found.troubles["unknown"].endswith(f"{follower} is not connected with {gone}")
 
 
-def test_an_older_leader_is_not_asked_what_it_does_not_know(cluster):
+def test_leader_on_older_version_is_not_queried(cluster):
     """An unknown message type would make the older leader close the connection."""
     cluster.fill(1, MESSAGE).run(0.2)
     follower, leader = cluster.followers[0], cluster.leader
@@ -155,14 +155,14 @@ def test_an_older_leader_is_not_asked_what_it_does_not_know(cluster):
     assert asked(cluster) == []
 
 
-def test_a_leader_that_does_not_answer_is_waited_for_a_second(cluster, monkeypatch):
+def test_leader_query_times_out_after_a_second(cluster, monkeypatch):
     follower = cluster.followers[0]
     monkeypatch.setattr(cluster.engines[cluster.leader], "ask_hooks", [])
-    found = look(cluster, follower, ANSWER_S + 0.1)
+    found = look(cluster, follower, REPLY_TIMEOUT_S + 0.1)
     assert "does not answer" in found.troubles["unknown"]
 
 
-def test_what_a_later_crowd_tells_in_other_words_is_no_answer(cluster, monkeypatch):
+def test_undecodable_leader_response_leaves_progress_unknown(cluster, monkeypatch):
     follower, leader = cluster.followers[0], cluster.leader
     told = Told(1, b'[{"consumer": "one"}]')
     answer = lambda name, message: cluster.engines[leader].send(name, told)  # noqa: E731
@@ -170,7 +170,7 @@ def test_what_a_later_crowd_tells_in_other_words_is_no_answer(cluster, monkeypat
     assert "unknown" in look(cluster, follower).troubles
 
 
-def test_a_node_that_does_not_lead_answers_nothing(cluster):
+def test_follower_sends_an_empty_response_to_a_query(cluster):
     one, two = cluster.followers
     cluster.engines[two].peer_message(one, Ask(7, 0))
     cluster.run(0.1)
@@ -179,7 +179,7 @@ def test_a_node_that_does_not_lead_answers_nothing(cluster):
     ]
 
 
-def test_i7_questions_are_bounded(cluster):
+def test_i7_pending_leader_queries_are_limited(cluster):
     cluster.fill(1, MESSAGE).run(0.2)
     follower, told = cluster.followers[0], []
     name = message_id(cluster.engines[follower].ledger.tag, Position(1))
@@ -193,7 +193,7 @@ def test_i7_questions_are_bounded(cluster):
 # --- Explaining one message -----------------------------------------------------------------------
 
 
-def test_a_follower_explains_a_message_in_the_leaders_words(cluster):
+def test_follower_returns_the_leaders_explanation_of_a_message(cluster):
     cluster.fill(1, MESSAGE).run(0.2)
     for name in cluster.names:
         found = explain(cluster, name, 1)
@@ -201,8 +201,8 @@ def test_a_follower_explains_a_message_in_the_leaders_words(cluster):
         assert (found["told_by"], consumer["reason"]) == (cluster.leader, "under_way")
 
 
-def test_a_dead_letter_is_explained_when_the_log_was_cut(cluster):
-    cluster.bury_new(1, MESSAGE)
+def test_dead_letter_is_explained_after_log_compaction(cluster):
+    cluster.make_new_letters(1, MESSAGE)
     cluster.settle()
     for engine in cluster.engines.values():
         engine.ledger._rows.forget(10**6)
@@ -212,7 +212,7 @@ def test_a_dead_letter_is_explained_when_the_log_was_cut(cluster):
     assert consumer["last"][0]["status"] == 400
 
 
-def test_what_is_not_there_is_told_apart(cluster):
+def test_unknown_delivered_malformed_and_foreign_ids_are_distinguished(cluster):
     cluster.fill(1, MESSAGE).settle()
     follower = cluster.followers[0]
     assert explain(cluster, follower, 99)["state"] == "unknown"
@@ -227,7 +227,7 @@ def test_what_is_not_there_is_told_apart(cluster):
         assert "Crowd-Message-Id" in told[0]["do"]
 
 
-def test_a_node_before_its_cluster_is_born_says_so():
+def test_node_before_bootstrap_reports_that_it_has_no_log():
     cluster = Cluster().start("a")
     told = []
     Member(cluster, "a").why.explain("0123abcd-0000000000000001").addCallback(told.append)

@@ -81,7 +81,7 @@ def connect(site, path):
     return channel, transport
 
 
-def test_lines_are_sent_as_they_are_said_and_the_connection_goes_on(site, finder):
+def test_results_are_streamed_and_the_connection_is_reusable(site, finder):
     channel, transport = connect(site, "/api/find?text=a+b")
     assert transport.value() == b""
     finder.say(b'{"id": 1}\n')
@@ -95,7 +95,7 @@ def test_lines_are_sent_as_they_are_said_and_the_connection_goes_on(site, finder
     assert len(finder.asked) == 2
 
 
-def test_a_slow_reader_pauses_a_search_and_one_who_leaves_ends_it(site, finder):
+def test_slow_client_pauses_the_search_and_disconnect_stops_it(site, finder):
     channel, transport = connect(site, "/api/find")
     finder.say(b"{}\n")
     transport.producer.pauseProducing()
@@ -105,7 +105,7 @@ def test_a_slow_reader_pauses_a_search_and_one_who_leaves_ends_it(site, finder):
     assert finder.did == ["pause", "resume", "stop"]
 
 
-def test_a_query_means_what_it_says(site, finder):
+def test_query_string_is_parsed_into_search_criteria(site, finder):
     query = (
         "header=X-A:+b&path=/x&key=k&since=1970-01-01T00:00:01Z&until=1970-01-01T01:00:02%2B01:00"
         f"&state=dead&consumer=one&after={ID}&limit=5&within=2min"
@@ -119,12 +119,12 @@ def test_a_query_means_what_it_says(site, finder):
     "query",
     ["state=odd", "limit=0", "within=5", "within=2h", "after=7", "after=ffffffff-0000000000000007", "since=10:03", "q=1", "text=a&text=b"],
 )  # fmt: skip
-def test_a_query_that_means_nothing_is_refused(ask, finder, query):
+def test_invalid_query_returns_400(ask, finder, query):
     assert problem(ask(f"/api/find?{query}", fields=(SHOWN,)))[:2] == (400, "bad-query")
     assert not finder.asked
 
 
-def test_who_may_not_ask_and_what_cannot_be(ask, finder):
+def test_missing_token_unknown_consumer_and_overload_are_rejected(ask, finder):
     assert problem(ask("/api/find"))[:2] == (401, "no-token")
     assert problem(ask(f"/api/find/{ID}"))[:2] == (401, "no-token")
     unknown = problem(ask("/api/find?consumer=nobody", fields=(SHOWN,)))
@@ -133,7 +133,7 @@ def test_who_may_not_ask_and_what_cannot_be(ask, finder):
     assert problem(ask("/api/find", fields=(SHOWN,)))[:2] == (503, "too-many-reads")
 
 
-def test_a_message_is_shown_whole(ask):
+def test_single_message_is_returned_with_its_body(ask):
     status, _, body = ask(f"/api/find/{ID}", fields=(SHOWN,))
     assert status == 200
     assert json.loads(body)["message"]["text"] == "hi"

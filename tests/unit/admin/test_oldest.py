@@ -10,7 +10,7 @@ from crowd.admin.oldest import READS_MAX, Oldest
 from crowd.config.file import read_consumer
 from crowd.ledger import Ledger
 from crowd.model.command import (
-    FORMAT_AT_BIRTH,
+    BOOTSTRAP_FORMAT,
     Accept,
     Birth,
     Burial,
@@ -40,7 +40,7 @@ class Engine:
         self.damaged = self.told.append
         self.now_us = SECOND
         member = (Member("a", "h:1", b"a" * 16),)
-        self.apply(Birth(cluster="c", tag="0123abcd", members=member, format=FORMAT_AT_BIRTH))
+        self.apply(Birth(cluster="c", tag="0123abcd", members=member, format=BOOTSTRAP_FORMAT))
         self.session = self.apply(OpenSession("a", b"n" * 16))
         consumers = [read_consumer({"name": name, "url": "http://h"}, "t", None) for name in names]
         route = RouteDefinition("/x", ("POST",), "refuse", None)
@@ -65,7 +65,7 @@ class Engine:
         return self.now_us
 
 
-def test_the_oldest_message_counts_until_it_is_settled():
+def test_backlog_age_follows_the_oldest_unsettled_message():
     engine = Engine("api")
     oldest = Oldest(engine)
     assert oldest.ages_s() == {"api": 0}
@@ -82,16 +82,16 @@ def test_the_oldest_message_counts_until_it_is_settled():
     assert oldest.ages_s() == {"api": 0}
 
 
-def test_a_message_that_made_room_for_others_still_waits():
+def test_parked_message_counts_toward_backlog_age():
     engine = Engine("api")
     engine.accept(1)
     engine.now_us += 60 * SECOND
-    burial = Burial(1, "parked", "window", 0, "", 3, 2 * SECOND, 9 * SECOND, b"m")
-    engine.apply(Bury(1, (burial,), 0))
+    letter_payload = Burial(1, "parked", "window", 0, "", 3, 2 * SECOND, 9 * SECOND, b"m")
+    engine.apply(Bury(1, (letter_payload,), 0))
     assert Oldest(engine).ages_s() == {"api": 59}
 
 
-def test_a_damaged_entry_is_asked_for_and_said_nothing_of():
+def test_corrupt_entry_is_reported_for_repair_and_has_no_age():
     engine = Engine("api")
     del engine.times[engine.accept(1)]
     assert Oldest(engine).ages_s() == {}
@@ -99,7 +99,7 @@ def test_a_damaged_entry_is_asked_for_and_said_nothing_of():
 
 
 @pytest.mark.parametrize("count", [READS_MAX + 1, 3 * READS_MAX])
-def test_a_look_reads_no_more_than_its_bound_and_the_next_ones_read_the_rest(count):
+def test_each_poll_reads_a_limited_number_of_entries(count):
     engine = Engine(*(f"c{n}" for n in range(count)))
     for number in range(1, count + 1):
         engine.accept(number)

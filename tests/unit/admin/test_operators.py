@@ -12,12 +12,12 @@ from twisted.internet.task import Clock
 from crowd.admin.consumers import EngineConsumers
 from crowd.admin.letters import WAITING_MAX, EngineLetters, Selection
 from crowd.admin.operator_commands import PATIENCE_S, OperatorCommands
-from crowd.admin.orders import ORDERS_MAX, SLICE_MAX, Orders
+from crowd.admin.orders import JOBS_MAX, SLICE_MAX, Orders
 from crowd.config.file import read_consumer
 from crowd.ledger import Ledger
 from crowd.ledger.definitions import bounds
 from crowd.model.command import (
-    FORMAT_AT_BIRTH,
+    BOOTSTRAP_FORMAT,
     NO_FILE,
     Accept,
     Birth,
@@ -71,7 +71,7 @@ class Node:
         if born:
             member = Member("a", "", b"j" * 16)
             self.apply(
-                Birth(cluster="c", tag="0123abcd", members=(member,), format=FORMAT_AT_BIRTH)
+                Birth(cluster="c", tag="0123abcd", members=(member,), format=BOOTSTRAP_FORMAT)
             )
             self.apply(Define("a", b"h" * 32, (LEADS,), tuple(map(definition, consumers))))
             self.apply(OpenSession("a", b"n" * 16))
@@ -84,11 +84,11 @@ class Node:
         self.entries += 1
         self.apply(Accept(SessionId(4), self.entries, 1, (RouteId(1),) * count, (b"m",) * count))
 
-    def bury(self, number, consumer=1, state="dead", reason="answer", log_time_us=0):
+    def make_letters(self, number, consumer=1, state="dead", reason="answer", log_time_us=0):
         """Accept a message and turn it into a letter, which must get this number."""
         self.accept(1)
-        burial = Burial(self.ledger.tip, state, reason, 422, "no", 1, 1, 2, b"m")
-        self.apply(Bury(ConsumerId(consumer), (burial,)), log_time_us)
+        letter_payload = Burial(self.ledger.tip, state, reason, 422, "no", 1, 1, 2, b"m")
+        self.apply(Bury(ConsumerId(consumer), (letter_payload,)), log_time_us)
         assert max(self.ledger.letters) == number
 
     def want(self, name, done, make):
@@ -128,7 +128,7 @@ def consumers(node, clock):
 # --- Consumers ------------------------------------------------------------------------------------
 
 
-def test_a_consumer_is_added_by_the_log_and_leaves_the_files_as_they_are(node, consumers):
+def test_adding_a_consumer_leaves_file_hashes_unchanged(node, consumers):
     table = {"name": "second", "url": "http://h", "routes": ["/leads"], "rate": "5/s"}
     assert consumers.apply(table) == {"name": "second", "left_behind": 0}
     node.commit()
@@ -139,7 +139,7 @@ def test_a_consumer_is_added_by_the_log_and_leaves_the_files_as_they_are(node, c
     assert node.wanted == {}
 
 
-def test_a_consumer_of_a_route_that_the_file_does_not_have_any_more_is_taken_and_told_of(clock):
+def test_consumer_of_a_route_missing_from_the_file_is_added_with_a_warning(clock):
     node = Node()
     operator_commands = OperatorCommands(node, clock.seconds, random.Random(1))
     consumers = EngineConsumers(operator_commands, "a", list, lambda: ["/other"])
@@ -149,7 +149,7 @@ def test_a_consumer_of_a_route_that_the_file_does_not_have_any_more_is_taken_and
     assert [one["name"] for one in consumers.describe()] == ["second"]
 
 
-def test_what_came_before_a_new_consumer_is_told_if_nobody_has_had_it(clock):
+def test_new_consumer_reports_earlier_undelivered_messages(clock):
     node = Node()
     consumers = consumers_of(OperatorCommands(node, clock.seconds, random.Random(1)))
     node.accept(3)
@@ -159,7 +159,7 @@ def test_what_came_before_a_new_consumer_is_told_if_nobody_has_had_it(clock):
     assert consumers.apply({"name": "other", "url": "http://h"})["left_behind"] == 3
 
 
-def test_a_node_that_starts_with_its_file_does_not_undo_what_was_applied(node, consumers):
+def test_restart_with_unchanged_file_keeps_operator_changes(node, consumers):
     consumers.apply({"name": "first", "url": "http://h", "rate": "5/s"})
     node.commit()
     node.apply(Define("a", b"h" * 32, (LEADS,), (definition("first"),)))
@@ -167,14 +167,14 @@ def test_a_node_that_starts_with_its_file_does_not_undo_what_was_applied(node, c
     assert first.definition.rate == "5/s"
 
 
-def test_what_holds_already_is_asked_all_the_same(node, consumers):
+def test_change_is_proposed_even_if_already_in_effect(node, consumers):
     """Another command may be in flight, and the last one issued must win."""
     consumers.apply({"name": "first", "url": "http://h"})
     node.commit()
     assert (len(node.offered), node.wanted) == (1, {})
 
 
-def test_a_consumer_that_was_added_and_removed_does_not_come_back(node, consumers):
+def test_duplicate_add_does_not_restore_a_removed_consumer(node, consumers):
     """The add command is proposed twice, and its second copy is applied after the removal."""
     consumers.apply({"name": "second", "url": "http://h"})
     ((added, make),) = node.wanted.values()
@@ -190,7 +190,7 @@ def test_a_consumer_that_was_added_and_removed_does_not_come_back(node, consumer
     assert [one["name"] for one in consumers.describe()] == ["first", "second"]
 
 
-def test_of_two_orders_the_later_one_holds_though_the_earlier_one_comes_twice(node, consumers):
+def test_duplicate_pause_does_not_override_a_later_resume(node, consumers):
     consumers.control("first", "pause")
     pause = node.wanted["control of first"][1]()
     node.apply(pause)
@@ -201,7 +201,7 @@ def test_of_two_orders_the_later_one_holds_though_the_earlier_one_comes_twice(no
     assert consumers.describe()[0]["paused"] is False
 
 
-def test_an_order_holds_though_the_one_before_it_is_not_in_the_log_yet(node, consumers):
+def test_resume_takes_effect_while_the_pause_is_uncommitted(node, consumers):
     """The ledger does not show the pause yet, which must not count as the resume being done."""
     consumers.control("first", "pause")
     pause = node.wanted["control of first"][1]()
@@ -223,14 +223,14 @@ def test_an_order_holds_though_the_one_before_it_is_not_in_the_log_yet(node, con
         ({"name": ["x"], "url": "http://h"}, "name: found"),
     ],
 )
-def test_a_table_with_a_problem_asks_nothing(node, consumers, table, words):
+def test_invalid_definition_proposes_nothing(node, consumers, table, words):
     with pytest.raises(ConfigurationError, match=words.replace("[", r"\[")):
         consumers.apply(table)
     assert node.wanted == {}
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_there_are_so_many_consumers_at_most(clock, version):
+def test_number_of_consumers_is_limited_by_the_log_format(clock, version):
     """In format 1 the error names the older member that prevents a format upgrade."""
     most = bounds(version)[1]
     node = Node()
@@ -257,14 +257,14 @@ def test_a_consumer_is_paused_and_resumed(node, consumers):
     assert node.wanted == {}
 
 
-def test_the_newest_command_for_a_consumer_holds(node, consumers):
+def test_newest_pending_command_for_a_consumer_wins(node, consumers):
     consumers.control("first", "pause")
     consumers.control("first", "resume")
     node.commit()
     assert node.offered == [Control(ConsumerId(1), "resume")]
 
 
-def test_messages_are_skipped_up_to_what_there_is(node, consumers):
+def test_skip_is_limited_to_the_last_position(node, consumers):
     with pytest.raises(ChangeRefusedError, match="nothing to skip"):
         consumers.skip("first", None)
     node.accept(9)
@@ -277,7 +277,7 @@ def test_messages_are_skipped_up_to_what_there_is(node, consumers):
     assert not done(node.ledger)
 
 
-def test_a_consumer_with_messages_left_goes_only_if_they_may_be_dropped(node, consumers):
+def test_removing_a_consumer_with_backlog_requires_drop(node, consumers):
     node.accept(9)
     with pytest.raises(BacklogLeftError, match="found 9 messages") as refused:
         consumers.remove("first", drop=False)
@@ -288,13 +288,13 @@ def test_a_consumer_with_messages_left_goes_only_if_they_may_be_dropped(node, co
     assert not done(node.ledger)
 
 
-def test_a_consumer_without_messages_goes_as_long_as_none_come(node, consumers):
+def test_removal_without_drop_is_conditional_on_an_empty_backlog(node, consumers):
     consumers.remove("first", drop=False)
     ((_, make),) = node.wanted.values()
     assert make().command == Dismiss(ConsumerId(1), "refuse")
 
 
-def test_who_is_no_consumer_cannot_be_changed(node, consumers):
+def test_changes_to_an_unknown_consumer_are_rejected(node, consumers):
     for change in (
         lambda: consumers.control("x" * 999, "pause"),
         lambda: consumers.skip("other", None),
@@ -305,7 +305,7 @@ def test_who_is_no_consumer_cannot_be_changed(node, consumers):
     assert node.wanted == {}
 
 
-def test_before_birth_nothing_can_be_changed(clock):
+def test_changes_are_rejected_before_bootstrap(clock):
     node = Node(born=False)
     consumers = consumers_of(OperatorCommands(node, clock.seconds, random.Random(1)))
     for change in (
@@ -317,7 +317,7 @@ def test_before_birth_nothing_can_be_changed(clock):
     assert consumers.describe() == []
 
 
-def test_a_definition_is_shown_by_its_fields_and_without_a_secret(node, consumers):
+def test_definition_is_shown_with_secret_references_only(node, consumers):
     consumers.apply(
         {"name": "first", "url": "http://h", "secrets": ["env:X"], "retry": {"schedule": ["5 s"]}}
     )
@@ -327,7 +327,7 @@ def test_a_definition_is_shown_by_its_fields_and_without_a_secret(node, consumer
     assert shown["retry"]["schedule_us"] == [5_000_000]
 
 
-def test_a_command_is_given_up_after_a_minute(node, consumers, clock):
+def test_proposal_is_abandoned_after_a_minute(node, consumers, clock):
     consumers.control("first", "pause")
     ((done, _),) = node.wanted.values()
     clock.advance(PATIENCE_S - 0.1)
@@ -336,7 +336,7 @@ def test_a_command_is_given_up_after_a_minute(node, consumers, clock):
     assert done(node.ledger)
 
 
-def test_what_no_leader_takes_is_not_asked_for(node, clock):
+def test_invalid_command_is_rejected_before_it_is_proposed(node, clock):
     with pytest.raises(ChangeRefusedError, match="what the log does not take"):
         OperatorCommands(node, clock.seconds, random.Random(1)).ask("x", Purge("operator", (2, 1)))
     assert node.wanted == {}
@@ -360,7 +360,7 @@ class Desk:
         self.clock = clock
         self.node = Node("first", "second", "old")
         for number, one in enumerate(letters, 1):
-            self.node.bury(number, **(one if isinstance(one, dict) else {"consumer": one}))
+            self.node.make_letters(number, **(one if isinstance(one, dict) else {"consumer": one}))
         self.node.apply(Dismiss(ConsumerId(OLD), "drop"))
         operator_commands = OperatorCommands(self.node, clock.seconds, random.Random(1))
         self.orders = Orders(clock, operator_commands)
@@ -378,7 +378,7 @@ class Desk:
 PARKED = {"state": "parked"}
 
 
-def test_letters_are_listed_by_what_is_asked(clock):
+def test_letters_are_filtered_by_selection(clock):
     desk = Desk(clock, 1, 2, OLD, PARKED, {"reason": "age", "log_time_us": 50})
 
     def numbers(**wanted):
@@ -407,7 +407,7 @@ def test_letters_are_listed_by_what_is_asked(clock):
         desk.letters.show(6)
 
 
-def test_a_page_looks_at_a_bounded_number_of_letters(clock):
+def test_page_scans_a_limited_number_of_letters(clock):
     desk = Desk(clock, *(1 + number // 1_500 for number in range(1, 2_000)))
     found, following = desk.letters.page(Selection(consumer="second"), 0, 10)
     assert (found, following) == ([], 1_000)
@@ -415,7 +415,7 @@ def test_a_page_looks_at_a_bounded_number_of_letters(clock):
     assert (found[0]["number"], following) == (1_500, 1_509)
 
 
-def test_a_message_that_is_not_at_hand_is_waited_for(clock):
+def test_read_waits_for_a_payload_that_is_missing_locally(clock):
     desk = Desk(clock, 1)
     came = []
     desk.letters.message(1).addCallback(came.append)
@@ -465,18 +465,18 @@ def test_letters_are_replayed_to_their_own_consumers(clock):
     }  # fmt: skip
 
 
-def test_a_selection_means_dead_letters_that_are_there_when_it_begins(clock):
+def test_selection_covers_only_dead_letters_present_at_job_start(clock):
     """This guarantees that the job ends even if replayed letters fail again immediately."""
     desk = Desk(clock, 1, PARKED, 1)
     desk.letters.replay(Selection(consumer="first"), to="second", rate=None)
-    desk.node.bury(4)
+    desk.node.make_letters(4)
     for _ in range(3):
         desk.turn()
     assert desk.asked == [Replay(ConsumerId(2), (1, 3))]
     assert desk.order()["ended"]
 
 
-def test_many_letters_are_asked_for_in_slices(clock):
+def test_large_selection_is_proposed_in_slices(clock):
     count = 2 * SLICE_MAX + 1
     desk = Desk(clock, *[1] * count)
     desk.letters.purge(Selection(consumer="first"), rate=None)
@@ -486,7 +486,7 @@ def test_many_letters_are_asked_for_in_slices(clock):
     assert (desk.order()["done"], desk.order()["ended"]) == (count, True)
 
 
-def test_an_order_keeps_its_pace(clock):
+def test_letter_job_respects_its_rate_limit(clock):
     desk = Desk(clock, *[1] * 30)
     desk.letters.replay(Selection(consumer="first"), to=None, rate=10.0)
     counts = []
@@ -505,7 +505,7 @@ def test_an_order_keeps_its_pace(clock):
     assert len(slow.asked) == 2
 
 
-def test_letters_that_cannot_be_replayed_are_told_and_nothing_is_asked(clock):
+def test_invalid_letter_replay_is_rejected_and_proposes_nothing(clock):
     desk = Desk(clock, 1, PARKED, OLD)
     for letters, to, words in (
         ((1, 2), None, "found letter 2 parked"),
@@ -523,14 +523,14 @@ def test_letters_that_cannot_be_replayed_are_told_and_nothing_is_asked(clock):
     assert desk.node.wanted == {}
 
 
-def test_letters_of_a_consumer_that_is_gone_go_to_another(clock):
+def test_letters_of_a_removed_consumer_can_be_replayed_to_another(clock):
     desk = Desk(clock, OLD)
     desk.letters.replay(Selection(consumer="old"), to="first", rate=None)
     desk.turn()
     assert desk.asked == [Replay(ConsumerId(1), (1,))]
 
 
-def test_an_order_that_is_not_heard_ends_and_says_so(clock):
+def test_letter_job_fails_if_not_applied_within_60s(clock):
     desk = Desk(clock, 1)
     desk.letters.purge((1,), rate=None)
     for _ in range(700):
@@ -540,7 +540,7 @@ def test_an_order_that_is_not_heard_ends_and_says_so(clock):
     assert done(desk.node.ledger)
 
 
-def test_an_order_is_stopped(clock):
+def test_letter_job_can_be_stopped(clock):
     desk = Desk(clock, *[1] * 30)
     order = desk.letters.purge(Selection(consumer="first"), rate=10.0)
     desk.turn()
@@ -554,27 +554,27 @@ def test_an_order_is_stopped(clock):
     assert clock.getDelayedCalls() == []
 
 
-def test_orders_have_a_bound_and_old_ones_are_forgotten(clock):
+def test_letter_jobs_are_limited_and_old_ones_are_evicted(clock):
     desk = Desk(clock, 1)
-    for _ in range(ORDERS_MAX):
+    for _ in range(JOBS_MAX):
         desk.letters.replay((1,), to=None, rate=None)
     with pytest.raises(ChangeRefusedError, match="found 16 orders under way"):
         desk.letters.purge((1,), rate=None)
     desk.orders.close()
-    for _ in range(ORDERS_MAX):
+    for _ in range(JOBS_MAX):
         desk.letters.stop(desk.letters.purge((1,), rate=None))
-    assert len(desk.orders.describe()) == ORDERS_MAX
+    assert len(desk.orders.describe()) == JOBS_MAX
     assert desk.node.wanted != {}, "given up by their own word"
 
 
-def test_orders_are_worked_through_by_a_real_ledger(clock):
+def test_letter_jobs_run_against_a_real_ledger(clock):
     """Covers listing, replay to another consumer, purge, and letters of a removed consumer."""
     node = Node("first", "second")
     node.accept(9)
-    burials = tuple(
+    letter_payloads = tuple(
         Burial(Position(n), "dead", "answer", 422, "no", 1, 1, 2, b"m") for n in range(1, 6)
     )
-    node.apply(Bury(ConsumerId(1), burials))
+    node.apply(Bury(ConsumerId(1), letter_payloads))
     operator_commands = OperatorCommands(node, clock.seconds, random.Random(1))
     orders = Orders(clock, operator_commands)
     letters = EngineLetters(clock, node, operator_commands, orders)

@@ -17,13 +17,13 @@ PARTS = [("damage", True, "none known"), ("certificate", True, "none, as no port
 def cluster():
     made = Cluster().start()
     made.members = {name: Member(made, name) for name in made.names}
-    made.loose_ends = []
+    made.config_warnings = []
     made.parts = dict.fromkeys(made.names, PARTS)
     made.overviews = {
         name: Overview(
             made.clock, made.engines[name], member.deliveries,
             History(made.clock, lambda: 0, made.engines[name].ledger),
-            lambda name=name: made.parts[name], lambda: made.loose_ends, lambda: 3,
+            lambda name=name: made.parts[name], lambda: made.config_warnings, lambda: 3,
         )
         for name, member in made.members.items()
     }  # fmt: skip
@@ -42,7 +42,7 @@ def alerts(found):
     return [(each["name"], each["who"]) for each in found["alerts"]]
 
 
-def test_every_node_shows_the_same_of_all(cluster):
+def test_every_node_shows_the_same_overview(cluster):
     shown = [look(cluster, name) for name in cluster.names]
     for found in shown:
         assert alerts(found) == []
@@ -54,7 +54,7 @@ def test_every_node_shows_the_same_of_all(cluster):
     assert len({str(found["consumers"][0]["letters"]) for found in shown}) == 1
 
 
-def test_a_follower_says_what_is_wrong_with_another_node(cluster):
+def test_follower_shows_alerts_for_another_node(cluster):
     one, other = cluster.followers
     words = "WARNING: it ends in 3 days"
     cluster.parts[other] = [PARTS[0], ("certificate", True, words), ("draining", False, "yes")]
@@ -64,7 +64,7 @@ def test_a_follower_says_what_is_wrong_with_another_node(cluster):
     assert found["alerts"][1]["why"] == f"certificate: {words}"
 
 
-def test_a_node_that_is_away_and_then_too_many(cluster):
+def test_node_down_alert_is_replaced_by_no_leader_on_quorum_loss(cluster):
     one, other = cluster.followers
     look(cluster, one)
     cluster.crash(other)
@@ -77,7 +77,7 @@ def test_a_node_that_is_away_and_then_too_many(cluster):
     assert found["alerts"][0]["title"] == "No message is accepted: 2 of 3 nodes are away"
 
 
-def test_how_long_a_node_has_been_away_does_not_depend_on_who_looks(cluster):
+def test_downtime_is_measured_from_the_disconnect(cluster):
     one, other = cluster.followers
     cluster.run(300)
     cluster.crash(other)
@@ -89,7 +89,7 @@ def test_how_long_a_node_has_been_away_does_not_depend_on_who_looks(cluster):
     assert away_s == {one: None, cluster.leader: None, other: pytest.approx(2.2, abs=0.2)}
 
 
-def test_a_node_that_was_removed_speaks_of_itself_alone(cluster):
+def test_removed_node_shows_only_itself(cluster):
     """The other nodes keep running, but the removed node receives nothing from them."""
     one, other = cluster.followers
     cluster.expel(other, cluster.leader).run(3)
@@ -100,25 +100,25 @@ def test_a_node_that_was_removed_speaks_of_itself_alone(cluster):
     assert alerts(look(cluster, one)) == []
 
 
-def test_a_node_that_does_not_know_the_question_is_shown_without_its_word(cluster):
+def test_node_on_older_version_is_listed_without_its_status(cluster):
     """The previous version interprets the status query as a query about a message."""
     one, other = cluster.followers
-    cluster.members[other].deliveries.own_word = lambda: b'{"state": "unknown"}'
+    cluster.members[other].deliveries.own_report = lambda: b'{"state": "unknown"}'
     found = look(cluster, one)
     assert {each["name"]: each["said"] is None for each in found["nodes"]}[other]
     assert alerts(found) == []
 
 
 def test_dead_letters_are_counted_by_reason(cluster):
-    cluster.fill(3, MESSAGE).bury(1, 2, 3)
+    cluster.fill(3, MESSAGE).make_letters(1, 2, 3)
     found = look(cluster, cluster.followers[0])
     (consumer,) = found["consumers"]
     assert consumer["dead"] == [{"reason": "answer", "count": 3, "answers": {"400": 3}}]
     assert alerts(found) == [("CrowdDeadLetters", "rest-api")]
 
 
-def test_messages_that_nobody_gets_are_told_with_what_to_do(cluster):
-    cluster.loose_ends = [
+def test_route_without_consumer_raises_an_alert_with_advice(cluster):
+    cluster.config_warnings = [
         LooseEnd("Nobody gets them", "no consumer takes /a", "add a [[consumer]]")
     ]
     (alert,) = look(cluster, cluster.followers[0])["alerts"]

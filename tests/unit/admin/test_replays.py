@@ -10,11 +10,11 @@ import pytest
 from twisted.logger import capturedLogs, formatEvent
 
 from crowd.admin.operator_commands import OperatorCommands
-from crowd.admin.replays import LOOKED_THROUGH_PER_S, EngineReplays, ReplayRequest
+from crowd.admin.replays import SCANNED_PER_S, EngineReplays, ReplayRequest
 from crowd.admin.site import Operators, admin_site
 from crowd.model.command import NO_FILE, Define, Release, Settle
 from crowd.model.errors import ChangeRefusedError, UnknownConsumerError
-from crowd.model.quantity import plain_time
+from crowd.model.quantity import format_utc_time
 from tests.unit.admin.port import JSON, SHOWN, TOKEN, Nobody, asking, problem
 from tests.unit.raft.cluster import LEADS, REST_API, Cluster
 
@@ -50,9 +50,9 @@ def accepted_us(replays, position):
     return replays._accepted_us(position)
 
 
-def test_a_period_is_all_that_was_accepted_in_it(replays):
+def test_period_selects_the_messages_accepted_in_it(replays):
     """`since` is inclusive and `until` exclusive. The pending message is left to live delivery."""
-    fifth, ninth = (plain_time(accepted_us(replays, position)) for position in (5, 9))
+    fifth, ninth = (format_utc_time(accepted_us(replays, position)) for position in (5, 9))
     ids = replays._engine.ledger.ids.of
     for since, until, messages in (
         (None, None, 12), (fifth, None, 8), (None, ninth, 8), (fifth, ninth, 4), (ninth, fifth, 0),
@@ -68,7 +68,7 @@ def test_a_period_is_all_that_was_accepted_in_it(replays):
     assert (found["rate"], found["takes_s"]) == ("100/s", 0.08)
 
 
-def test_a_replay_begins_rests_and_is_cancelled_so_that_it_can_be_taken_up_again(replays, cluster):
+def test_replay_can_be_started_paused_cancelled_and_restarted(replays, cluster):
     begun = replays.begin(ReplayRequest(NAME, rate="30 per min"))
     name = begun["name"]
     assert name.startswith(f"{NAME}.replay-")
@@ -88,7 +88,7 @@ def test_a_replay_begins_rests_and_is_cancelled_so_that_it_can_be_taken_up_again
         replays.cancel(name)
 
 
-def test_a_filter_stays_with_a_replay_and_with_what_takes_it_up_again(replays, cluster):
+def test_text_filter_is_kept_in_the_replay_and_its_restart_request(replays, cluster):
     begun = replays.begin(ReplayRequest(NAME, text='Ana\'s "lead"'))
     assert (begun["messages"], begun["text"]) == (12, 'Ana\'s "lead"')
     ledger, name = replays._engine.ledger, begun["name"]
@@ -124,7 +124,7 @@ class Searches:
         (Searches(5, end="time"), (), None), (None, (), None),
     ],
 )  # fmt: skip
-def test_how_many_a_filter_means_is_known_if_they_are_soon_counted(
+def test_filter_match_count_is_reported_if_the_search_ends_in_time(
     replays, searches, routes, meant
 ):
     replays._searches = searches
@@ -134,7 +134,7 @@ def test_how_many_a_filter_means_is_known_if_they_are_soon_counted(
     replays.counted(wanted).addCallback(answers.append)
     (found,) = answers
     assert (found["messages"], found["meant"]) == (4, meant)
-    assert found["takes_s"] == (2 if meant is None else meant / 2 or 4 / LOOKED_THROUGH_PER_S)
+    assert found["takes_s"] == (2 if meant is None else meant / 2 or 4 / SCANNED_PER_S)
     if searches:
         asked = searches.wanted
         assert (asked.text, asked.after) == ("anna", 4)
@@ -169,7 +169,7 @@ def test_messages_from_before_the_consumer_existed_are_counted_as_new(replays, c
     assert risks(replays, "late", text="anna")[0] == (13, 2, 0, 3)
 
 
-def test_messages_of_routes_that_it_does_not_take_or_took_later_are_counted(replays, cluster):
+def test_messages_of_unsubscribed_or_later_added_routes_count_as_new(replays, cluster):
     other = msgspec.structs.replace(REST_API, name="other", routes=("/other",), from_="beginning")
     define(cluster, other, routes=(OTHER,))
     assert risks(replays, "other", routes=("/leads",))[0] == (13, 13, 0, 0)
@@ -179,7 +179,7 @@ def test_messages_of_routes_that_it_does_not_take_or_took_later_are_counted(repl
     assert "may get up to 13 messages for the first time" in warnings[0]
 
 
-def test_a_replay_that_can_overwrite_newer_state_is_warned_of(replays, cluster):
+def test_replay_that_can_overwrite_newer_state_gets_a_warning(replays, cluster):
     ids = replays._engine.ledger.ids.of
     assert "has no `order`" in risks(replays, NAME)[1][0]
     define(cluster, msgspec.structs.replace(REST_API, order="path"))
@@ -195,7 +195,7 @@ def test_a_period_that_starts_before_the_log_is_reported_as_truncated(replays, c
     engine = replays._engine
     ids, long_ago = engine.ledger.ids.of, "2000-01-01T00:00:00Z"
     assert not replays.count(ReplayRequest(NAME, "1970-01-01T00:00:00Z"))["truncated"]
-    fifth = plain_time(accepted_us(replays, 5))
+    fifth = format_utc_time(accepted_us(replays, 5))
     engine.propose(Release(engine.ledger.place(4).index))
     cluster.run_until(lambda: engine.ledger.beginning == 4)
     for since, is_truncated in (
@@ -227,7 +227,7 @@ def test_the_search_text_is_shown_only_with_the_token_and_never_logged(replays, 
     assert "anna" not in repr(events)
 
 
-def test_what_cannot_be_replayed_is_refused(replays, cluster):
+def test_invalid_replay_requests_are_rejected(replays, cluster):
     name = replays.begin(ReplayRequest(NAME))["name"]
     engine = replays._engine
     engine.propose(Define("a", NO_FILE, (OTHER,), (msgspec.structs.replace(REST_API, routes=("/leads",)),)))  # fmt: skip
@@ -248,7 +248,7 @@ def test_what_cannot_be_replayed_is_refused(replays, cluster):
     assert replays.count(ReplayRequest(NAME, routes=("/leads",)))["messages"] == 12
 
 
-def test_the_pages_ask_for_the_token_and_say_what_is_wrong(replays):
+def test_replay_api_requires_the_token_and_reports_errors(replays):
     nobody = (Nobody(), Nobody(), Nobody(), Nobody(), Nobody(), Nobody, Nobody, Nobody)
     ask = asking(admin_site(Nobody(), Operators(*nobody, replays), TOKEN))
     body = json.dumps({"consumer": NAME}).encode()
@@ -269,7 +269,7 @@ def test_the_pages_ask_for_the_token_and_say_what_is_wrong(replays):
     assert json.loads(ask("/api/replays")[2]) == {"replays": [], "ended": []}
 
 
-def test_no_replay_begins_on_a_disk_that_is_nearly_full(replays, cluster):
+def test_replay_is_rejected_when_the_disk_is_nearly_full(replays, cluster):
     cluster.space = cluster.space._replace(free_bytes=1 << 30)
     with pytest.raises(ChangeRefusedError, match="nearly full"):
         replays.begin(ReplayRequest(NAME))

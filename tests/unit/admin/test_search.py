@@ -112,12 +112,12 @@ class World:
         found = [one["position"] for one in told if "id" in one]
         return found, told[-1]["looked"]
 
-    def bury(self, name, position, state="dead"):
+    def make_letters(self, name, position, state="dead"):
         whose = self.ledger.consumer_id(name)
         place = self.ledger.place(Position(position))
         message = self.message(place.index, place.offset)
-        burial = Burial(position, state, "answer", 422, "no", 1, 1, 1, message)
-        self.cluster.append(Bury(whose, (burial,)))
+        letter_payload = Burial(position, state, "answer", 422, "no", 1, 1, 1, message)
+        self.cluster.append(Bury(whose, (letter_payload,)))
 
 
 @pytest.fixture
@@ -125,7 +125,7 @@ def world(tmp_path):
     return World(tmp_path / "segment", consumer("one"), consumer("two"))
 
 
-def test_all_is_found_in_its_order_page_by_page(world):
+def test_all_messages_are_found_in_order_across_pages(world):
     for k in range(20):
         world.cluster.accept(*(b"m%d-%d" % (k, each) for each in range(k % 3 + 1)))
     tip = world.ledger.tip
@@ -140,7 +140,7 @@ def test_all_is_found_in_its_order_page_by_page(world):
     assert looked["end"] == "all" or len(more) == 7
 
 
-def test_more_than_one_answer_holds_come_all_the_same(world, monkeypatch):
+def test_hits_beyond_one_response_are_all_returned(world, monkeypatch):
     monkeypatch.setattr(searcher, "HITS_MAX", 3)
     world.cluster.accept(*(b"x%d" % each for each in range(10)))
     world.cluster.accept(b"y")
@@ -148,7 +148,7 @@ def test_more_than_one_answer_holds_come_all_the_same(world, monkeypatch):
     assert world.find(text="x")[0] == list(range(1, 11))
 
 
-def test_only_entries_that_hold_what_waits_are_read(world):
+def test_waiting_filter_reads_only_entries_with_pending_messages(world):
     for _ in range(200):
         world.cluster.accept(b"x")
     one = world.ledger.consumer_id("one")
@@ -162,9 +162,9 @@ def test_only_entries_that_hold_what_waits_are_read(world):
 def test_letters_are_found_once_whether_or_not_the_log_has_them(world):
     for k in range(8):
         world.cluster.accept(b"x%d" % k)
-    world.bury("one", 2)
-    world.bury("two", 2)
-    world.bury("one", 4, "parked")
+    world.make_letters("one", 2)
+    world.make_letters("two", 2)
+    world.make_letters("one", 4, "parked")
     assert world.find()[0] == list(range(1, 9))
     assert world.find(state="dead")[0] == [2]
     assert world.find(state="dead", text="x3")[0] == []
@@ -194,7 +194,7 @@ def test_a_letter_is_found_whenever_compaction_removes_its_entry(world, steps_be
     for k in range(12):
         world.cluster.accept(b"x%d" % k)
     _, lines = world.begin()
-    world.bury("one", 8)
+    world.make_letters("one", 8)
     for _ in range(steps_before_compaction):
         world.clock.advance(TAKES_S)
     world.first_index = world.ledger.place(Position(11)).index
@@ -219,21 +219,21 @@ def test_a_search_waits_for_applied_entries_to_reach_the_disk(world):
 
 def test_a_removed_consumers_letters_are_found_by_its_name(world):
     world.cluster.accept(b"x")
-    world.bury("two", 1)
+    world.make_letters("two", 1)
     world.cluster.append(Dismiss(world.ledger.consumer_id("two"), "drop"))
     assert world.find(consumer="two")[0] == [1]
     with pytest.raises(UnknownConsumerError):
         world.begin(consumer="three")
 
 
-def test_times_are_the_logs(world):
+def test_time_filters_use_log_time(world):
     for _ in range(9):
         world.cluster.accept(b"x")
     index = world.ledger.place(Position(4)).index
     assert world.find(since_us=index * 1_000_000, until_us=(index + 2) * 1_000_000)[0] == [4, 5]
 
 
-def test_what_the_log_lets_go_meanwhile_is_passed_over(world, monkeypatch):
+def test_entries_compacted_during_a_search_are_skipped(world, monkeypatch):
     for _ in range(12):
         world.cluster.accept(b"x")
     _, lines = world.begin()
@@ -254,7 +254,7 @@ def test_what_the_log_lets_go_meanwhile_is_passed_over(world, monkeypatch):
     assert json.loads(lines[-3])["position"] == 12
 
 
-def test_a_damaged_entry_is_counted(world, monkeypatch):
+def test_corrupt_entry_is_counted_as_unread(world, monkeypatch):
     world.cluster.accept(b"x")
     world.cluster.accept(b"y")
     monkeypatch.setattr(searcher, "decode_entry", lambda *_: None)
@@ -262,7 +262,7 @@ def test_a_damaged_entry_is_counted(world, monkeypatch):
     assert (found, looked["unread"] > 0) == ([], True)
 
 
-def test_a_search_ends_in_time_and_when_the_process_does(world):
+def test_search_ends_on_timeout_and_on_child_process_exit(world):
     world.cluster.accept(b"x")
     slow, lines = world.begin(within_s=5)
     world.clock.advance(TAKES_S)
@@ -278,7 +278,7 @@ def test_a_search_ends_in_time_and_when_the_process_does(world):
     assert "the process" in json.loads(lines[-2])["looked"]["problem"]
 
 
-def test_who_reads_slowly_is_waited_for_and_who_left_is_told_nothing(world):
+def test_paused_search_waits_and_stopped_search_emits_nothing(world):
     for _ in range(30):
         world.cluster.accept(b"x")
     reader, lines = world.begin()
@@ -299,7 +299,7 @@ def test_who_reads_slowly_is_waited_for_and_who_left_is_told_nothing(world):
     assert not world.processes
 
 
-def test_there_are_few_at_once_and_none_once_the_node_stops(world):
+def test_concurrent_searches_are_limited_and_end_on_shutdown(world):
     world.cluster.accept(b"x")
     begun = [world.begin() for _ in range(SEARCHES_MAX)]
     assert world.begin()[0] is None
@@ -308,7 +308,7 @@ def test_there_are_few_at_once_and_none_once_the_node_stops(world):
     assert world.find()[0] == [1]
 
 
-def test_no_process_is_a_problem_that_is_told(world, monkeypatch):
+def test_failure_to_start_the_child_process_is_reported(world, monkeypatch):
     def fails(link):
         raise OSError("no room")
 
@@ -318,9 +318,9 @@ def test_no_process_is_a_problem_that_is_told(world, monkeypatch):
     assert "no room" in looked["problem"]
 
 
-def test_a_message_is_had_from_the_log_or_from_a_letter(world):
+def test_message_is_read_from_the_log_or_from_a_letter(world):
     world.cluster.accept(b"x")
-    world.bury("one", 1)
+    world.make_letters("one", 1)
     got = []
     world.searches.message(Position(1)).addCallback(got.append)
     world.searches.message(Position(2)).addCallback(got.append)
@@ -332,7 +332,7 @@ def test_a_message_is_had_from_the_log_or_from_a_letter(world):
 def test_a_relocated_message_is_found_after_its_entry_is_released(world):
     for k in range(8):
         world.cluster.accept(b"x%d" % k)
-    world.bury("one", 3)
+    world.make_letters("one", 3)
     world.cluster.append(
         Settle(ConsumerId(1), ((Position(1), Position(1)), (Position(5), Position(6))))
     )

@@ -80,7 +80,7 @@ def ask(view, changes):
     return asking(admin_site(view, operators(changes), TOKEN))
 
 
-def test_every_page_has_its_entry(view, changes, ask):
+def test_every_endpoint_is_documented_with_its_methods(view, changes, ask):
     text = (Path(__file__).parents[3] / "docs/internals/admin-api.md").read_text("utf-8")
     entries = dict(re.findall(r"^\| `(/[^`]*)` \| ([A-Z, ]+) \| ", text, re.MULTILINE))
     found = {}
@@ -116,7 +116,7 @@ def test_metrics_are_prometheus_text(ask, view):
     assert not any("crowd_backlog_bytes" in line for line in lines), "what has no value is absent"
 
 
-def test_times_are_a_histogram_and_the_process_has_its_figures(ask, view):
+def test_metrics_include_histograms_and_process_metrics(ask, view):
     view.values["crowd_replication_seconds"] = took = Timings()
     for took_s in (0.003, 0.004, 7200.0):
         took.note(took_s)
@@ -137,7 +137,7 @@ def test_status_is_json(ask):
     assert json.loads(body)["term"] == 3
 
 
-def test_status_has_consumers_paths_for_who_shows_the_token(ask, view):
+def test_status_shows_consumer_url_paths_only_with_the_token(ask, view):
     url = "https://hooks.example/T0/hush"
     view.status = lambda: {"consumers": [{"name": "hook", "url": url}]}
     assert json.loads(ask("/api/status")[2])["consumers"][0]["url"] == "https://hooks.example"
@@ -145,7 +145,7 @@ def test_status_has_consumers_paths_for_who_shows_the_token(ask, view):
     assert json.loads(shown)["consumers"][0]["url"] == url
 
 
-def test_the_dashboard_is_files_of_its_own_and_nothing_else_runs_there(ask):
+def test_dashboard_loads_only_its_own_files_under_a_strict_csp(ask):
     status, fields, page = ask("/")
     assert status == 200
     policy = fields[b"content-security-policy"].decode()
@@ -164,7 +164,7 @@ def test_the_dashboard_is_files_of_its_own_and_nothing_else_runs_there(ask):
     assert ask("/page/nothing.js")[0] == ask("/page/..%2fsite.py")[0] == 404
 
 
-def test_a_browser_that_has_a_file_is_told_so(ask):
+def test_matching_etag_returns_304(ask):
     tag = ask("/page/main.js")[1][b"etag"].decode()
     status, fields, text = ask("/page/main.js", fields=(f'If-None-Match: "other", W/{tag}',))
     assert (status, text) == (304, b"")
@@ -173,7 +173,7 @@ def test_a_browser_that_has_a_file_is_told_so(ask):
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "PATCH"])
-def test_what_is_shown_cannot_be_changed(ask, method):
+def test_status_endpoint_rejects_write_methods(ask, method):
     status, fields, _ = ask("/api/status", method)
     assert status == 405
     assert fields[b"allow"] == b"get, head"
@@ -200,7 +200,7 @@ def test_a_member_is_removed(ask, changes):
     assert changes.asked == [("expel", "b")]
 
 
-def test_the_newest_format_is_asked_for(ask, changes):
+def test_format_endpoint_requests_the_newest_log_format(ask, changes):
     assert problem(ask("/api/format", "POST"))[0] == 401
     assert changes.asked == []
     status, _, body = ask("/api/format", "POST", fields=(SHOWN,))
@@ -213,7 +213,7 @@ def test_the_newest_format_is_asked_for(ask, changes):
     [(), ("Authorization: Bearer " + "00" * 32,), (f"Authorization: Basic {TOKEN}",),
      ("Authorization: Bearer",), ("Authorization: Bearer é",), (SHOWN, SHOWN)],
 )  # fmt: skip
-def test_without_the_token_nothing_is_asked(ask, changes, fields):
+def test_member_changes_without_a_valid_token_return_401(ask, changes, fields):
     answered = ask("/api/members/b", "DELETE", fields=fields)
     assert problem(answered)[:2] == (401, "no-token")
     assert answered[1][b"www-authenticate"].startswith(b"bearer")
@@ -221,7 +221,7 @@ def test_without_the_token_nothing_is_asked(ask, changes, fields):
     assert changes.asked == []
 
 
-def test_a_node_without_a_token_takes_none(view, changes):
+def test_empty_token_never_authenticates(view, changes):
     """An empty bearer token must not match a node's empty token."""
     site = admin_site(view, operators(changes), "")
     site.reactor = Clock()
@@ -238,7 +238,7 @@ def test_a_node_without_a_token_takes_none(view, changes):
 @pytest.mark.parametrize(
     "origin", ["http://evil.example", "null", "https://127.0.0.1", "http://127.0.0.1:8080"]
 )
-def test_a_page_from_elsewhere_changes_nothing_whatever_it_shows(ask, changes, origin):
+def test_foreign_origin_is_rejected_even_with_the_token(ask, changes, origin):
     fields = (SHOWN, f"Origin: {origin}")
     assert problem(ask("/api/members/b", "DELETE", fields=fields))[:2] == (403, "foreign-origin")
     assert changes.asked == []
@@ -246,14 +246,14 @@ def test_a_page_from_elsewhere_changes_nothing_whatever_it_shows(ask, changes, o
         assert ask("/api/members/b", "DELETE", fields=(SHOWN, f"Origin: {own}"))[0] == 202
 
 
-def test_a_name_that_resolves_to_loopback_changes_nothing(ask, changes):
+def test_foreign_host_on_loopback_cannot_change_members(ask, changes):
     fields = (SHOWN, "Origin: http://evil.example:2106")
     answered = ask("/api/members/b", "DELETE", host="evil.example:2106", fields=fields)
     assert problem(answered)[:2] == (421, "foreign-host")
     assert changes.asked == []
 
 
-def test_a_node_answers_by_the_name_that_its_peers_know(view, changes):
+def test_host_header_may_be_the_nodes_peer_host_name(view, changes):
     """On Debian the machine's own host name resolves to loopback."""
     ask = asking(admin_site(view, operators(changes), TOKEN, name="A.example"))
     assert ask("/livez", host="a.example:2106")[0] == 200
@@ -261,7 +261,7 @@ def test_a_node_answers_by_the_name_that_its_peers_know(view, changes):
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "application/x-www-form-urlencoded", ""])
-def test_a_body_must_say_that_it_is_json(ask, changes, kind):
+def test_body_requires_json_content_type(ask, changes, kind):
     """These are the content types that a cross-origin form can send without a preflight."""
     fields = (SHOWN, f"Content-Type: {kind}")
     answered = ask("/api/members", "POST", fields=fields, body=ENROLLMENT)
@@ -286,7 +286,7 @@ def test_a_body_must_say_that_it_is_json(ask, changes, kind):
         (b'{"name": "d", "address": "' + b"h" * 300 + b':1"}', "at most 255 characters"),
     ],
 )
-def test_a_change_that_is_none_is_told(ask, changes, body, words):
+def test_invalid_member_change_returns_400(ask, changes, body, words):
     answered = ask("/api/members", "POST", fields=(SHOWN, JSON), body=body)
     status, kind, detail = problem(answered)
     assert (status, kind) == (400, "bad-change")
@@ -294,7 +294,7 @@ def test_a_change_that_is_none_is_told(ask, changes, body, words):
     assert changes.asked == []
 
 
-def test_what_the_cluster_cannot_do_is_a_conflict(ask):
+def test_rejected_change_returns_409_and_unknown_member_404(ask):
     body = b'{"name": "one-too-many", "address": "h:1"}'
     answered = ask("/api/members", "POST", fields=(SHOWN, JSON), body=body)
     assert problem(answered) == (
@@ -306,7 +306,7 @@ def test_what_the_cluster_cannot_do_is_a_conflict(ask):
     )  # fmt: skip
 
 
-def test_a_body_has_a_bound(ask, changes):
+def test_oversized_body_returns_413(ask, changes):
     """The limit applies to Content-Length and chunked bodies, and the connection is closed."""
     fields = (SHOWN, JSON)
     large = b" " * REQUEST_BYTES_MAX + ENROLLMENT
@@ -321,7 +321,7 @@ def test_a_body_has_a_bound(ask, changes):
     ("path", "method", "allow"),
     [("/api/members", "GET", b"post"), ("/api/members/a", "POST", b"delete")],
 )
-def test_members_take_one_method_each(ask, path, method, allow):
+def test_member_endpoints_allow_one_method_each(ask, path, method, allow):
     status, fields, _ = ask(path, method, fields=(SHOWN,))
     assert (status, fields[b"allow"]) == (405, allow)
 
@@ -329,7 +329,7 @@ def test_members_take_one_method_each(ask, path, method, allow):
 # --- The token ------------------------------------------------------------------------------------
 
 
-def test_a_token_is_made_once_and_is_its_owners_alone(tmp_path):
+def test_token_is_created_once_with_mode_0600(tmp_path):
     token = open_token(str(tmp_path))
     assert re.fullmatch("[0-9a-f]{64}", token)
     file = tmp_path / "token"
@@ -341,7 +341,7 @@ def test_a_token_is_made_once_and_is_its_owners_alone(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["", "short", "Z" * 64, "5e" * 33])
-def test_a_file_that_is_no_token_is_told_and_kept(tmp_path, text):
+def test_invalid_token_file_is_reported_and_kept(tmp_path, text):
     (tmp_path / "token").write_text(text)
     with pytest.raises(DirectoryError, match="that are no token; expected 64 hexadecimal digits"):
         open_token(str(tmp_path))
@@ -350,13 +350,13 @@ def test_a_file_that_is_no_token_is_told_and_kept(tmp_path, text):
         read_token(tmp_path / "nothing")
 
 
-def test_unknown_pages(ask):
+def test_unknown_path_returns_a_404_problem(ask):
     status, fields, _ = ask("/nothing")
     assert status == 404
     assert fields[b"content-type"] == b"application/problem+json"
 
 
-def test_a_web_page_cannot_reach_loopback_by_a_name_of_its_own(ask):
+def test_dns_rebinding_to_loopback_returns_421(ask):
     """On loopback, Host must be an IP address or a name of this machine."""
     assert ask("/api/status", host="evil.example:2106")[0] == 421
     assert ask("/api/status", host="evil.example:2106", address="::ffff:127.0.0.1")[0] == 421
@@ -365,7 +365,7 @@ def test_a_web_page_cannot_reach_loopback_by_a_name_of_its_own(ask):
     assert ask("/metrics", host="node-a.internal:2106", address="10.0.0.1")[0] == 200
 
 
-def test_a_page_that_fails_is_a_problem(ask, view):
+def test_handler_exception_returns_a_500_problem(ask, view):
     view.values["crowd_unheard_of"] = 1.0
     status, _, body = ask("/metrics")
     assert status == 500

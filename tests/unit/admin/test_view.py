@@ -13,8 +13,8 @@ from crowd.admin.view import EngineView
 from crowd.config.file import read_consumer
 from crowd.ledger import Ledger
 from crowd.model.command import (
+    BOOTSTRAP_FORMAT,
     FORMAT,
-    FORMAT_AT_BIRTH,
     Accept,
     Birth,
     Burial,
@@ -54,7 +54,7 @@ class Engine:
         if names:
             members = tuple(Member(name, address.format(name), ID[name[0]]) for name in names)
             self.apply(
-                Birth(cluster="leads", tag="0123abcd", members=members, format=FORMAT_AT_BIRTH)
+                Birth(cluster="leads", tag="0123abcd", members=members, format=BOOTSTRAP_FORMAT)
             )
         self.there = set(there)
         self.asked = []
@@ -90,12 +90,12 @@ class Engine:
         self.journal = SimpleNamespace(
             full=False, disk=SimpleNamespace(hangs=False, words=""), first_index=4, last_index=10, durable_index=9, stored_bytes=4096,
             counters=SimpleNamespace(batches=1, written_bytes=2, write_s=0.5, writes=Timings()),
-            upkeep_counters=UpkeepCounters(scrubbed_bytes=70, passes=2, flaws=3, mended=1),
+            maintenance_counters=UpkeepCounters(scrubbed_bytes=70, passes=2, flaws=3, mended=1),
         )  # fmt: skip
         self.store = SimpleNamespace(
             checkpoints=(1, 2), damaged=(), newest=SimpleNamespace(index=7, size_bytes=900)
         )
-        self.repairs = SimpleNamespace(holes=0, mended_entries=5)
+        self.repairs = SimpleNamespace(holes=0, repaired_entries=5)
         self.snapshots = SimpleNamespace(sent_bytes=600)
         self.letters = SimpleNamespace(
             whole=True,
@@ -135,7 +135,7 @@ class Way:
         return []
 
 
-IDLE = SimpleNamespace(progress=list, lanes=list)
+IDLE = SimpleNamespace(progress=list, pipelines=list)
 WAITS = SimpleNamespace(in_flight=3, tally=WaitTally(delivered=5))
 
 
@@ -144,7 +144,7 @@ def view(engine):
         engine, IDLE, Way(), 5.0, WAITS,
         SimpleNamespace(expires=ENDS), lambda: NOW,
     )  # fmt: skip
-    made.peer_certificate_ends = lambda: ENDS
+    made.peer_certificate_expiry = lambda: ENDS
     return made
 
 
@@ -155,7 +155,7 @@ def lines(engine):
 # --- Log format -----------------------------------------------------------------------------------
 
 
-def test_the_newest_format_is_asked_for_while_all_members_know_it():
+def test_format_is_raised_only_while_all_members_support_it():
     engine = Engine("a", "b", there="ab")
     engine.want = lambda name, done, make: engine.asked.append((done, make()))
     assert EngineMembers(engine).raise_format() == FORMAT
@@ -179,7 +179,7 @@ def test_the_newest_format_is_asked_for_while_all_members_know_it():
 # --- Membership changes ---------------------------------------------------------------------------
 
 
-def test_a_change_that_can_be_is_asked_for():
+def test_valid_membership_changes_are_requested():
     engine = Engine("a", "b", "c")
     changes = EngineMembers(engine)
     changes.enroll("d", "d:2105")
@@ -204,7 +204,7 @@ def test_there_are_at_most_32_members():
     assert engine.asked == [("enroll", "m7", "d:2105")]
 
 
-def test_a_roster_that_no_node_could_remember_is_refused():
+def test_membership_too_large_for_the_metadata_record_is_rejected():
     """Each node stores the members in a fixed-size record, which the log must not outgrow."""
     engine = Engine("a")
     for number in range(18):
@@ -214,13 +214,13 @@ def test_a_roster_that_no_node_could_remember_is_refused():
     assert engine.asked == []
 
 
-def test_no_two_members_are_at_one_address():
+def test_duplicate_member_address_is_rejected():
     engine = Engine("a", "b")
     with pytest.raises(ChangeRefusedError, match="found member b at b:2105"):
         EngineMembers(engine).enroll("d", "b:2105")
 
 
-def test_the_last_voter_stays():
+def test_last_voter_cannot_be_removed():
     engine = Engine("a")
     engine.enroll("d", "d:2105")
     with pytest.raises(ChangeRefusedError, match="found a to be the last voter"):
@@ -238,12 +238,12 @@ def test_a_change_that_would_leave_no_majority_is_refused():
     assert engine.asked == [("expel", "c")]
 
 
-def test_who_is_no_member_cannot_leave():
+def test_removing_an_unknown_member_is_rejected():
     with pytest.raises(UnknownMemberError, match="found no member d; expected one of a, b"):
         EngineMembers(Engine("a", "b")).expel("d")
 
 
-def test_a_node_on_its_own_and_an_unborn_cluster_have_no_members_to_change():
+def test_membership_is_fixed_on_a_single_node_and_before_bootstrap():
     alone = Engine("a")
     alone.member.peers = {}
     with pytest.raises(ChangeRefusedError, match=r"expected one with \[cluster\]"):
@@ -257,7 +257,7 @@ def test_a_node_on_its_own_and_an_unborn_cluster_have_no_members_to_change():
 # --- Readiness and metrics ------------------------------------------------------------------------
 
 
-def test_a_learner_is_not_ready_and_damage_is_told_without_that():
+def test_learner_is_unready_and_corruption_does_not_affect_readiness():
     engine = Engine("a", "b")
     engine.enroll("d", "d:2105")
     engine.membership.standing = MembershipState.LEARNER
@@ -274,7 +274,7 @@ def test_a_learner_is_not_ready_and_damage_is_told_without_that():
     assert told["quorum"] == (False, "no leader since the start")
 
 
-def test_a_member_that_is_well_says_so():
+def test_healthy_member_passes_all_readiness_checks():
     engine = Engine("a", "b")
     engine.raft.leader, engine.without_quorum_s = "b", 0.0
     told = lines(engine)
@@ -329,7 +329,7 @@ def test_every_metric_of_a_node_has_a_value():
         ({"stuck": True}, False, "no space: nothing more is applied"),
     ],
 )
-def test_letters_that_are_lacking_are_told_and_no_space_makes_a_node_unready(state, well, words):
+def test_missing_letters_are_reported_and_full_disk_makes_node_unready(state, well, words):
     engine = Engine("a", "b")
     vars(engine.letters).update(state)
     assert lines(engine)["letters"] == (well, words)
@@ -371,11 +371,11 @@ def test_consumers_letters_are_counted_by_state():
     engine.apply(Define("a", b"h" * 32, (route,), (definition,)))
     engine.apply(Accept(session, 1, 1, (1,) * 15, (b"abc",) * 15))
     states = ["parked", *["dead"] * 9]
-    burials = tuple(
+    letter_payloads = tuple(
         Burial(number, state, "answer", 422, "no", 1, 1, 2, b"abc")
         for number, state in enumerate(states, 1)
     )
-    engine.apply(Bury(1, burials))
+    engine.apply(Bury(1, letter_payloads))
     engine.apply(Purge("operator", (2, 3, 4)))
     engine.apply(Purge("age", (5, 6, 7, 8)), log_time_us=10**15)
     engine.apply(Skip(1, 15))
@@ -394,7 +394,7 @@ def test_consumers_letters_are_counted_by_state():
 # --- Idempotency keys -----------------------------------------------------------------------------
 
 
-def test_keys_that_went_early_are_told_for_a_window_and_make_no_node_unready():
+def test_early_key_eviction_is_reported_for_one_window_and_node_is_ready():
     engine = Engine("a")
     assert lines(engine)["idempotency"] == (True, "0 of 500000 keys are remembered")
     engine.apply(OpenSession("a", b"n" * 16))
@@ -415,7 +415,7 @@ def test_keys_that_went_early_are_told_for_a_window_and_make_no_node_unready():
     assert lines(engine)["idempotency"] == (True, "1 of 32 keys are remembered")
 
 
-def test_with_a_bound_of_none_keys_are_said_not_to_be_looked_at():
+def test_key_limit_of_zero_is_reported_as_disabled():
     engine = Engine("a")
     engine.apply(Define("a", b"h" * 32, (), (), KeyBounds(3_600_000_000, 0)))
     assert "not looked at" in lines(engine)["idempotency"][1]
@@ -429,7 +429,7 @@ def test_with_a_bound_of_none_keys_are_said_not_to_be_looked_at():
         (timedelta(0), "ENDED on 2026-07-01: producers refuse it"),
     ],
 )
-def test_readiness_says_when_the_certificate_ends(left, words):
+def test_readiness_reports_certificate_expiry(left, words):
     shown = EngineView(
         Engine("a"), IDLE, Way(), 5.0, WAITS,
         SimpleNamespace(expires=NOW + left), lambda: NOW,

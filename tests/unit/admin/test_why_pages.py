@@ -46,12 +46,12 @@ def ask(known):
     )
 
 
-def test_with_the_token_all_is_shown(ask, known):
+def test_full_explanation_is_returned_with_the_token(ask, known):
     status, _, body = ask("/api/why/0123abcd-01", fields=(SHOWN,))
     assert (status, json.loads(body), known.asked) == (200, MESSAGE, ["0123abcd-01"])
 
 
-def test_without_it_nothing_is_that_was_sent(ask):
+def test_producer_and_consumer_data_is_redacted_without_the_token(ask):
     status, _, body = ask("/api/why/0123abcd-01")
     assert status == 200
     assert b"ann" not in body
@@ -62,12 +62,12 @@ def test_without_it_nothing_is_that_was_sent(ask):
 @pytest.mark.parametrize(
     ("state", "told"), [("unknown", (404, "unknown-message")), ("gone", (410, "message-gone"))]
 )
-def test_what_is_not_there_is_told_with_what_to_do(ask, known, state, told):
+def test_unknown_or_compacted_message_returns_a_problem_with_advice(ask, known, state, told):
     known.answer = succeed({"state": state, "why": "it is not", "do": "Look elsewhere"})
     assert problem(ask("/api/why/x")) == (*told, "it is not. Look elsewhere")
 
 
-def test_the_leaders_answer_is_waited_for():
+def test_consumer_list_waits_for_the_leaders_response():
 
     class Consumers:
         def describe(self):

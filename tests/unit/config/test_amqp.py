@@ -48,7 +48,7 @@ def test_a_url_names_host_port_and_virtual_host(url, broker):
         "amqp://host/" + "a" * 256, "amqp://ho st",
     ],
 )  # fmt: skip
-def test_what_leads_to_no_broker_is_refused(url):
+def test_invalid_broker_url_is_rejected(url):
     assert "expected a URL" in problems('amqp.queue = "leads"', url=url)
 
 
@@ -61,7 +61,7 @@ def test_messages_go_to_a_queue_or_to_an_exchange():
     assert options == (("amqp.exchange", '"b"'), ("amqp.routing_key", '"c"'))
 
 
-def test_what_is_about_http_or_another_kind_is_refused():
+def test_options_of_other_destination_types_are_rejected():
     assert "it is about HTTP" in problems('path = "/a"\namqp.queue = "a"')
     assert "auth.user" in problems('auth.bearer = "env:A"\namqp.queue = "a"')
     assert "as url begins with http" in problems('amqp.queue = "a"', url="http://127.0.0.1")

@@ -24,13 +24,13 @@ def problems(text):
     return list(caught.value.problems)
 
 
-def test_a_batch_for_a_queue_needs_no_form_and_is_smaller():
+def test_queue_batch_needs_no_format_and_defaults_to_100_messages():
     consumer = read(VOID + "batch = { linger = '1 s' }\n")
     assert consumer.batch is not None
     assert (consumer.batch.count, consumer.batch.linger_us) == (100, 1_000_000)
 
 
-def test_which_headers_go_along_is_said_by_name():
+def test_pass_headers_selects_headers_by_name():
     assert options.PASS_HEADERS.of(read(VOID)) == ("Content-Type",)
     said = read(VOID + "pass_headers = ['X-Shop']\n")
     assert options.PASS_HEADERS.of(said) == ("X-Shop",)
@@ -43,26 +43,26 @@ def test_which_headers_go_along_is_said_by_name():
         "keep_host = true", "answers = { dead = ['400'] }", "auth = { bearer = 'env:A' }",
     ],
 )  # fmt: skip
-def test_what_is_about_http_is_refused_with_its_key(line):
+def test_http_only_option_is_rejected_with_its_key(line):
     (problem,) = problems(VOID + line)
     key = "auth.bearer" if "bearer" in line else line.partition(" ")[0]
     assert f"consumer[a].{key}: found" in problem
 
 
-def test_an_http_service_gets_all_headers():
+def test_pass_headers_is_rejected_for_http_consumers():
     (problem,) = problems("[[consumer]]\nname = 'a'\nurl = 'http://a'\npass_headers = ['X-Shop']\n")
     assert "consumer[a].pass_headers" in problem
     assert "url begins with http:" in problem
 
 
 @pytest.mark.parametrize("url", ["void:x", "void://a", "gopher://a", "void: "])
-def test_a_url_that_is_none_is_told(url):
+def test_invalid_url_is_reported_with_an_example(url):
     (problem,) = problems(VOID.replace("void:", url))
     example = "void:" if url.startswith("void") else "http://127.0.0.1:8080"
     assert f'expected a URL such as "{example}"' in problem
 
 
-def test_the_log_has_it_only_where_every_member_knows_it():
+def test_non_http_consumer_requires_log_format_2():
     define = Define("a", bytes(32), (), (read(VOID),), None)
     assert needs(define) == (2, "the url of consumer a")
 

@@ -129,7 +129,7 @@ def problems(text):
     return caught.value.problems
 
 
-def test_a_whole_file_means_what_it_says():
+def test_complete_file_is_parsed():
     configuration = from_text(WHOLE, "node.toml", "/etc/crowd")
     assert configuration.node.directory == "/var/lib/crowd/a"
     assert configuration.cluster.certificate == "/etc/crowd/a.pem"
@@ -148,7 +148,7 @@ def test_a_whole_file_means_what_it_says():
     assert configuration.cluster_name == "leads"
 
 
-def test_an_empty_file_is_a_node_of_its_own_with_every_default():
+def test_empty_file_is_a_single_node_with_defaults():
     configuration = from_text("", "node.toml", "/srv")
     assert configuration.cluster is None
     assert configuration.cluster_name == configuration.node.name == "single"
@@ -162,7 +162,7 @@ def test_an_empty_file_is_a_node_of_its_own_with_every_default():
     assert configuration.consumers == ()
 
 
-def test_upstream_alone_is_a_whole_configuration(tmp_path):
+def test_upstream_alone_is_a_complete_configuration(tmp_path):
     configuration = single_node("http://127.0.0.1:8080/", directory=tmp_path / "data")
     (consumer,) = configuration.consumers
     (route,) = configuration.routes
@@ -171,7 +171,7 @@ def test_upstream_alone_is_a_whole_configuration(tmp_path):
     assert configuration.node.directory == str(tmp_path / "data")
 
 
-def test_an_upstream_that_is_no_url_is_named():
+def test_invalid_upstream_url_is_reported():
     with pytest.raises(ConfigurationError, match=r'--upstream: found "localhost:8080"; expected'):
         single_node("localhost:8080")
 
@@ -409,14 +409,14 @@ def test_six_mistakes_are_reported_at_once():
         ("x = " + "[" * 5_000, "found what is not TOML"),
     ],
 )
-def test_a_mistake_is_told_with_its_key(text, problem):
+def test_invalid_setting_is_reported_with_its_key(text, problem):
     assert any(problem in line for line in problems(text)), problems(text)
 
 
 @pytest.mark.parametrize("written", ["'hush'", "['hush']", "['env:A', 'hush']", "{ a = 'hush' }"])
 @pytest.mark.parametrize("table", [ROUTE + "signature = {{ form = 'github', secrets = {} }}\n",
                                    CONSUMER + "sign = {{ secrets = {} }}\n"])  # fmt: skip
-def test_a_secret_in_place_of_its_reference_is_in_no_problem(table, written):
+def test_literal_secret_is_never_repeated_in_an_error(table, written):
     found = problems(table.format(written))
     assert found
     assert "hush" not in " ".join(found)
@@ -434,7 +434,7 @@ def test_a_secret_in_place_of_its_reference_is_in_no_problem(table, written):
         ("url = 'http://a'\npath = 'in?hush'", "a string"),
     ],
 )
-def test_of_a_wrong_address_only_the_host_is_repeated(text, shown):
+def test_error_for_invalid_url_repeats_only_the_host(text, shown):
     """URLs may contain secrets, and configuration errors are logged."""
     for head in ("[[consumer]]\n", "[[consumer]]\nname = 'a'\n", "[consumer]\nname = 'a'\n"):
         found = " ".join(problems(head + text))
@@ -442,16 +442,16 @@ def test_of_a_wrong_address_only_the_host_is_repeated(text, shown):
         assert shown in found or head.startswith("[consumer]")
 
 
-def test_a_batch_has_no_host_of_its_own():
+def test_keep_host_is_rejected_with_batch():
     text = "[[consumer]]\nname = 'a'\nurl = 'http://a'\nkeep_host = true\nbatch.form = 'json'"
     assert "keep_host: found true; expected none beside batch" in " ".join(problems(text))
 
 
-def test_a_consumers_path_is_not_its_name():
+def test_error_does_not_identify_an_unnamed_consumer_by_its_path():
     assert "hush" not in " ".join(problems("[[consumer]]\npath = '/hush'"))
 
 
-def test_a_file_that_is_not_there_is_a_problem_like_any_other(tmp_path):
+def test_missing_file_is_a_configuration_error(tmp_path):
     with pytest.raises(ConfigurationError, match="found No such file or directory"):
         load_file(tmp_path / "none.toml")
 
@@ -462,12 +462,12 @@ def test_a_problem_stays_one_short_line():
     assert len(problem) < 400
 
 
-def test_a_peer_port_left_out_is_the_one_that_peers_dial():
+def test_peer_port_defaults_to_the_one_in_the_peer_list():
     configuration = from_text(WHOLE.replace('peer = "tcp:2105"', ""), "node.toml")
     assert configuration.node.peer == "tcp:2105"
 
 
-def test_the_hash_is_over_routes_and_consumers_alone():
+def test_file_hash_covers_only_cluster_wide_settings():
     """The nodes of a cluster have different [node] tables, but their hashes must match."""
     base = from_text(WHOLE, "a.toml").file_hash
     assert from_text(WHOLE.replace('name = "a"', 'name = "b"'), "b.toml").file_hash == base
@@ -477,7 +477,7 @@ def test_the_hash_is_over_routes_and_consumers_alone():
     assert len(base) == 32
 
 
-def test_the_hash_is_over_policies_too():
+def test_file_hash_covers_route_policies():
     """Different admission rules give different hashes. A route without rules has no policy."""
     base = from_text(ROUTE, "a.toml")
     assert base.policies == ()
@@ -500,7 +500,7 @@ def test_the_hash_is_over_policies_too():
         (b" " * 2**20 + b"{}", "more than that; expected at most 1048576 bytes"),
     ],
 )
-def test_a_schema_that_is_none_is_told_with_its_file(tmp_path, schema, found):
+def test_invalid_schema_is_reported_with_its_file(tmp_path, schema, found):
     """Checked at startup and by `crowd check`. Remote references are never fetched."""
     (tmp_path / "lead.json").write_bytes(schema)
     with pytest.raises(ConfigurationError) as caught:
@@ -510,7 +510,7 @@ def test_a_schema_that_is_none_is_told_with_its_file(tmp_path, schema, found):
     assert problem.startswith(f"node.toml: route[/a].content.schema: found {place}: {found}")
 
 
-def test_a_schemas_text_is_part_of_what_nodes_compare(tmp_path):
+def test_file_hash_covers_schema_contents(tmp_path):
     """The schema file can differ between nodes, or change while the node's file does not."""
     text, file = ROUTE + "content.schema = 'lead.json'", tmp_path / "lead.json"
     hashes = set()
@@ -522,7 +522,7 @@ def test_a_schemas_text_is_part_of_what_nodes_compare(tmp_path):
     assert len(hashes) == 2
 
 
-def test_definitions_fit_into_the_log():
+def test_definitions_round_trip_through_the_command_encoding():
     configuration = from_text(WHOLE, "node.toml")
     routes, consumers = definitions(configuration)
     command = Define("a", configuration.file_hash, routes, consumers)
@@ -540,7 +540,7 @@ def test_explaining_names_every_key_and_marks_the_defaults(tmp_path):
     assert told["node.peer"] == ("not set", True)
 
 
-def test_a_providers_form_may_have_fields_of_other_names():
+def test_provider_signature_headers_can_be_renamed():
     renamed = "header = 'Acme-Signature'\nid = 'Acme-Id'"
     signature = from_text(SIGNED.replace("hmac", "svix") % renamed, "a", ROOT).policies[0].signature
     assert signature.custom == msgspec.structs.replace(
@@ -552,15 +552,15 @@ def test_a_providers_form_may_have_fields_of_other_names():
     )
 
 
-def test_a_route_that_lets_producers_wait_stands_open():
+def test_wait_creates_a_policy_without_admission_checks():
     """The wait is part of the file hash, so nodes that differ in it are detected."""
     made = [from_text(f"[[route]]\npath = '/a'\n{wait}", "a") for wait in ("", "wait = '30 s'")]
     assert [[each.wait_s for each in one.policies] for one in made] == [[], [30.0]]
-    assert made[1].policies[0].asks_nothing
+    assert made[1].policies[0].has_no_checks
     assert made[0].file_hash != made[1].file_hash
 
 
-def test_a_route_that_takes_many_messages_has_a_policy_for_it():
+def test_bulk_and_event_idempotency_settings_create_a_policy():
     text = "[limits]\nbody = '2 MiB'\n[[route]]\npath = '/a'\n"
     assert from_text(text, "a").policies == ()
     (many,) = from_text(text + "many = true\n", "a").policies
@@ -571,7 +571,7 @@ def test_a_route_that_takes_many_messages_has_a_policy_for_it():
     assert (event.many, event.idempotency, event.decoded_bytes_max) == (False, "event", 4 << 10)
 
 
-def test_a_schedule_takes_the_place_of_growing_waits():
+def test_retry_schedule_replaces_exponential_backoff():
     """The "patient" schedule is the example from the Standard Webhooks specification."""
     (patient,) = from_text(CONSUMER + "retry.schedule = 'patient'", "a").consumers
     assert sum(patient.retry.schedule_us) == (75 * 3600 + 35 * 60 + 5) * 10**6
@@ -605,7 +605,7 @@ def toml_value(value):
 
 
 @given(st.lists(st.tuples(HEADS, st.dictionaries(KEYS, VALUES, max_size=4)), max_size=4))
-def test_any_file_is_a_configuration_or_its_problems(tables):
+def test_fuzzed_tables_parse_or_raise_configuration_error(tables):
     lines = []
     for head, pairs in tables:
         lines.append(head)
@@ -620,14 +620,14 @@ def test_any_file_is_a_configuration_or_its_problems(tables):
 
 
 @given(st.text())
-def test_any_text_is_a_configuration_or_its_problems(text):
+def test_fuzzed_text_parses_or_raises_configuration_error(text):
     try:
         from_text(text, "fuzz.toml")
     except ConfigurationError as error:
         assert error.problems
 
 
-def test_what_comes_before_http_on_a_port():
+def test_haproxy_and_tls_endpoint_prefixes_are_parsed():
     node = from_text(WHOLE, "a.toml", "/etc/crowd").node
     assert [split_port(text) for text in node.http] == [
         (False, False, "tcp:2104"), (False, True, "tcp:2443"), (True, False, "tcp:2110"),
@@ -639,7 +639,7 @@ def test_what_comes_before_http_on_a_port():
     )
 
 
-def test_workers_share_what_can_be_shared():
+def test_workers_require_shareable_endpoints():
     """A Twisted TLS endpoint keeps its certificate in the process that created it."""
     assert from_text("", "a").node.workers == 0
     node = from_text("node.workers = 4\nnode.http = ['tcp:1', 'unix:/run/x']", "a").node
@@ -662,7 +662,7 @@ upstream = "http://api:1"
 API, SEARCH = (f"[[consumer]]\nname = '{n}'\nurl = 'http://{n}:1'\n" for n in ("api", "search"))
 
 
-def test_an_upstream_that_answers_is_waited_for():
+def test_upstream_response_mode_sets_a_nonzero_wait():
     (policy,) = from_text(FRONT.format(API), "a").policies
     assert (policy.answer, policy.wait_s) == ("upstream", 10.0)
     (policy,) = from_text(FRONT.format("wait = '3 s'\n" + API), "a").policies
@@ -677,7 +677,7 @@ def test_an_upstream_that_answers_is_waited_for():
     "consumers",
     ["", API, API + SEARCH, SEARCH, SEARCH + "routes = ['/b']\n" + API, SEARCH + SEARCH.replace("sea", "re")],
 )  # fmt: skip
-def test_who_answers_is_the_first_that_takes_the_route(consumers):
+def test_first_consumer_of_the_route_provides_the_response(consumers):
     """A file without consumers is also valid, because an operator may define them later."""
     text = FRONT.format("[[route]]\npath = '/b'\n" + consumers)
     assert from_text(text, "a").policies[0].answer == "upstream"
@@ -692,7 +692,7 @@ def test_who_answers_is_the_first_that_takes_the_route(consumers):
         (API + "batch.form = 'ndjson'\n", 'consumer "api", which gets something else'),
     ],
 )
-def test_who_answers_has_to_be_clear(consumers, found):
+def test_ambiguous_or_unsuitable_responding_consumer_is_rejected(consumers, found):
     text = FRONT.format("[[route]]\npath = '/b'\n" + consumers)
     with pytest.raises(ConfigurationError) as caught:
         from_text(text, "a")
@@ -700,7 +700,7 @@ def test_who_answers_has_to_be_clear(consumers, found):
     assert problem.startswith(f"a: route[/a].answer: found {found}")
 
 
-def test_what_does_not_answer_as_the_upstream_is_compared_as_ever():
+def test_file_hash_is_unchanged_without_upstream_response_mode():
     """In a mixed cluster, 0.1.0 and newer nodes must agree on files that use no new setting."""
     text = "[[route]]\npath = '/a'\nwait = '30 s'\n[[route]]\npath = '/b'\nrate.limit = '5/s'\n"
     assert from_text(text, "a").file_hash.hex() == (
@@ -709,7 +709,7 @@ def test_what_does_not_answer_as_the_upstream_is_compared_as_ever():
 
 
 @pytest.mark.parametrize(("what", "most"), [("route", 8_192), ("consumer", 1_024)])
-def test_a_file_has_at_most_what_a_cluster_has_room_for(what, most):
+def test_route_and_consumer_counts_are_limited(what, most):
     """The limits apply to `crowd check`, startup and reload on SIGHUP."""
     line = {
         "route": "[[route]]\npath = '/{}'\n",
@@ -738,7 +738,7 @@ def test_a_file_has_at_most_what_a_cluster_has_room_for(what, most):
         ("[[consumer]]\nname = 'a'\nurl = 'http://h'\nreach = { allow = ['10.0.0.0/8'], deny = ['10.1.0.0/16'] }", "consumer[a].reach.deny"),
     ],
 )  # fmt: skip
-def test_keys_that_another_one_makes_idle_are_told_of(tmp_path, text, keys):
+def test_keys_without_effect_produce_warnings(tmp_path, text, keys):
     file = tmp_path / "a.toml"
     file.write_text(text)
     _, _, warnings = explain_file(file)

@@ -17,7 +17,7 @@ def problems(**changes):
     return str(caught.value)
 
 
-def test_a_topic_and_its_brokers():
+def test_topic_and_brokers_are_parsed():
     consumer = read_consumer(GOOD, "t", None)
     assert (TOPIC.of(consumer), MECHANISM.of(consumer)) == ("leads", "PLAIN")
     assert brokers_of(consumer.url) == [("k1", 9092), ("k2", 9092)]
@@ -28,25 +28,25 @@ def test_a_topic_and_its_brokers():
     "url",
     ["kafka://", "kafka://k1:0", "kafka://k1,", "kafka://k1/leads", "kafka://a@k1", "kafka:k1"],
 )
-def test_what_names_no_brokers_is_refused(url):
+def test_invalid_broker_url_is_rejected(url):
     assert "url: found" in problems(url=url)
 
 
 @pytest.mark.parametrize("topic", ["", "..", "two words", "a/b", "x" * 250, 7])
-def test_what_no_topic_is_called_is_refused(topic):
+def test_invalid_topic_name_is_rejected(topic):
     assert "kafka.topic: found" in problems(kafka={"topic": topic})
 
 
-def test_a_topic_has_to_be_named():
+def test_topic_is_required():
     assert "kafka.topic: found nothing" in problems(kafka={})
 
 
-def test_files_for_tls_ask_for_a_url_that_says_so():
+def test_tls_files_require_a_kafka_ssl_url():
     tls = {"authority": "/etc/crowd/ca.pem"}
     assert "begins with kafka+ssl://" in problems(tls=tls)
     read_consumer({**GOOD, "url": "kafka+ssl://k1", "tls": tls}, "t", None)
 
 
-def test_the_client_connects_by_itself_so_nobody_may_count_on_an_allowed_network():
+def test_egress_allow_list_is_rejected_for_kafka():
     assert "reach.allow: found" in problems(reach={"allow": ["10.0.0.0/8"]})
     read_consumer({**GOOD, "reach": {"deny": ["10.0.0.0/8"]}}, "t", None)

@@ -47,7 +47,7 @@ form = "ndjson"
 @pytest.fixture
 def declare():
     """Yield a function that declares an option, with all real options removed for this test."""
-    places = (options.CONSUMER, options.ROUTE, options.DOOR, options.NODE, options.LIMITS)
+    places = (options.CONSUMER, options.ROUTE, options.ADMISSION, options.NODE, options.LIMITS)
     before = [dict(where.known) for where in places]
     for where in places:
         where.known.clear()
@@ -82,7 +82,7 @@ def problems(text):
     return raised.value.problems
 
 
-def test_a_cluster_that_uses_none_writes_what_the_first_version_wrote(declare):
+def test_encoding_without_options_matches_the_first_version(declare):
     """The expected hashes are those that the first version produced from the same file."""
     declare(options.CONSUMER, "keep_host", kinds.FLAG, False)
     for text in (TEXT, TEXT.replace("rate =", "keep_host = false\nrate =")):
@@ -103,7 +103,7 @@ def test_a_cluster_that_uses_none_writes_what_the_first_version_wrote(declare):
         ]
 
 
-def test_an_option_goes_from_the_file_through_the_log_and_a_checkpoint_to_who_asks(declare):
+def test_option_round_trips_through_file_log_and_checkpoint(declare):
     done = declare(options.CONSUMER, "answers.done", kinds.STATUSES, [])
     age = declare(options.CONSUMER, "max_age", kinds.TIMEOUT, "1 min")
     user = declare(options.CONSUMER, "login.user", kinds.TEXT, None)
@@ -130,11 +130,11 @@ def test_an_option_goes_from_the_file_through_the_log_and_a_checkpoint_to_who_as
     assert audit.answers.dead == ("409",), "what stands beside it in its table is as it was"
 
 
-def test_an_option_of_this_node_alone_is_a_line_too_and_never_in_the_log(declare):
+def test_node_local_option_is_never_written_to_the_log(declare):
     before = from_text(TEXT, "a")
     cores = declare(options.NODE, "cores", kinds.WORKERS, 1, since=0)
     letters = declare(options.LIMITS, "letters", kinds.SIZE, None, since=0)
-    greets = declare(options.DOOR, "greets", kinds.FLAG, False, since=0)
+    greets = declare(options.ADMISSION, "greets", kinds.FLAG, False, since=0)
     assert from_text(TEXT, "a").file_hash == before.file_hash
     text = "node.cores = 2\nlimits.letters = '1 MiB'\n" + TEXT
     used = from_text(text.replace('path = "/leads"', 'path = "/leads"\ngreets = true'), "a")
@@ -145,14 +145,14 @@ def test_an_option_of_this_node_alone_is_a_line_too_and_never_in_the_log(declare
     assert used.file_hash != before.file_hash, "nodes that ask for different things say so"
 
 
-def test_options_in_the_log_say_since_when():
+def test_replicated_options_declare_their_minimum_log_format():
     """A cluster uses `since` to reject options that some member does not support."""
     known = [*options.CONSUMER.known.values(), *options.ROUTE.known.values()]
     assert known
     assert {option.name for option in known if not 2 <= option.since <= FORMAT} == set()
 
 
-def test_operators_see_the_options_that_are_used(declare):
+def test_only_options_in_use_are_shown(declare):
     """The first version's CLI compares the definition it reads back with the one it sent."""
     declare(options.CONSUMER, "answers.done", kinds.STATUSES, [])
     (audit,) = file_of(TEXT).consumers
@@ -161,7 +161,7 @@ def test_operators_see_the_options_that_are_used(declare):
     assert plain(audit)["options"] == {"answers.done": ["409"]}
 
 
-def test_problems_are_told_as_of_any_key(declare, tmp_path):
+def test_invalid_options_are_reported_like_other_keys(declare, tmp_path):
     declare(options.CONSUMER, "answers.done", kinds.STATUSES, [])
     declare(options.CONSUMER, "login.user", kinds.TEXT, None)
     assert problems(TEXT.replace("answers.dead", "answers.done").replace("409", "200")) == (
@@ -184,7 +184,7 @@ def test_problems_are_told_as_of_any_key(declare, tmp_path):
     assert told["consumer[audit].login.user"] == "not set"
 
 
-def test_what_a_newer_crowd_declared_is_told_and_harms_nobody(declare):
+def test_option_from_a_newer_version_is_reported_and_defaults_apply(declare):
     """A node that does not support an option suspends delivery to that consumer and says why."""
     done = declare(options.CONSUMER, "answers.done", kinds.STATUSES, [])
     (audit,) = file_of(TEXT).consumers
@@ -200,7 +200,7 @@ def test_what_a_newer_crowd_declared_is_told_and_harms_nobody(declare):
             options.CONSUMER.check(later)
 
 
-def test_definitions_with_options_have_one_byte_form():
+def test_definitions_with_options_have_one_canonical_encoding():
     define = file_of(TEXT)
     kind, *fields = unpack(encode_command(define))
     *rest, consumers, keys = fields

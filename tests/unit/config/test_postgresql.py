@@ -41,11 +41,11 @@ def test_a_url_names_host_port_and_database(url, found):
         "postgresql://user:word@host/a", "postgresql://host/a?sslmode=disable", "postgresql://host/%FF",
     ],
 )  # fmt: skip
-def test_what_leads_to_no_database_is_refused(url):
+def test_invalid_database_url_is_rejected(url):
     assert "expected a URL" in problems(url=url)
 
 
-def test_a_table_is_named_and_perhaps_its_schema():
+def test_table_name_is_required_and_may_include_a_schema():
     assert "the name of a table" in problems("")
     for name in ("a.b.c", 'a\\"b', "", ".a", "a" * 64):
         assert "the name of a table" in problems(f'postgresql.table = "{name}"')
@@ -53,12 +53,12 @@ def test_a_table_is_named_and_perhaps_its_schema():
     assert options == (("postgresql.table", '"Sales.Léads"'), ("postgresql.tls", "true"))
 
 
-def test_what_is_about_http_or_another_kind_is_refused():
+def test_options_of_other_destination_types_are_rejected():
     assert "it is about HTTP" in problems(f'path = "/a"\n{TABLE}')
     assert "as url begins with http" in problems(url="http://127.0.0.1")
 
 
-def test_a_file_for_a_machine_without_the_library_is_right_and_says_what_to_install(monkeypatch):
+def test_file_is_valid_without_asyncpg_and_install_hint_is_given(monkeypatch):
     monkeypatch.setattr("crowd.config.destinations.destination.find_spec", lambda _: None)
     consumer()
     words = "found no asyncpg for PostgreSQL; pip install 'crowd-door[postgresql]'"

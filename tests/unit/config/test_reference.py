@@ -7,19 +7,19 @@ import re
 from tests import reference
 
 
-def test_the_page_is_what_the_keys_say_of_themselves():
+def test_reference_page_matches_the_key_definitions():
     """Regenerate the page with `python -m tests.reference`."""
     page = reference.PAGE.read_text("utf-8")
     assert page == reference.written(page)
 
 
-def test_each_key_says_what_it_is_for():
+def test_every_key_has_a_description():
     keys = reference.read_keys()
     assert len(keys) > 150
     assert [key for key, (one, *_) in keys.items() if "." in key and not one.about.strip()] == []
 
 
-def test_what_is_written_by_hand_is_kept():
+def test_regeneration_keeps_handwritten_text():
     page = "# Title\n\nWords.\n\n## `[limits]`: bounds\n\nMore words.\n\n### `limits.gone`\nOld.\n"
     written = reference.written(page + "".join(f"## `[{table}]`\n" for table in TABLES))
     assert written.startswith(

@@ -31,7 +31,7 @@ def test_a_url_names_region_account_and_queue():
 @pytest.mark.parametrize(
     "url", ["sqs:", "sqs://eu-central-1/leads", f"{FIFO}/", f"{FIFO}?a", f"{FIFO}.fifo"]
 )
-def test_a_url_that_names_none_is_told(url):
+def test_invalid_queue_url_is_rejected(url):
     with pytest.raises(ConfigurationError, match=r"consumer\[a\]\.url"):
         read(url=url)
     with pytest.raises(ValueError, match="expected one such as sqs://"):
@@ -53,7 +53,7 @@ def test_a_url_that_names_none_is_told(url):
         ),
     ],
 )  # fmt: skip
-def test_what_does_not_fit_is_told_with_its_key(settings, found):
+def test_incompatible_setting_is_reported_with_its_key(settings, found):
     with pytest.raises(ConfigurationError) as caught:
         read(**settings)
     (problem,) = caught.value.problems

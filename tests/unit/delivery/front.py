@@ -5,7 +5,7 @@ from __future__ import annotations
 from crowd.delivery.planning.outcome import Answered
 from crowd.model.definition import Answers
 from crowd.model.message import (
-    ANSWER_MARK,
+    RESPONSE_MARK,
     ConsumerId,
     Message,
     Position,
@@ -38,7 +38,7 @@ class Front:
         self.pass_s = self.node.pass_s
 
     def fail_over(self):
-        self.node.dispatcher.unlead()
+        self.node.dispatcher.step_down()
         self.lead()
 
     def _answer(self, name, message, _naming):
@@ -53,11 +53,11 @@ class Front:
 
     def post(self, body, *, own=True, within_s=10.0, **request):
         """Store a write and wait for it. Returns a list that receives the state and the status."""
-        self.store(body, *((ANSWER_MARK,) if own else ()), wait_mark(API), **request)
+        self.store(body, *((RESPONSE_MARK,) if own else ()), wait_mark(API), **request)
         got, now_s, position = [], self.cluster.clock.seconds(), Position(self.ledger.tip)
         self.node.dispatcher.awaited.ask(
             API, position, "a", lambda ending: got.append((ending.state, ending.status)),
-            now_s, now_s + within_s, self.ledger.ended_as(API, position),
+            now_s, now_s + within_s, self.ledger.final_outcome(API, position),
         )  # fmt: skip
         return got
 

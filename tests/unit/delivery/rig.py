@@ -90,7 +90,7 @@ class Cluster:
 
     def _tell(self):
         for listener in self.listeners:
-            listener.advanced()
+            listener.on_entries_applied()
 
     @contextlib.contextmanager
     def one_turn(self):
@@ -175,13 +175,13 @@ class Node:
         self.fatal = []
         self.closed = []
         self.dispatcher = Dispatcher(
-            cluster.clock, random.Random(1), cluster.ledger, cluster, self.courier,
+            cluster.clock, random.Random(1), cluster.ledger, cluster, self.sender,
             producers_wait, self.fatal.append, worked_s,
         )  # fmt: skip
         cluster.listeners.append(self.dispatcher)
         self.dispatcher.startService()
 
-    def courier(self, definition):
+    def sender(self, definition):
         return Courier(self, definition)
 
     def pass_s(self, seconds, step=0.01):

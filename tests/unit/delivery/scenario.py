@@ -123,7 +123,7 @@ class Scenario:
             dispatcher.report()
             self.cluster.commit()
         self.cluster.leads = False
-        dispatcher.unlead()
+        dispatcher.step_down()
         self.cluster.pending.clear()
         self.cluster.leads = True
         self.lead()

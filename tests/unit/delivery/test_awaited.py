@@ -6,9 +6,9 @@ import pytest
 
 from crowd.delivery.awaited import (
     ASKED_MAX,
+    CACHE_TTL_S,
     KEPT_BYTES_MAX,
     KEPT_MAX,
-    KEPT_S,
     LOOK_EVERY_S,
     PINNED_BYTES_MAX,
     PINNED_S,
@@ -16,7 +16,7 @@ from crowd.delivery.awaited import (
     Awaited,
     Ending,
 )
-from crowd.delivery.client_response import ending_of
+from crowd.delivery.client_response import complete_result
 from crowd.delivery.planning.outcome import Answered
 from crowd.ledger.records import Records
 from crowd.model.command import Dismiss, Settle, Skip
@@ -41,29 +41,29 @@ def deliver(awaited, position=1, now_s=0.0, ending=DONE):
     awaited.delivered(FIRST, Position(position), ending, now_s)
 
 
-def test_who_asks_early_is_told_and_who_asks_late_finds_it():
+def test_early_waiter_is_notified_and_late_waiter_finds_the_response():
     awaited = Awaited()
     early = ask(awaited)
     assert (early, awaited.asked) == ([], 1)
     deliver(awaited, now_s=1.0)
     assert early == [DONE]
-    assert ask(awaited, now_s=1.0 + KEPT_S - 0.01) == [DONE]
+    assert ask(awaited, now_s=1.0 + CACHE_TTL_S - 0.01) == [DONE]
     assert (awaited.asked, awaited.kept) == (0, 1)
 
 
-def test_an_answer_is_kept_for_a_while():
+def test_cached_response_expires():
     awaited = Awaited()
     deliver(awaited, now_s=1.0)
-    assert ask(awaited, now_s=1.0 + KEPT_S, end="delivered") == [Ending("delivered")]
+    assert ask(awaited, now_s=1.0 + CACHE_TTL_S, end="delivered") == [Ending("delivered")]
     assert awaited.kept == 0
 
 
 @pytest.mark.parametrize("end", ["delivered", "dead", "settled", "unknown"])
-def test_what_ended_and_is_not_kept_is_what_the_ledger_shows_at_once(end):
+def test_uncached_result_comes_from_the_ledger_immediately(end):
     assert ask(Awaited(), end=end) == [Ending(end)]
 
 
-def test_a_node_is_told_once_for_all_of_its_producers():
+def test_each_node_is_notified_once_for_all_its_producers():
     awaited = Awaited()
     first, again, elsewhere = ask(awaited), ask(awaited), ask(awaited, who="b")
     assert awaited.asked == 2
@@ -71,14 +71,14 @@ def test_a_node_is_told_once_for_all_of_its_producers():
     assert (first, again, elsewhere) == ([], [DONE], [DONE])
 
 
-def test_who_waits_for_another_consumer_hears_nothing_of_this_one():
+def test_waiter_for_another_consumer_is_not_notified():
     awaited = Awaited()
     told = ask(awaited, of=OTHER)
     deliver(awaited)
     assert told == []
 
 
-def test_a_node_whose_producers_are_gone_keeps_no_place():
+def test_departed_waiter_is_removed():
     awaited = Awaited()
     gone, told = ask(awaited), ask(awaited, who="b")
     awaited.leave(FIRST, Position(1), "a")
@@ -89,7 +89,7 @@ def test_a_node_whose_producers_are_gone_keeps_no_place():
     assert (gone, told) == ([], [DONE])
 
 
-def test_a_leader_that_is_none_any_more_tells_all_that_it_does_not_know():
+def test_losing_leadership_reports_unknown_to_all_waiters():
     awaited = Awaited()
     told = [ask(awaited, 1), ask(awaited, 2), ask(awaited, 2, who="b")]
     deliver(awaited, 9)
@@ -115,18 +115,18 @@ def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
 def test_response_is_not_evicted_before_its_client_asks():
     awaited, large = Awaited(), Ending("delivered", 200, (), bytes(16 << 20))
     count = 0
-    while awaited.has_room_for(large):
+    while awaited.has_capacity_for(large):
         count += 1
         deliver(awaited, count, ending=large)
     assert count == PINNED_BYTES_MAX >> 24
-    assert awaited.has_room_for(DONE), "an error still fits"
+    assert awaited.has_capacity_for(DONE), "an error still fits"
     assert ask(awaited, 1, now_s=PINNED_S - 0.1, end="delivered")[0] is large
-    assert awaited.has_room_for(large)
+    assert awaited.has_capacity_for(large)
     ask(awaited, 99, now_s=PINNED_S + 0.1)
     assert awaited.kept == KEPT_BYTES_MAX >> 24, "nobody asked for the others in time"
 
 
-def test_i7_who_waits_is_bounded_and_those_whose_time_is_over_make_room():
+def test_i7_waiters_are_limited_and_expired_ones_free_their_slots():
     awaited = Awaited()
     for position in range(1, ASKED_MAX + 1):
         assert ask(awaited, position, until_s=float(position)) == []
@@ -135,7 +135,7 @@ def test_i7_who_waits_is_bounded_and_those_whose_time_is_over_make_room():
     assert awaited.asked == ASKED_MAX - 5 + 1
 
 
-def test_what_is_passed_back_of_an_answer():
+def test_only_end_to_end_headers_are_returned():
     """End-to-end headers keep their order and case; framing and crowd's own are dropped."""
     headers = [
         (b"X-B", b"1"), (b"content-length", b"4"), (b"x-a", b"2"), (b"Date", b"now"),
@@ -143,7 +143,7 @@ def test_what_is_passed_back_of_an_answer():
         (b"Transfer-Encoding", b"chunked"), (b"Crowd-State", b"forged"), (b"Set-Cookie", b"a=b"),
         (b"Set-Cookie", b"c=d"), (b"Location", b"/made/1"), (b"Crowdfunding", b"yes"), (b"Idempotent-Replayed", b"true"),
     ]  # fmt: skip
-    ending = ending_of("delivered", 201, headers, b"made")
+    ending = complete_result("delivered", 201, headers, b"made")
     assert ending.headers == (
         (b"X-B", b"1"), (b"x-a", b"2"), (b"Set-Cookie", b"a=b"), (b"Set-Cookie", b"c=d"),
         (b"Location", b"/made/1"), (b"Crowdfunding", b"yes"), (b"Via", b"1.1 crowd"),
@@ -155,9 +155,9 @@ def test_what_is_passed_back_of_an_answer():
 def test_response_in_another_coding_than_chunked_becomes_502(coding):
     """Transfer-Encoding is not forwarded, so the client could not decode the body."""
     headers = [(b"transfer-encoding", coding), (b"A", b"b")]
-    assert ending_of("delivered", 200, headers, b"\x1f\x8b").status == 502
+    assert complete_result("delivered", 200, headers, b"\x1f\x8b").status == 502
     twice = [(b"Transfer-Encoding", b"gzip"), (b"Transfer-Encoding", b"chunked")]
-    assert ending_of("delivered", 200, twice, b"\x1f\x8b").status == 502
+    assert complete_result("delivered", 200, twice, b"\x1f\x8b").status == 502
 
 
 @pytest.mark.parametrize(
@@ -168,7 +168,7 @@ def test_response_in_another_coding_than_chunked_becomes_502(coding):
     ],
 )
 def test_response_with_too_many_headers_becomes_502(headers, body):
-    ending = ending_of("dead", 422, headers, body)
+    ending = complete_result("dead", 422, headers, body)
     assert (ending.state, ending.status) == ("dead", 502)
 
 
@@ -187,21 +187,21 @@ def delivered(answer, *, mark=1, more=b"", **definition):
     return told, node
 
 
-def test_a_delivery_is_told_with_its_answer():
+def test_waiter_gets_the_response_of_a_delivery():
     told, node = delivered(lambda *_: CREATED)
-    assert told == [ending_of("delivered", 201, *CREATED.whole)]
+    assert told == [complete_result("delivered", 201, *CREATED.whole)]
     assert {(name, naming.awaited) for name, _, naming in node.attempts} == {
         ("c", True), ("other", False),
     }  # fmt: skip
 
 
-def test_a_message_that_dies_is_told_with_its_answer():
+def test_waiter_gets_the_response_of_a_dead_letter():
     refused = Answered(422, whole=(((b"A", b"b"),), b"no"))
     told, _ = delivered(lambda *_: refused)
     assert [(ending.state, ending.status, ending.body) for ending in told] == [("dead", 422, b"no")]
 
 
-def test_what_is_tried_again_is_told_once_it_ends():
+def test_waiter_gets_only_the_final_result_after_retries():
     answers = iter([DOWN, CREATED])
     told, node = delivered(lambda name, *_: next(answers) if name == "c" else OK)
     node.pass_s(3)
@@ -209,12 +209,12 @@ def test_what_is_tried_again_is_told_once_it_ends():
     assert [ending.state for ending in told] == ["delivered"]
 
 
-def test_another_consumers_answer_is_not_told():
+def test_waiter_does_not_get_another_consumers_response():
     told, _ = delivered(lambda name, *_: DOWN if name == "c" else CREATED)
     assert told == []
 
 
-def test_messages_that_nobody_waits_for_leave_nothing_behind():
+def test_unawaited_messages_cache_no_response():
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -224,14 +224,14 @@ def test_messages_that_nobody_waits_for_leave_nothing_behind():
     assert not any(naming.awaited for _, _, naming in node.attempts)
 
 
-def test_a_batch_tells_that_it_was_delivered_and_nothing_more():
+def test_batch_delivery_is_reported_without_a_response():
     batch = BatchBounds("ndjson", 10, 1 << 20, 0)
     told, node = delivered(lambda *_: OK, more=b"another", batch=batch)
     assert len(node.batches[0][1]) == 2
     assert told == [Ending("delivered")]
 
 
-def test_of_a_batch_that_is_refused_only_what_died_is_told():
+def test_rejected_batch_reports_dead_once_the_message_is_isolated():
     """The rejected batch is bisected until the message is alone."""
     batch = BatchBounds("ndjson", 10, 1 << 20, 0)
     told, _ = delivered(
@@ -240,18 +240,18 @@ def test_of_a_batch_that_is_refused_only_what_died_is_told():
     assert told == [Ending("dead")]
 
 
-def test_who_leads_no_more_tells_so():
+def test_stepping_down_reports_unknown():
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     node.dispatcher.lead()
     cluster.accept(stored(b"x", headers=(wait_mark(ConsumerId(1)),)))
     told = ask(node.dispatcher.awaited)
     node.pass_s(0.1)
-    node.dispatcher.unlead()
+    node.dispatcher.step_down()
     assert told == [UNKNOWN]
 
 
-def test_i3_a_death_is_told_once_the_ledger_shows_it():
+def test_i3_dead_letter_is_reported_only_after_commit():
     """After a failover, the next leader could contradict an uncommitted result."""
     refused = Answered(422, whole=(((b"A", b"b"),), b"no"))
     cluster = Cluster(consumer("c"))
@@ -266,10 +266,10 @@ def test_i3_a_death_is_told_once_the_ledger_shows_it():
     assert ask(node.dispatcher.awaited, now_s=cluster.clock.seconds(), who="b") == []
     cluster.commit()
     node.pass_s(0.1)
-    assert told == [ending_of("dead", 422, *refused.whole)]
+    assert told == [complete_result("dead", 422, *refused.whole)]
 
 
-def test_a_death_that_is_waited_for_goes_into_the_log_soon():
+def test_awaited_dead_letter_is_proposed_promptly():
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: Answered(422))
     node.dispatcher.lead()
@@ -279,7 +279,7 @@ def test_a_death_that_is_waited_for_goes_into_the_log_soon():
     assert told == [Ending("dead")]
 
 
-def test_a_death_without_a_letter_is_told_to_nobody():
+def test_dead_letter_without_capacity_is_not_reported():
     """With no capacity for the letter, the next leader attempts the message again."""
     cluster = Cluster(consumer("c"))
     cluster.ledger._letters._records = Records(count_max=0)
@@ -289,24 +289,24 @@ def test_a_death_without_a_letter_is_told_to_nobody():
     told = ask(node.dispatcher.awaited)
     node.pass_s(1)
     assert told == []
-    node.dispatcher.unlead()
+    node.dispatcher.step_down()
     assert told == [], "the client's node asks the next leader"
 
 
-def test_of_a_message_without_a_mark_it_is_told_that_it_was_delivered():
+def test_unmarked_message_is_reported_delivered_without_a_response():
     """The original producer did not wait, but a retry with its idempotency key does."""
     told, node = delivered(lambda *_: CREATED, mark=2)
     assert told == [Ending("delivered")]
     assert node.dispatcher.awaited.asked == 0
 
 
-def test_what_a_batch_delivers_without_a_mark_is_told_once_it_is_settled():
+def test_unmarked_message_in_a_batch_is_reported_once_settled():
     batch = BatchBounds("ndjson", 10, 1 << 20, 0)
     told, _ = delivered(lambda *_: OK, mark=2, batch=batch)
     assert told == [Ending("delivered")]
 
 
-def test_what_an_operator_skips_is_told():
+def test_skipped_message_is_reported_as_settled():
     told, node = delivered(lambda *_: DOWN)
     assert told == []
     node.cluster.append(Skip(FIRST, 1))
@@ -314,7 +314,7 @@ def test_what_an_operator_skips_is_told():
     assert told == [Ending("settled")]
 
 
-def test_what_the_leader_before_settled_is_told():
+def test_message_settled_by_previous_leader_is_reported():
     """The waiter registered before this leader applied the settlement."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
@@ -328,7 +328,7 @@ def test_what_the_leader_before_settled_is_told():
     assert node.attempts == []
 
 
-def test_what_the_ledger_shows_is_looked_at_now_and_then():
+def test_ledger_checks_for_waiters_are_throttled():
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -341,7 +341,7 @@ def test_what_the_ledger_shows_is_looked_at_now_and_then():
     assert told[1] == [Ending("delivered")]
 
 
-def test_a_consumer_that_is_removed_tells_nobody_anything():
+def test_removing_the_consumer_reports_unknown():
     told, node = delivered(lambda *_: DOWN)
     node.cluster.append(Dismiss(FIRST, "drop"))
     node.pass_s(0.1)

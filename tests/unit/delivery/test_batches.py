@@ -31,7 +31,7 @@ def dead(cluster):
     return sorted(letter.position for letter in cluster.ledger.letters.values())
 
 
-def test_a_full_batch_goes_at_once_and_another_after_the_linger():
+def test_full_batch_is_sent_immediately_and_partial_batch_after_linger():
     cluster, node = led(consumer("c", batch=BY_THREE), answer=lambda *_: OK)
     cluster.accept(b"1", b"2", b"3", b"4", b"5")
     node.pass_s(0.05)
@@ -42,7 +42,7 @@ def test_a_full_batch_goes_at_once_and_another_after_the_linger():
     assert cluster.ledger.lowest_watermark == 5
 
 
-def test_one_poisoned_message_dies_alone():
+def test_only_the_poison_message_of_a_batch_is_dead_lettered():
 
     def answer(name, messages, namings):
         return Answered(400) if any(m.body == b"7" for m in messages) else OK
@@ -56,7 +56,7 @@ def test_one_poisoned_message_dies_alone():
     assert node.fatal == []
 
 
-def test_without_linger_what_is_there_goes_together():
+def test_zero_linger_still_sends_a_backlog_in_full_batches():
     batch = BatchBounds("ndjson", 400, linger_us=0)
     cluster, node = led(consumer("c", batch=batch), answer=lambda *_: OK)
     cluster.accept(*[b"%d" % n for n in range(1, 1_001)])
@@ -67,7 +67,7 @@ def test_without_linger_what_is_there_goes_together():
     assert positions(node)[3:] == [[1_001]]
 
 
-def test_messages_with_retries_join_again():
+def test_retried_messages_are_batched_again():
     said = iter([Answered(503)])
     cluster, node = led(
         consumer("c", batch=BY_THREE, retry=RETRY), answer=lambda *_: next(said, OK)
@@ -81,7 +81,7 @@ def test_messages_with_retries_join_again():
     assert node.batches[-1][1][0].attempt == 2
 
 
-def test_each_message_has_its_own_answer_where_there_is_one():
+def test_bulk_items_have_separate_outcomes():
     said = iter([[OK, Answered(400), Answered(429)]])
     cluster, node = led(
         consumer("c", batch=BatchBounds("bulk", 3)), answer=lambda *_: next(said, OK)
@@ -97,7 +97,7 @@ def test_each_message_has_its_own_answer_where_there_is_one():
     assert cluster.ledger.lowest_watermark == 3
 
 
-def test_concurrency_counts_requests_and_counts_count_messages():
+def test_concurrency_counts_requests_and_counters_count_messages():
     cluster, node = led(consumer("c", batch=BY_THREE, concurrency=2))
     cluster.accept(*[b"%d" % n for n in range(1, 10)])
     node.pass_s(0.5)
@@ -110,7 +110,7 @@ def test_concurrency_counts_requests_and_counts_count_messages():
     assert node.dispatcher.progress()[0].delivered == 6
 
 
-def test_the_rate_counts_messages():
+def test_rate_limit_counts_messages_not_requests():
     cluster, node = led(
         consumer("c", batch=BatchBounds("ndjson", 5, linger_us=1_000), rate="10/s"),
         answer=lambda *_: OK,
@@ -122,14 +122,14 @@ def test_the_rate_counts_messages():
     assert cluster.ledger.lowest_watermark == 50
 
 
-def test_a_batch_ends_at_its_bytes():
+def test_batch_ends_at_its_byte_limit():
     cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10, 100)), answer=lambda *_: OK)
     cluster.accept(b"a" * 60, b"b" * 60, b"c" * 20, b"d" * 500, b"e" * 10)
     node.pass_s(0.5)
     assert positions(node) == [[1], [2, 3], [4], [5]]
 
 
-def test_heads_count_when_they_are_large():
+def test_large_headers_count_toward_the_byte_limit():
     """Otherwise messages with small bodies and large headers would bypass the byte limit."""
     heads = ((b"Cookie", b"x" * 4_000),)
     cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10, 3_000)), answer=lambda *_: OK)
@@ -138,7 +138,7 @@ def test_heads_count_when_they_are_large():
     assert max(map(len, positions(node))) == 2
 
 
-def test_a_down_consumer_is_probed_with_one_message_alone():
+def test_down_consumer_is_probed_with_single_message_batches():
     cluster, node = led(consumer("c", batch=BY_THREE, breaker=Breaker(1)), answer=lambda *_: DOWN)
     cluster.accept(*[b"%d" % n for n in range(1, 8)])
     node.pass_s(10)
@@ -152,7 +152,7 @@ def test_a_down_consumer_is_probed_with_one_message_alone():
     assert dead(cluster) == []
 
 
-def test_one_message_that_breaks_its_consumer_is_found_too():
+def test_message_causing_500_is_isolated_and_dead_lettered():
 
     def answer(name, messages, namings):
         return Answered(500) if any(m.body == b"7" for m in messages) else OK
@@ -165,7 +165,7 @@ def test_one_message_that_breaks_its_consumer_is_found_too():
     assert cluster.ledger.lowest_watermark == 100
 
 
-def test_too_much_to_do_does_not_make_more_requests():
+def test_429_does_not_split_the_batch():
     said = iter([Answered(429, 1.0)] * 3)
     cluster, node = led(
         consumer("c", batch=BY_THREE, breaker=Breaker(100)), answer=lambda *_: next(said, OK)
@@ -175,7 +175,7 @@ def test_too_much_to_do_does_not_make_more_requests():
     assert positions(node) == [[1, 2, 3]] * 4
 
 
-def test_all_messages_refused_one_by_one():
+def test_all_rejected_messages_become_dead_letters_in_bounded_requests():
     """With 400 in `answers.dead`, bisection costs at most two requests per message."""
     cluster, node = led(consumer("c", batch=MANY), answer=lambda *_: Answered(400))
     cluster.accept(*[b"%d" % n for n in range(1, 101)])
@@ -184,7 +184,7 @@ def test_all_messages_refused_one_by_one():
     assert len(node.batches) <= 200
 
 
-def test_a_batch_refused_as_a_whole_by_a_consumer_that_refuses_everything():
+def test_consumer_rejecting_everything_opens_the_breaker():
     """Splitting stops when the breaker opens, and no dead letters result."""
     answers = [Answered(400)]
     held = consumer("c", batch=MANY, answers=Answers())
@@ -198,7 +198,7 @@ def test_a_batch_refused_as_a_whole_by_a_consumer_that_refuses_everything():
     assert dead(cluster) == []
 
 
-def test_a_fence_that_closes_is_no_attempt():
+def test_batch_blocked_by_expired_lease_is_not_counted_as_an_attempt():
     said = iter([Failed(FailureKind.FENCED, "")])
     cluster, node = led(consumer("c", batch=BY_THREE), answer=lambda *_: next(said, OK))
     cluster.accept(b"1", b"2", b"3")
@@ -207,7 +207,7 @@ def test_a_fence_that_closes_is_no_attempt():
     assert cluster.ledger.lowest_watermark == 3
 
 
-def test_what_an_operator_skips_leaves_the_batch_that_gathers():
+def test_settled_message_is_removed_from_the_open_batch():
     cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10)), answer=lambda *_: OK)
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.01)
@@ -218,7 +218,7 @@ def test_what_an_operator_skips_leaves_the_batch_that_gathers():
     assert cluster.ledger.lowest_watermark == 3
 
 
-def test_what_is_settled_before_it_is_gathered_is_not_read():
+def test_message_settled_before_batching_is_not_read():
     """A previous pipeline's late results can settle it, and its entry may then be compacted."""
     cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 2), concurrency=1))
     for body in (b"1", b"2", b"3", b"4", b"5", b"6", b"7"):
@@ -235,7 +235,7 @@ def test_what_is_settled_before_it_is_gathered_is_not_read():
     assert positions(node) == [[1, 2], [7]]
 
 
-def test_a_batch_changes_its_shape_while_messages_gather():
+def test_changed_batch_settings_apply_to_the_open_batch():
     cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10, linger_us=10**7)))
     cluster.accept(b"1", b"2", b"3", b"4")
     node.pass_s(0.1)
@@ -249,7 +249,7 @@ def test_a_batch_changes_its_shape_while_messages_gather():
     assert len(node.attempts) == 8
 
 
-def test_a_message_that_does_not_decode_dies_on_its_own():
+def test_undecodable_message_is_dead_lettered_without_its_batch():
     cluster, node = led(consumer("c", batch=BY_THREE), answer=lambda *_: OK)
     cluster.accept(b"1", b"\x88\x00", b"3", b"4")
     node.pass_s(0.5)
@@ -265,7 +265,9 @@ def test_a_message_that_does_not_decode_dies_on_its_own():
     status=st.sampled_from([400, 500]),
     concurrency=st.integers(1, 4),
 )
-def test_exactly_the_poisoned_die(count, poison, together, status, concurrency):
+def test_exactly_the_poison_messages_become_dead_letters(
+    count, poison, together, status, concurrency
+):
 
     def answer(name, messages, namings):
         return Answered(status) if any(int(m.body) in poison for m in messages) else OK

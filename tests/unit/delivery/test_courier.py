@@ -14,7 +14,7 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import formatEvent, globalLogPublisher
 
 from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
-from crowd.delivery.courier import make_courier
+from crowd.delivery.courier import make_sender
 from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import Naming
@@ -51,13 +51,11 @@ def definition(url, path=None, timeout_us=2_000_000):
     )
 
 
-def attempt(reactor, message, url, *, number=1, courier=None, **fields):
-    courier = courier or make_courier(
-        reactor, definition(url, **fields), lambda: True, lambda _: None
-    )
+def attempt(reactor, message, url, *, number=1, sender=None, **fields):
+    sender = sender or make_sender(reactor, definition(url, **fields), lambda: True, lambda _: None)
     naming = Naming("0123abcd-0000000000000009", Position(9), number)
     answers = []
-    courier.attempt(message, naming).addBoth(answers.append)
+    sender.attempt(message, naming).addBoth(answers.append)
     until = time.monotonic() + 120
     while not answers:
         assert time.monotonic() < until, "no answer"
@@ -77,7 +75,7 @@ def attempt(reactor, message, url, *, number=1, courier=None, **fields):
         (b"POST", b"/cookies", ((b"Cookie", b"a=b"), (b"cookie", b"c=d")), b"y" * 100_000),
     ],
 )
-def test_i9_the_bytes_on_the_wire(reactor, consumer, method, target, headers, body):
+def test_i9_request_is_forwarded_byte_for_byte(reactor, consumer, method, target, headers, body):
     stored = Message(
         method, target, (*headers, (b"Host", b"outside")), body, 1, b"192.0.2.1", b"https"
     )
@@ -146,12 +144,14 @@ FORM = msgspec.structs.replace(
         ),
     ],
 )
-def test_answers(reactor, consumer, answer, expected):
+def test_response_is_parsed_without_following_redirects_or_decoding(
+    reactor, consumer, answer, expected
+):
     consumer.answer = answer
     assert attempt(reactor, MESSAGE, f"http://127.0.0.1:{consumer.port}") == expected
 
 
-def test_a_redirect_does_not_repeat_a_consumers_own_path(reactor, consumer):
+def test_reported_redirect_omits_the_consumers_configured_path(reactor, consumer):
     """The target appears in the log and in /readyz, and paths may contain tokens."""
     consumer.answer = (
         b"HTTP/1.1 308 Go\r\nLocation: https://h:1/hush/leads\r\nContent-Length: 0\r\n\r\n"
@@ -167,18 +167,18 @@ def test_a_redirect_does_not_repeat_a_consumers_own_path(reactor, consumer):
     assert "hush" not in " ".join(filter(None, map(formatEvent, events)))
 
 
-def test_no_cookie_is_kept(reactor, consumer):
+def test_cookies_are_not_stored(reactor, consumer):
     consumer.answer = b"HTTP/1.1 200 OK\r\nSet-Cookie: s=1; Path=/\r\nContent-Length: 0\r\n\r\n"
     url = f"http://127.0.0.1:{consumer.port}"
-    courier = make_courier(reactor, definition(url), lambda: True, lambda _: None)
+    sender = make_sender(reactor, definition(url), lambda: True, lambda _: None)
     for number in (1, 2, 3):
-        assert attempt(reactor, MESSAGE, url, number=number, courier=courier) == Answered(200)
+        assert attempt(reactor, MESSAGE, url, number=number, sender=sender) == Answered(200)
     assert b"ookie" not in consumer.read
     assert consumer.read.count(b"Crowd-Message-Id: 0123abcd-0000000000000009\r\n") == 3
     assert consumer.read.count(b"POST /leads ") == 3
 
 
-def test_i4_the_same_name_each_time(reactor, consumer):
+def test_i4_attempts_differ_only_in_attempt_number(reactor, consumer):
     url = f"http://127.0.0.1:{consumer.port}"
     for number in (1, 2):
         attempt(reactor, MESSAGE, url, number=number)
@@ -186,7 +186,7 @@ def test_i4_the_same_name_each_time(reactor, consumer):
     assert first.replace(b"Crowd-Attempt: 1", b"Crowd-Attempt: 2") == second
 
 
-def test_nobody_listens(reactor, consumer):
+def test_closed_port_is_a_connect_failure(reactor, consumer):
     port = consumer.port
     reactor.disconnectAll()
     reactor.iterate(0)
@@ -195,7 +195,7 @@ def test_nobody_listens(reactor, consumer):
     assert answer.kind is FailureKind.CONNECT
 
 
-def test_a_consumer_that_never_answers(reactor, consumer):
+def test_unresponsive_consumer_times_out(reactor, consumer):
     consumer.answer = b""
     url = f"http://127.0.0.1:{consumer.port}"
     answer = attempt(reactor, MESSAGE, url, timeout_us=100_000)
@@ -203,7 +203,7 @@ def test_a_consumer_that_never_answers(reactor, consumer):
     assert answer.kind is FailureKind.TIMEOUT
 
 
-def test_a_certificate_of_nobody(reactor, consumer):
+def test_untrusted_certificate_is_a_tls_failure(reactor, consumer):
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "127.0.0.1")])
     now = datetime.now(UTC)
@@ -228,7 +228,7 @@ def test_a_certificate_of_nobody(reactor, consumer):
 def awaited(reactor, consumer, answer, **fields):
     """Run an attempt that a producer waits for; return its result."""
     consumer.answer = answer
-    courier = make_courier(
+    sender = make_sender(
         reactor,
         msgspec.structs.replace(definition(f"http://127.0.0.1:{consumer.port}"), **fields),
         lambda: True,
@@ -237,7 +237,7 @@ def awaited(reactor, consumer, answer, **fields):
     naming = Naming("0123abcd-0000000000000009", Position(9), 1, awaited=True)
     message = Message(b"POST", b"/", ((b"A", b"b"), wait_mark(ConsumerId(1))), b"", 1, b"", b"http")
     answers = []
-    courier.attempt(message, naming).addBoth(answers.append)
+    sender.attempt(message, naming).addBoth(answers.append)
     until = time.monotonic() + 120
     while not answers:
         assert time.monotonic() < until, "no answer"
@@ -247,7 +247,9 @@ def awaited(reactor, consumer, answer, **fields):
 
 
 @pytest.mark.parametrize("logs_in", [True, False])
-def test_a_401_is_the_producers_unless_crowd_logs_in(reactor, consumer, tmp_path, logs_in):
+def test_401_is_returned_to_producer_unless_crowd_authenticates(
+    reactor, consumer, tmp_path, logs_in
+):
     """A browser must not prompt for a password because crowd's own credentials are wrong."""
     secret = tmp_path / "secret"
     secret.write_text("x")
@@ -257,7 +259,7 @@ def test_a_401_is_the_producers_unless_crowd_logs_in(reactor, consumer, tmp_path
     assert (answer.status, answer.whole is None) == (401, logs_in)
 
 
-def test_an_answer_that_is_waited_for_is_kept_whole(reactor, consumer):
+def test_awaited_response_is_kept_in_full(reactor, consumer):
     """Headers keep their order and case; 1xx headers and trailers are dropped."""
     answer = awaited(
         reactor,
@@ -270,7 +272,7 @@ def test_an_answer_that_is_waited_for_is_kept_whole(reactor, consumer):
 
 
 @pytest.mark.parametrize("size", [BODY_BYTES_MAX, BODY_BYTES_MAX + 1])
-def test_a_large_answer_that_is_waited_for_is_not_kept(reactor, consumer, size):
+def test_oversized_awaited_response_is_dropped(reactor, consumer, size):
     head = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size
     answer = awaited(reactor, consumer, head + bytes(size))
     assert answer.status == 200
@@ -278,7 +280,7 @@ def test_a_large_answer_that_is_waited_for_is_not_kept(reactor, consumer, size):
     assert answer.dropped == ("" if size == BODY_BYTES_MAX else TOO_LARGE)
 
 
-def test_an_event_has_no_answer_for_the_producer(reactor, consumer):
+def test_response_to_an_event_is_not_kept_for_the_producer(reactor, consumer):
     assert awaited(reactor, consumer, OK, form="cloudevents-binary") == Answered(200)
 
 
@@ -287,7 +289,7 @@ def redirects(reactor, consumer, *locations, status=303, **fields):
     fields = {"name": "shop", **fields}
     url = f"http://127.0.0.1:{consumer.port}"
     made = msgspec.structs.replace(definition(url), **fields)
-    courier = make_courier(reactor, made, lambda: True, lambda _: None)
+    sender = make_sender(reactor, made, lambda: True, lambda _: None)
     lines = []
 
     def keep(event):
@@ -302,13 +304,13 @@ def redirects(reactor, consumer, *locations, status=303, **fields):
                 status,
                 location,
             )
-            answers.append(attempt(reactor, FORM, url, courier=courier))
+            answers.append(attempt(reactor, FORM, url, sender=sender))
     finally:
         globalLogPublisher.removeObserver(keep)
     return answers, lines
 
 
-def test_the_log_says_once_how_redirects_are_read(reactor, consumer):
+def test_redirect_classification_is_logged_once_per_kind(reactor, consumer):
     """One line for delivered redirects and one for the rest; Location cannot inject text."""
     there = b"//elsewhere.example/a b{consumer}?token=1"
     answers, lines = redirects(reactor, consumer, b"/thanks", there, b"/again", b"/login")
@@ -322,7 +324,7 @@ def test_the_log_says_once_how_redirects_are_read(reactor, consumer):
     )
 
 
-def test_a_consumers_own_rules_go_before(reactor, consumer):
+def test_configured_status_overrides_redirect_classification(reactor, consumer):
     _, lines = redirects(reactor, consumer, b"/thanks", answers=Answers(retry=("303",)))
     (line,) = lines
     assert line.startswith("warn: ")
@@ -330,16 +332,16 @@ def test_a_consumers_own_rules_go_before(reactor, consumer):
 
 
 @pytest.mark.parametrize("form", ["ndjson", "json", "bulk"])
-def test_a_batch_that_is_answered_with_a_redirect(reactor, consumer, form):
+def test_redirect_delivers_no_message_of_a_batch(reactor, consumer, form):
     consumer.answer = b"HTTP/1.1 303 x\r\nLocation: /thanks\r\nContent-Length: 0\r\n\r\n"
     consumer.ends = b"\n" if form != "json" else b"]"
     url = f"http://127.0.0.1:{consumer.port}"
     made = msgspec.structs.replace(definition(url), batch=BatchBounds(form))
-    courier = make_courier(reactor, made, lambda: True, lambda _: None)
+    sender = make_sender(reactor, made, lambda: True, lambda _: None)
     message = msgspec.structs.replace(MESSAGE, body=b"{}")
     items = [(message, Naming(f"0123abcd-{n:016x}", Position(n), 1)) for n in (1, 2)]
     answers = []
-    courier.attempt_batch(items).addBoth(answers.extend)
+    sender.attempt_batch(items).addBoth(answers.extend)
     until = time.monotonic() + 10
     while not answers:
         assert time.monotonic() < until, "no answer"
@@ -348,6 +350,6 @@ def test_a_batch_that_is_answered_with_a_redirect(reactor, consumer, form):
     assert answers == [expected] * 2
 
 
-def test_a_cut_answer_that_is_waited_for(reactor, consumer):
+def test_truncated_awaited_response_is_delivered_without_its_body(reactor, consumer):
     head = b"HTTP/1.1 201 Made\r\nContent-Length: 10\r\n\r\nhalf"
     assert awaited(reactor, consumer, head, timeout_us=300_000) == Answered(201, dropped=INCOMPLETE)

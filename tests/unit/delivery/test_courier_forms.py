@@ -17,7 +17,7 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.selectreactor import SelectReactor
 from twisted.logger import globalLogPublisher
 
-from crowd.delivery.courier import make_courier
+from crowd.delivery.courier import make_sender
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
@@ -93,7 +93,7 @@ def definition(url, **fields):
     return msgspec.structs.replace(plain, **fields)
 
 
-def test_a_bulk_endpoint_with_a_login_is_reached(reactor, consumer, tmp_path):
+def test_credentials_are_sent_in_every_format(reactor, consumer, tmp_path):
     """Covers single messages and batches. Nothing is sent until the password is readable."""
     consumer.answers = lambda body: (
         200, json.dumps({"errors": False, "items": []}).encode() if b"_index" in body else b"ok",
@@ -110,23 +110,23 @@ def test_a_bulk_endpoint_with_a_login_is_reached(reactor, consumer, tmp_path):
         secret.unlink(missing_ok=True)
         consumer.read.clear()
         made = definition(consumer.url, options=known, **fields)
-        courier = make_courier(reactor, made, lambda: True, lambda _: None)
+        sender = make_sender(reactor, made, lambda: True, lambda _: None)
         (item,) = items(1)
-        answer = wait(reactor, courier.attempt(*item))
+        answer = wait(reactor, sender.attempt(*item))
         assert answer.kind is FailureKind.UNSIGNED
         assert f"file:{secret}" in answer.words
         assert not consumer.read
         secret.write_text("changeme\n")
-        courier = make_courier(reactor, made, lambda: True, lambda _: None)
-        assert wait(reactor, courier.attempt(*item)) == Answered(200)
+        sender = make_sender(reactor, made, lambda: True, lambda _: None)
+        assert wait(reactor, sender.attempt(*item)) == Answered(200)
         ((_, headers, _),) = consumer.read
         assert headers["Authorization"] == "Basic ZWxhc3RpYzpjaGFuZ2VtZQ=="
         assert headers["X-Key"] == os.environ["HOME"]
     for form in ("bulk", "ndjson"):
         consumer.read.clear()
         made = definition(consumer.url, options=known, batch=BatchBounds(form))
-        courier = make_courier(reactor, made, lambda: True, lambda _: None)
-        wait(reactor, courier.attempt_batch(items(3)))
+        sender = make_sender(reactor, made, lambda: True, lambda _: None)
+        wait(reactor, sender.attempt_batch(items(3)))
         ((_, headers, _),) = consumer.read
         assert headers["Authorization"] == "Basic ZWxhc3RpYzpjaGFuZ2VtZQ=="
 
@@ -155,21 +155,17 @@ def wait(reactor, deferred):
 
 
 def attempt(reactor, consumer, stored=None, **fields):
-    courier = make_courier(
-        reactor, definition(consumer.url, **fields), lambda: True, lambda _: None
-    )
-    return wait(reactor, courier.attempt(*(stored or items(1)[0])))
+    sender = make_sender(reactor, definition(consumer.url, **fields), lambda: True, lambda _: None)
+    return wait(reactor, sender.attempt(*(stored or items(1)[0])))
 
 
 def attempt_batch(reactor, consumer, many, **fields):
-    courier = make_courier(
-        reactor, definition(consumer.url, **fields), lambda: True, lambda _: None
-    )
-    return wait(reactor, courier.attempt_batch(many))
+    sender = make_sender(reactor, definition(consumer.url, **fields), lambda: True, lambda _: None)
+    return wait(reactor, sender.attempt_batch(many))
 
 
 @pytest.mark.parametrize("kind", ["cloudevents-binary", "cloudevents-structured"])
-def test_an_event_arrives(reactor, consumer, kind):
+def test_event_is_readable_by_the_cloudevents_package(reactor, consumer, kind):
     assert attempt(reactor, consumer, form=kind) == Answered(200)
     ((line, headers, body),) = consumer.read
     event = from_http_event(HTTPMessage(headers, body))
@@ -179,7 +175,9 @@ def test_an_event_arrives(reactor, consumer, kind):
     assert event.get_data() == {"a": 1}
 
 
-def test_a_signed_request_is_verified(reactor, consumer, tmp_path, monkeypatch):
+def test_signed_request_verifies_with_current_and_previous_secret(
+    reactor, consumer, tmp_path, monkeypatch
+):
     (tmp_path / "secret").write_text(SECRET + "\n")
     monkeypatch.setenv("CROWD_TEST_OLDER", OLDER)
     references = (f"file:{tmp_path}/secret", "env:CROWD_TEST_OLDER")
@@ -190,7 +188,7 @@ def test_a_signed_request_is_verified(reactor, consumer, tmp_path, monkeypatch):
     assert headers["Webhook-Id"] == headers["Crowd-Message-Id"]
 
 
-def test_a_secret_that_is_not_there(reactor, consumer, tmp_path):
+def test_nothing_is_sent_until_the_signing_secret_exists(reactor, consumer, tmp_path):
     references = (f"file:{tmp_path}/secret",)
     answer = attempt(reactor, consumer, secrets=references)
     assert answer == Failed(
@@ -206,18 +204,18 @@ def test_a_secret_that_is_not_there(reactor, consumer, tmp_path):
     assert attempt(reactor, consumer, secrets=references) == Answered(200)
 
 
-def test_a_secret_is_in_no_log(reactor, consumer, tmp_path):
+def test_signing_secret_is_never_logged(reactor, consumer, tmp_path):
     lines = []
     globalLogPublisher.addObserver(lines.append)
     try:
         for content in (SECRET, SECRET[:-4] + "!!!!", OLDER):
             (tmp_path / "secret").write_text(content)
-            courier = make_courier(
+            sender = make_sender(
                 reactor, definition(consumer.url, secrets=(f"file:{tmp_path}/secret",)),
                 lambda: True, lambda _: None,
             )  # fmt: skip
-            answer = wait(reactor, courier.attempt(*items(1)[0]))
-            lines.append(repr((answer, courier, vars(courier), vars(courier._keyring))))
+            answer = wait(reactor, sender.attempt(*items(1)[0]))
+            lines.append(repr((answer, sender, vars(sender), vars(sender._keyring))))
     finally:
         globalLogPublisher.removeObserver(lines.append)
     shown = repr(lines) + repr(consumer.read)
@@ -225,7 +223,7 @@ def test_a_secret_is_in_no_log(reactor, consumer, tmp_path):
         assert secret[6:30] not in shown
 
 
-def test_gzip_arrives(reactor, consumer):
+def test_gzipped_body_arrives_intact(reactor, consumer):
     stored, naming = items(1, b'{"text": "' + b"ab" * 500 + b'"}')[0]
     assert attempt(reactor, consumer, (stored, naming), gzip=True) == Answered(200)
     ((_, headers, body),) = consumer.read
@@ -234,7 +232,7 @@ def test_gzip_arrives(reactor, consumer):
 
 
 @pytest.mark.parametrize("kind", ["ndjson", "json", "cloudevents"])
-def test_a_batch_arrives(reactor, consumer, kind):
+def test_batch_arrives_in_one_request_with_one_result_for_all(reactor, consumer, kind):
     answers = attempt_batch(reactor, consumer, items(500), batch=BatchBounds(kind))
     assert answers == [Answered(200)] * 500
     ((line, headers, body),) = consumer.read
@@ -269,7 +267,7 @@ class Index:
         return 200, json.dumps({"took": 3, "errors": errors, "items": listed}).encode()
 
 
-def test_a_bulk_request_and_its_items(reactor, consumer):
+def test_bulk_response_reports_each_rejected_item(reactor, consumer):
     index = consumer.answers = Index()
     many = [
         (msgspec.structs.replace(stored, body=b'{"name": %d}' % number if number % 3 else b"{}"), naming)
@@ -286,18 +284,18 @@ def test_a_bulk_request_and_its_items(reactor, consumer):
     assert {answer.kind for answer in answers} == {FailureKind.MALFORMED}
 
 
-def test_a_batch_that_nobody_takes(reactor, consumer):
+def test_connect_failure_applies_to_every_message_of_a_batch(reactor, consumer):
     url = consumer.url
     reactor.disconnectAll()
     reactor.iterate(0)
-    courier = make_courier(
+    sender = make_sender(
         reactor, definition(url, batch=BatchBounds("bulk")), lambda: True, lambda _: None
     )
-    answers = wait(reactor, courier.attempt_batch(items(3)))
+    answers = wait(reactor, sender.attempt_batch(items(3)))
     assert [answer.kind for answer in answers] == [FailureKind.CONNECT] * 3
 
 
-def test_the_dispatcher_brings_batches_to_an_index(reactor, consumer):
+def test_dispatcher_indexes_batches_and_dead_letters_rejected_documents(reactor, consumer):
     index = consumer.answers = Index()
     batch = BatchBounds("bulk", 50, linger_us=10_000)
     cluster = Cluster(definition(consumer.url, batch=batch, concurrency=2))
@@ -305,7 +303,7 @@ def test_the_dispatcher_brings_batches_to_an_index(reactor, consumer):
     fatal = []
     dispatcher = Dispatcher(
         reactor, random.Random(1), cluster.ledger, cluster,
-        lambda known: make_courier(reactor, known, lambda: True, lambda _: None),
+        lambda known: make_sender(reactor, known, lambda: True, lambda _: None),
         lambda: False, fatal.append,
     )  # fmt: skip
     cluster.listeners.append(dispatcher)
@@ -315,7 +313,7 @@ def test_the_dispatcher_brings_batches_to_an_index(reactor, consumer):
     while cluster.ledger.lowest_watermark < 200:
         assert time.monotonic() < until, "not delivered"
         reactor.iterate(0.02)
-    dispatcher.unlead()
+    dispatcher.step_down()
     assert [headers["Crowd-Batch"] for _, headers, _ in consumer.read] == ["50"] * 4
     assert len(index.documents) == 180
     letters = cluster.ledger.letters.values()

@@ -15,7 +15,7 @@ import pytest
 from flask import Flask, Response, redirect, request, stream_with_context, url_for
 from werkzeug.serving import make_server
 
-from crowd.delivery.courier import make_courier
+from crowd.delivery.courier import make_sender
 from crowd.delivery.planning.outcome import Answered, Outcome, outcome_of
 from crowd.http.client.request import Naming
 from crowd.model.definition import ConsumerDefinition, Proof, Retry
@@ -32,14 +32,14 @@ def attempt(reactor, url, target=b"/orders", *, awaited=False, **fields):
     made = ConsumerDefinition(
         "c", url, None, (), 4, None, 8_000_000, "none", "now", retry, 10**9, "refuse"
     )
-    courier = make_courier(
+    sender = make_sender(
         reactor, msgspec.structs.replace(made, **fields), lambda: True, lambda _: None
     )
     naming = Naming("0123abcd-0000000000000009", Position(9), 1, awaited=awaited)
     answers = []
-    courier.attempt(msgspec.structs.replace(MESSAGE, target=target), naming).addBoth(answers.append)
+    sender.attempt(msgspec.structs.replace(MESSAGE, target=target), naming).addBoth(answers.append)
     until(reactor, lambda: answers)
-    courier.close()
+    sender.close()
     return answers[0]
 
 
@@ -83,11 +83,11 @@ class Plain(BaseHTTPRequestHandler):
 
 @pytest.mark.parametrize("is_awaited", [False, True])
 @pytest.mark.parametrize("scheme", ["http", "https"])
-def test_pythons_own_server(reactor, serving, tmp_path, scheme, is_awaited):
+def test_stdlib_http10_server_response_is_delivered(reactor, serving, tmp_path, scheme, is_awaited):
     """Over TLS it closes without close_notify, so the body may be truncated."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), Plain)
     server.got = []
-    proof = proof_of(server, scheme, tmp_path)
+    proof = tls_settings_for(server, scheme, tmp_path)
     url = f"{scheme}://127.0.0.1:{serving(server)}"
     answer = attempt(reactor, url, proof=proof, awaited=is_awaited)
     assert answer.status == 200
@@ -95,7 +95,7 @@ def test_pythons_own_server(reactor, serving, tmp_path, scheme, is_awaited):
     assert server.got == ["/orders"]
 
 
-def proof_of(server, scheme, tmp_path):
+def tls_settings_for(server, scheme, tmp_path):
     """Enable TLS on `server` for https; return the client's TLS settings."""
     if scheme == "https":
         authority = make_authority("inside")
@@ -130,13 +130,11 @@ class Steady(Plain):
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
-def test_a_connection_that_nobody_needs_any_more_ends_in_good_order(
-    reactor, serving, tmp_path, scheme
-):
+def test_idle_connection_is_closed_without_a_reset(reactor, serving, tmp_path, scheme):
     """A reset would put an error in the server's log every few seconds."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), Steady)
     server.ends = []
-    proof = proof_of(server, scheme, tmp_path)
+    proof = tls_settings_for(server, scheme, tmp_path)
     assert attempt(reactor, f"{scheme}://127.0.0.1:{serving(server)}", proof=proof).status == 200
     until(reactor, lambda: server.ends)
     assert server.ends == ["in good order"]
@@ -181,7 +179,7 @@ def shop(stored, heard=None):
         (b"/account/orders", "/login", False),
     ],
 )
-def test_a_shop_in_flask(reactor, serving, target, leads_to, is_done):
+def test_flask_redirects_are_classified(reactor, serving, target, leads_to, is_done):
     """The thank-you page means that the order is stored; the login page means it is not."""
     stored = []
     url = f"http://127.0.0.1:{serving(make_server('127.0.0.1', 0, shop(stored), threaded=True))}"
@@ -190,7 +188,7 @@ def test_a_shop_in_flask(reactor, serving, target, leads_to, is_done):
     assert stored == (["17"] if is_done else [])
 
 
-def test_work_that_is_done_while_the_answer_is_written(reactor, serving):
+def test_connection_stays_open_while_the_response_streams(reactor, serving):
     """The message counts as delivered at once, but the server's work must not be cut off."""
     stored, heard = [], threading.Event()
     server = make_server("127.0.0.1", 0, shop(stored, heard), threaded=True)
@@ -264,7 +262,7 @@ def nginx(tmp_path):
         (b"/moved", 301, False),
     ],
 )
-def test_nginx(reactor, nginx, target, status, is_delivered):
+def test_nginx_responses_are_classified(reactor, nginx, target, status, is_delivered):
     """The 302 to https is not a delivery, although it leads to the same host."""
     answer = attempt(reactor, nginx, target)
     assert answer.status == status

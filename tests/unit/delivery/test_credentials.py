@@ -14,7 +14,7 @@ from crowd.admin.consumers import plain
 from crowd.config.file import explain_file, from_text
 from crowd.config.options import LOGIN
 from crowd.delivery.credentials import Credentials
-from crowd.delivery.forms.form import with_own
+from crowd.delivery.forms.form import replace_headers
 from crowd.delivery.secrets import READ_EVERY_S
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
 from crowd.model.message import Message
@@ -39,23 +39,23 @@ def secret(tmp_path, monkeypatch):
     return path
 
 
-def test_a_consumer_that_asks_for_nothing_gets_nothing():
+def test_no_credentials_configured_adds_no_headers():
     assert fields("") == ()
 
 
-def test_basic(secret):
+def test_basic_auth_header(secret):
     ((name, value),) = fields(f'auth = {{ user = "elastic", password = "file:{secret}" }}')
     assert name == b"Authorization"
     assert b64decode(value.removeprefix(b"Basic ")).decode() == "elastic:päss word:x"
 
 
-def test_a_user_that_is_the_secret_itself(secret):
+def test_user_can_be_a_secret_reference(secret):
     """Some services take an API key as the user. User names have no colon, unlike references."""
     ((_, value),) = fields(f'auth = {{ user = "env:CROWD_TEST_USER", password = "file:{secret}" }}')
     assert b64decode(value.removeprefix(b"Basic ")).decode() == "sk_live:päss word:x"
 
 
-def test_bearer_and_headers_of_ones_own(secret):
+def test_bearer_token_and_custom_headers(secret):
     secret.write_text("\ufefft0ken\r\n")  # BOM and CRLF, as saved on Windows
     text = f'headers = {{ X-B = "env:CROWD_TEST_USER", X-A = "file:{secret}" }}\n'
     assert fields(text + f'auth.bearer = "file:{secret}"') == (
@@ -77,7 +77,7 @@ def test_a_changed_password_is_used_a_minute_later(secret):
 
 
 @pytest.mark.parametrize("content", ["", "\n", "hunter2\nhunter2", "hunter2\x00", "hunter2\t"])
-def test_what_is_no_line_of_text_is_not_sent_and_not_told(secret, content):
+def test_secret_that_is_not_one_text_line_is_rejected_without_leaking(secret, content):
     """A second line would inject a header."""
     secret.write_text(content)
     with pytest.raises(SecretUnreadableError, match="one line of text") as caught:
@@ -88,7 +88,7 @@ def test_what_is_no_line_of_text_is_not_sent_and_not_told(secret, content):
     assert "hunter2" not in shown
 
 
-def test_the_producers_own_go():
+def test_configured_credentials_replace_producer_headers():
     """Includes names that some servers treat as equal, such as `x_api-key`."""
     headers = (
         (b"authorization", b"Bearer his"),
@@ -98,7 +98,7 @@ def test_the_producers_own_go():
     )
     message = Message(b"POST", b"/", headers, b"", 1, b"192.0.2.1", b"http")
     own = ((b"Authorization", b"Bearer ours"), (b"X-Api-Key", b"ours"))
-    assert with_own(message, own).headers == ((b"A", b"1"), (b"B", b"2"), *own)
+    assert replace_headers(message, own).headers == ((b"A", b"1"), (b"B", b"2"), *own)
 
 
 @pytest.mark.parametrize(
@@ -129,14 +129,14 @@ def test_the_producers_own_go():
         ('headers = { X-Key = "env:A", x_key = "env:B" }', "headers: found"),
     ],
 )  # fmt: skip
-def test_a_mistake_is_told_without_a_secret(text, problem):
+def test_configuration_error_does_not_leak_the_secret(text, problem):
     with pytest.raises(ConfigurationError) as raised:
         from_text(TEXT + text, "file")
     assert any(problem in line for line in raised.value.problems), raised.value.problems
     assert "hunter2" not in " ".join(raised.value.problems)
 
 
-def test_the_check_and_operators_see_references_and_never_a_secret(secret):
+def test_check_and_status_show_references_not_secrets(secret):
     text = f'auth = {{ user = "elastic", password = "file:{secret}" }}\nheaders.K = "env:K"'
     (secret.parent / "node.toml").write_text(TEXT + text)
     configuration, settings, _ = explain_file(secret.parent / "node.toml")
@@ -145,7 +145,7 @@ def test_the_check_and_operators_see_references_and_never_a_secret(secret):
     assert "päss" not in shown
 
 
-def test_the_same_headers_in_another_order_are_the_same_definition():
+def test_header_order_does_not_change_the_definition():
     """Otherwise nodes' files would differ, and the definition would change on each start."""
     one, other = (consumer_of(f"headers = {{ {text} }}") for text in (
         'A = "env:A", B = "env:B"', 'B = "env:B", A = "env:A"',

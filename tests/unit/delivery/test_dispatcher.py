@@ -9,14 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.task import Clock
 
-from crowd.delivery.dispatcher import DRAIN_S, EXPIRE_MAX, FENCED_S, SLICE_S
-from crowd.delivery.lane import HOLDING_MAX, LEASE_S
+from crowd.delivery.dispatcher import DRAIN_S, EXPIRE_MAX, LEASE_POLL_S, SLICE_S
+from crowd.delivery.lane import BLOCKING_LETTERS_MAX, LEASE_S
 from crowd.delivery.planning import backlog
-from crowd.delivery.planning.endings import LETTER_ENDS_S
+from crowd.delivery.planning.endings import LETTER_RESULT_TIMEOUT_S
 from crowd.delivery.planning.outcome import Answered
 from crowd.delivery.reports import (
-    BURY_BYTES_MAX,
-    REMEMBER_EVERY_S,
+    LETTERS_BYTES_MAX,
+    SAVE_STATE_EVERY_S,
     SETTLE_AT,
     SETTLE_EVERY_S,
     SETTLE_PROPOSED_MAX,
@@ -66,7 +66,7 @@ def test_only_the_leader_delivers():
     assert node.dispatcher.progress()[0].backlog == 1
 
 
-def test_nothing_runs_while_there_is_nothing_to_do():
+def test_idle_leader_has_no_timer():
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -75,7 +75,7 @@ def test_nothing_runs_while_there_is_nothing_to_do():
     assert cluster.clock.getDelayedCalls() == []
 
 
-def test_a_delivery_that_leaves_nothing_to_attempt_has_no_turn_but_to_tell_the_log():
+def test_last_delivery_schedules_only_the_settle_timer():
     """A consumer that keeps up costs one time slice per entry, not one per response."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
@@ -90,7 +90,7 @@ def test_a_delivery_that_leaves_nothing_to_attempt_has_no_turn_but_to_tell_the_l
     assert cluster.settled("c") == [(1, 2)]
 
 
-def test_a_closed_fence_starts_no_attempt():
+def test_expired_lease_starts_no_attempt():
     """The lease expires when no majority has responded for half a second."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
@@ -100,11 +100,11 @@ def test_a_closed_fence_starts_no_attempt():
     node.pass_s(5)
     assert node.attempts == []
     cluster.quorum = True
-    node.pass_s(FENCED_S + 0.02)
+    node.pass_s(LEASE_POLL_S + 0.02)
     assert node.bodies("c") == [b"one"]
 
 
-def test_the_fence_is_asked_before_every_attempt():
+def test_lease_is_checked_before_every_attempt():
     """A process that is suspended mid-slice and resumed must start nothing more."""
     cluster = Cluster(consumer("c", concurrency=10))
     asked = []
@@ -121,7 +121,7 @@ def test_the_fence_is_asked_before_every_attempt():
     assert len(node.attempts) == 3
 
 
-def test_i4_a_leader_change_repeats_only_what_the_log_did_not_have():
+def test_i4_leader_change_repeats_only_unsettled_messages():
     """The new leader resends unsettled messages under the same IDs."""
     cluster = Cluster(consumer("c", concurrency=2))
     first = Node(cluster)
@@ -132,7 +132,7 @@ def test_i4_a_leader_change_repeats_only_what_the_log_did_not_have():
     first.pass_s(SETTLE_EVERY_S + 0.05)  # 1 and 2 are settled, 3 and 4 in flight
     assert cluster.settled("c") == [(1, 2)]
     cluster.leads = False
-    first.dispatcher.unlead()
+    first.dispatcher.step_down()
     first.end()  # 3 and 4 are delivered, but can no longer be settled
     cluster.leads = True
     second = Node(cluster, answer=lambda *_: OK)
@@ -144,7 +144,7 @@ def test_i4_a_leader_change_repeats_only_what_the_log_did_not_have():
     assert cluster.ledger.backlog(cluster.ledger.consumer_id("c")) == 0
 
 
-def test_a_dead_consumer_slows_no_other():
+def test_down_consumer_does_not_slow_another():
     cluster = Cluster(consumer("dead"), consumer("live"))
     node = Node(cluster, answer=lambda name, *_: OK if name == "live" else DOWN)
     node.dispatcher.lead()
@@ -164,7 +164,7 @@ def test_a_dead_consumer_slows_no_other():
     assert cluster.ledger.lowest_watermark == 200
 
 
-def test_a_rate_holds_for_attempts_and_retries():
+def test_rate_limit_covers_attempts_and_retries():
     refused = Answers(retry=("422",))
     cluster = Cluster(consumer("c", rate="20/s", concurrency=100, answers=refused))
     node = Node(cluster, answer=lambda _c, _m, naming: Answered(422) if naming.attempt == 1 else OK)
@@ -176,7 +176,7 @@ def test_a_rate_holds_for_attempts_and_retries():
         assert later - first > (20 - 2) / 20 - 1e-6, "a burst is two at 20/s"
 
 
-def test_waiting_for_a_rate_takes_no_turn_from_others():
+def test_rate_limited_consumer_uses_one_timer_and_delays_no_other():
     cluster = Cluster(consumer("slow", rate="30/min", concurrency=1), consumer("live"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -191,7 +191,7 @@ def test_waiting_for_a_rate_takes_no_turn_from_others():
     assert len(node.bodies("slow")) == 6
 
 
-def test_a_changed_rate_is_followed_and_an_unchanged_one_kept():
+def test_changed_rate_applies_and_unchanged_rate_keeps_its_state():
     """Changing `concurrency` grants no new burst."""
     cluster = Cluster(consumer("c", rate="1/h"))
     node = Node(cluster, answer=lambda *_: OK)
@@ -209,7 +209,7 @@ def test_a_changed_rate_is_followed_and_an_unchanged_one_kept():
     assert len(node.attempts) == 50
 
 
-def test_a_rate_that_is_none_is_reported_and_nothing_is_attempted():
+def test_invalid_rate_is_reported_and_nothing_is_attempted():
     """A rate that this version cannot parse must not mean unlimited."""
     cluster = Cluster(consumer("c", rate="often"), consumer("d"))
     node = Node(cluster, answer=lambda *_: OK)
@@ -232,7 +232,7 @@ def test_a_consumer_gets_its_routes_only():
     assert node.bodies("c") == [b"yes"]
 
 
-def test_a_paused_consumer_waits():
+def test_paused_consumer_gets_nothing_until_resumed():
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -258,7 +258,7 @@ def test_outcomes_are_settled_in_batches():
     assert len(settles) <= 2_000 // SETTLE_AT + 1
 
 
-def test_outcomes_wait_while_nothing_commits():
+def test_settle_proposals_are_limited_while_nothing_commits():
     cluster = Cluster(consumer("c", concurrency=50))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -273,7 +273,7 @@ def test_outcomes_wait_while_nothing_commits():
     assert len(node.attempts) == 10_000
 
 
-def test_an_entry_is_read_once():
+def test_entry_is_read_once_for_all_messages_and_consumers():
     cluster = Cluster(consumer("c"), consumer("d"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -283,7 +283,7 @@ def test_an_entry_is_read_once():
     assert cluster.reads == 1
 
 
-def test_a_new_consumer_is_served_at_once():
+def test_new_consumer_is_served_without_a_restart():
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -294,7 +294,7 @@ def test_a_new_consumer_is_served_at_once():
     assert node.bodies("late") == [b"one"]
 
 
-def test_a_changed_consumer_is_followed():
+def test_changed_definition_applies_to_new_attempts():
     """New attempts use the new URL; those in flight finish on the old one."""
     cluster = Cluster(consumer("c", concurrency=1))
     node = Node(cluster)
@@ -312,7 +312,7 @@ def test_a_changed_consumer_is_followed():
     assert cluster.ledger.lowest_watermark == 3
 
 
-def test_an_address_that_is_none_is_reported_and_mended():
+def test_invalid_url_is_reported_and_can_be_corrected():
     cluster = Cluster(consumer("c", url="nowhere"), consumer("d"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -325,7 +325,7 @@ def test_an_address_that_is_none_is_reported_and_mended():
     assert node.bodies("c") == [b"one"]
 
 
-def test_a_message_that_does_not_decode_is_kept_and_stops_nothing():
+def test_undecodable_message_becomes_a_letter_and_blocks_nothing():
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: OK)
     node.dispatcher.lead()
@@ -340,7 +340,7 @@ def test_a_message_that_does_not_decode_is_kept_and_stops_nothing():
     assert node.fatal == []
 
 
-def test_i8_damage_ends_the_node():
+def test_i8_corruption_is_fatal():
     """Log bytes that fail their checksum are neither delivered nor skipped."""
     cluster = Cluster(consumer("c"))
 
@@ -374,7 +374,7 @@ def test_stopping_waits_for_attempts_and_settles_them():
     assert cluster.settled("c") == [(1, 2)]
 
 
-def test_stopping_has_an_end():
+def test_stopping_aborts_attempts_after_the_drain_timeout():
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -392,15 +392,15 @@ def proposed(cluster, kind):
     return [command for command in cluster.log.values() if isinstance(command, kind)]
 
 
-def test_the_dead_go_into_the_log_with_their_bytes():
+def test_dead_letters_are_logged_with_payload_and_response():
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: Answered(422, None, b"no such shop"))
     node.dispatcher.lead()
     cluster.accept(b"one", b"two", b"three")
     node.pass_s(1)
-    (bury,) = proposed(cluster, Bury)
-    assert [letter.position for letter in bury.letters] == [1, 2, 3]
-    letter = bury.letters[1]
+    (make_letters,) = proposed(cluster, Bury)
+    assert [letter.position for letter in make_letters.letters] == [1, 2, 3]
+    letter = make_letters.letters[1]
     assert (letter.state, letter.reason, letter.status) == ("dead", "answer", 422)
     assert (letter.words, letter.attempts, letter.message) == ("no such shop", 1, stored(b"two"))
     assert letter.first_us <= letter.last_us <= cluster.log_time_us()
@@ -408,7 +408,7 @@ def test_the_dead_go_into_the_log_with_their_bytes():
     assert node.dispatcher.progress()[0].dead == 3
 
 
-def test_a_straggler_that_is_parked_says_how_it_failed(monkeypatch):
+def test_parked_message_records_its_last_failure(monkeypatch):
     monkeypatch.setattr(backlog, "PARK_AT", 50)
     cluster = Cluster(consumer("c", concurrency=10))
     refuses = Answered(500, None, b"no such shop")
@@ -418,24 +418,32 @@ def test_a_straggler_that_is_parked_says_how_it_failed(monkeypatch):
     for _ in range(20):
         cluster.accept(*[b"good"] * 5)
         node.pass_s(0.2)
-    (letter,) = (letter for bury in proposed(cluster, Bury) for letter in bury.letters)
+    (letter,) = (
+        letter for make_letters in proposed(cluster, Bury) for letter in make_letters.letters
+    )
     assert (letter.state, letter.status, letter.words) == ("parked", 500, "no such shop")
 
 
-def test_a_burial_is_no_larger_than_an_entry_should_be():
+def test_dead_letter_entries_respect_the_size_limit():
     """A message larger than the limit gets an entry of its own."""
     cluster = Cluster(consumer("c", concurrency=50))
     node = Node(cluster, answer=lambda *_: Answered(400))
     node.dispatcher.lead()
-    sizes = [1_000, 200_000, 200_000, 200_000, 2 * BURY_BYTES_MAX, 10]
+    sizes = [1_000, 200_000, 200_000, 200_000, 2 * LETTERS_BYTES_MAX, 10]
     cluster.accept(*[b"x" * size for size in sizes])
     node.pass_s(1)
-    burials = [[len(each.message) for each in bury.letters] for bury in proposed(cluster, Bury)]
-    assert [len(burial) for burial in burials] == [3, 1, 1, 1]
-    assert all(len(burial) == 1 or sum(burial) <= BURY_BYTES_MAX for burial in burials)
+    letter_payloads = [
+        [len(each.message) for each in make_letters.letters]
+        for make_letters in proposed(cluster, Bury)
+    ]
+    assert [len(letter_payload) for letter_payload in letter_payloads] == [3, 1, 1, 1]
+    assert all(
+        len(letter_payload) == 1 or sum(letter_payload) <= LETTERS_BYTES_MAX
+        for letter_payload in letter_payloads
+    )
 
 
-def test_at_the_bound_of_dead_letters_an_alarm_is_seen():
+def test_full_dead_letter_queue_raises_an_alarm():
     """Nothing is evicted: rejected messages wait until the limit is raised."""
     cluster = Cluster(consumer("c", dead=DeadLetterRetention(bytes_max=200)))
     node = Node(cluster, answer=lambda *_: Answered(400))
@@ -461,7 +469,7 @@ def test_at_the_bound_of_dead_letters_an_alarm_is_seen():
 
 @pytest.mark.parametrize("batch", [None, BatchBounds("ndjson", 10, 1 << 20, 0)])
 @pytest.mark.parametrize("breaker", [Breaker(), Breaker(failures=1)])
-def test_at_the_bound_of_dead_letters_a_replay_makes_room(batch, breaker):
+def test_replay_frees_capacity_in_a_full_dead_letter_queue(batch, breaker):
     """Replayed letters are attempted because they need no additional capacity."""
     cluster = Cluster(
         consumer("c", dead=DeadLetterRetention(bytes_max=200), batch=batch, breaker=breaker)
@@ -487,7 +495,7 @@ def test_at_the_bound_of_dead_letters_a_replay_makes_room(batch, breaker):
     assert cluster.ledger.watermark(order.consumer) == 4
 
 
-def test_what_waits_is_told_once_a_second_and_only_if_it_changed():
+def test_retry_state_is_proposed_once_a_second_and_only_on_change():
     """A failing consumer costs one log entry per second, and a healthy one none."""
     cluster = Cluster(consumer("bad"), consumer("good"))
     refused = Answered(500)
@@ -499,7 +507,7 @@ def test_what_waits_is_told_once_a_second_and_only_if_it_changed():
         node.pass_s(0.1)
     told = proposed(cluster, Remember)
     assert {command.consumer for command in told} == {cluster.ledger.consumer_id("bad")}
-    assert 8 <= len(told) <= 10.2 / REMEMBER_EVERY_S
+    assert 8 <= len(told) <= 10.2 / SAVE_STATE_EVERY_S
     assert all(trial.position % 3 == 0 for command in told for trial in command.trials)
     node.answer = lambda *_: OK
     node.pass_s(400, step=0.5)
@@ -507,7 +515,7 @@ def test_what_waits_is_told_once_a_second_and_only_if_it_changed():
     assert cluster.clock.getDelayedCalls() == []
 
 
-def test_what_ended_after_it_was_told_is_told_no_more():
+def test_settled_message_is_dropped_from_retry_state():
     """The retry state is limited in size, so settled messages would displace waiting ones."""
     retry = Retry(60_000_000, 1.0, 60_000_000, 10**12, jitter=0.0)
     cluster = Cluster(consumer("c", retry=retry))
@@ -515,18 +523,18 @@ def test_what_ended_after_it_was_told_is_told_no_more():
     node.dispatcher.lead()
     cluster.accept(b"one", b"two")
     node.pass_s(2)
-    node.dispatcher.unlead()
+    node.dispatcher.step_down()
     told = proposed(cluster, Remember)[-1]
     assert [trial.position for trial in told.trials] == [1, 2]
     cluster.append(Settle(told.consumer, ((1, 1),)))
-    heir = Node(cluster, answer=lambda *_: DOWN)
-    heir.dispatcher.lead()
+    successor = Node(cluster, answer=lambda *_: DOWN)
+    successor.dispatcher.lead()
     cluster.accept(b"three")
-    heir.pass_s(2)
+    successor.pass_s(2)
     assert [trial.position for trial in proposed(cluster, Remember)[-1].trials] == [2, 3]
 
 
-def test_stopping_tells_the_next_leader_what_waits():
+def test_stopping_replicates_retry_state_for_the_next_leader():
     """A restart must not reset backoff."""
     cluster = Cluster(consumer("c", retry=Retry(60_000_000, 1.0, 60_000_000, 10**12, jitter=0.0)))
     node = Node(cluster, answer=lambda *_: Answered(503))
@@ -538,15 +546,15 @@ def test_stopping_tells_the_next_leader_what_waits():
     node.dispatcher.stopService()
     node.pass_s(0.1)
     assert [trial.position for trial in proposed(cluster, Remember)[-1].trials] == [1, 2]
-    heir = Node(cluster, answer=lambda *_: OK)
-    heir.dispatcher.lead()
-    heir.pass_s(58)
-    assert heir.attempts == []
-    heir.pass_s(3)
-    assert [(n.position, n.attempt) for _, _, n in heir.attempts] == [(1, 2), (2, 2)]
+    successor = Node(cluster, answer=lambda *_: OK)
+    successor.dispatcher.lead()
+    successor.pass_s(58)
+    assert successor.attempts == []
+    successor.pass_s(3)
+    assert [(n.position, n.attempt) for _, _, n in successor.attempts] == [(1, 2), (2, 2)]
 
 
-def test_a_letter_whose_bytes_are_not_here_yet_waits_for_them():
+def test_letter_waits_for_its_missing_payload():
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda _c, message, _n: OK if message.body == b"ok" else BAD)
     node.dispatcher.lead()
@@ -567,7 +575,7 @@ def test_a_letter_whose_bytes_are_not_here_yet_waits_for_them():
     assert dict(cluster.ledger.letters) == {}
 
 
-def test_letters_are_attempted_as_soon_as_their_bytes_come():
+def test_letters_are_attempted_as_soon_as_payloads_arrive():
     """Payloads are read from disk one by one; letters must not wait for the polling timer."""
     cluster = Cluster(consumer("c", concurrency=1))
     node = Node(cluster, answer=lambda *_: BAD)
@@ -591,15 +599,15 @@ def test_letters_are_attempted_as_soon_as_their_bytes_come():
     assert (len(asked), node.attempts) == (40, [])
     for number in asked:
         read.add(number)
-        node.dispatcher.letters_came()
+        node.dispatcher.on_letters_received()
         node.pass_s(0.02)
     assert {naming.position for _, _, naming in node.attempts} == set(range(1, 41))
-    node.dispatcher.unlead()
-    node.dispatcher.letters_came()
+    node.dispatcher.step_down()
+    node.dispatcher.on_letters_received()
     assert cluster.clock.getDelayedCalls() == []
 
 
-def test_a_replayed_letter_that_is_refused_again_is_dead_again():
+def test_replayed_letter_rejected_again_returns_to_dead():
     """Even if replayed elsewhere, it returns to its original consumer under a new number."""
     cluster = Cluster(consumer("c", routes=("/a",)), consumer("other", routes=("/b",)))
     node = Node(cluster, answer=lambda name, *_: BAD if name == "c" else Answered(410))
@@ -635,7 +643,7 @@ def letter_to_each(retry=RETRY):
 
 
 @pytest.mark.parametrize("said", [OK, BAD])
-def test_a_letter_that_is_ordered_elsewhere_while_it_is_delivered_gets_there_too(said):
+def test_letter_retargeted_in_flight_reaches_the_new_target(said):
     """The latest replay wins, whatever the previous target responds."""
     cluster, node, _, other = letter_to_each()
     node.end(said)
@@ -649,7 +657,7 @@ def test_a_letter_that_is_ordered_elsewhere_while_it_is_delivered_gets_there_too
 
 
 @pytest.mark.parametrize("said", [OK, BAD])
-def test_a_letter_that_is_ordered_elsewhere_and_back_is_not_forgotten(said):
+def test_letter_retargeted_and_back_is_still_delivered(said):
     """The result proposed in between is ignored, and the pipeline never sees the letter leave."""
     cluster, node, first, other = letter_to_each()
     cluster.held = True
@@ -660,12 +668,12 @@ def test_a_letter_that_is_ordered_elsewhere_and_back_is_not_forgotten(said):
         cluster.commit()
         cluster.append(Replay(first, (1,)))
     node.answer = lambda *_: OK
-    node.pass_s(LETTER_ENDS_S + 1)
+    node.pass_s(LETTER_RESULT_TIMEOUT_S + 1)
     assert [name for name, _, _ in node.attempts] == ["c", "c", "c"]
     assert dict(cluster.ledger.letters) == {}
 
 
-def test_a_letter_that_is_ordered_elsewhere_while_it_waits_is_attempted_there_alone():
+def test_letter_retargeted_during_backoff_goes_only_to_the_new_target():
     """This holds as soon as the ledger applies the replay, even between polls of the letters."""
     cluster, node, first, other = letter_to_each(retry=Retry(10_000, 1.0, 10_000, 10**12))
     with cluster.one_turn():
@@ -680,7 +688,7 @@ def test_a_letter_that_is_ordered_elsewhere_while_it_waits_is_attempted_there_al
     assert [name for name, _, _ in node.attempts].count("c") == 3
 
 
-def test_a_consumer_goes_on_once_what_found_no_room_is_purged():
+def test_delivery_continues_after_an_overflow_letter_is_purged():
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: BAD)
     node.dispatcher.lead()
@@ -697,7 +705,7 @@ def test_a_consumer_goes_on_once_what_found_no_room_is_purged():
     assert node.bodies("c") == [b"one", b"one", b"two"]
 
 
-def test_what_an_operator_skips_is_attempted_no_more():
+def test_skipped_messages_are_not_attempted():
     cluster = Cluster(consumer("c", concurrency=1))
     node = Node(cluster, answer=lambda *_: Answered(500))
     node.dispatcher.lead()
@@ -712,7 +720,7 @@ def test_what_an_operator_skips_is_attempted_no_more():
 
 
 @pytest.mark.parametrize("ended", ["before", "after"])
-def test_what_an_operator_skips_is_not_reported(ended):
+def test_skipped_messages_are_not_settled_again(ended):
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -731,13 +739,13 @@ def test_what_an_operator_skips_is_not_reported(ended):
 
 @pytest.mark.parametrize("order", ["none", "all", "path"])
 @pytest.mark.parametrize("batch", [None, BatchBounds("ndjson", 4, linger_us=10_000_000)])
-def test_i7_what_an_operator_skips_takes_no_more_memory(order, batch):
+def test_i7_skipped_messages_are_dropped_from_memory(order, batch):
     cluster = Cluster(consumer("c", concurrency=2, order=order, batch=batch))
     node = Node(cluster, answer=lambda *_: DOWN)
     node.dispatcher.lead()
     cluster.accept(*[stored(b"%d" % n, b"/%d" % (n % 3)) for n in range(1, 201)])
     node.pass_s(20)
-    plan = node.dispatcher._lanes[cluster.ledger.consumer_id("c")].plan
+    plan = node.dispatcher._pipelines[cluster.ledger.consumer_id("c")].plan
     backlog = plan.backlog
 
     def held():
@@ -755,7 +763,7 @@ def test_i7_what_an_operator_skips_takes_no_more_memory(order, batch):
     assert cluster.ledger.watermark(cluster.ledger.consumer_id("c")) == 201
 
 
-def test_a_skip_makes_room_for_what_found_none():
+def test_skipping_an_overflow_message_clears_the_alarm():
     cluster = Cluster(consumer("c", dead=DeadLetterRetention(bytes_max=1)))
     node = Node(cluster, answer=lambda *_: BAD)
     node.dispatcher.lead()
@@ -770,7 +778,7 @@ def test_a_skip_makes_room_for_what_found_none():
     assert not node.dispatcher.progress()[0].alarm
 
 
-def test_a_consumer_that_is_dismissed_is_attempted_no_more():
+def test_removed_consumer_gets_no_more_attempts():
     cluster = Cluster(consumer("c"), consumer("d"))
     node = Node(cluster, answer=lambda name, *_: OK if name == "d" else DOWN)
     node.dispatcher.lead()
@@ -786,7 +794,7 @@ def test_a_consumer_that_is_dismissed_is_attempted_no_more():
     assert node.fatal == []
 
 
-def test_dead_letters_are_given_up_at_their_age():
+def test_dead_letters_expire_at_their_maximum_age():
     cluster = Cluster(consumer("c", dead=DeadLetterRetention(for_us=3_600_000_000)))
     node = Node(cluster, answer=lambda _c, message, _n: BAD if message.body == b"bad" else OK)
     node.dispatcher.lead()
@@ -797,10 +805,10 @@ def test_dead_letters_are_given_up_at_their_age():
     assert len(cluster.ledger.letters) == EXPIRE_MAX + 5
     node.pass_s(180, step=1)
     assert len(cluster.ledger.letters) == 0
-    assert cluster.ledger.letter_tally(cluster.ledger.consumer_id("c")).expired == EXPIRE_MAX + 5
+    assert cluster.ledger.letter_counters(cluster.ledger.consumer_id("c")).expired == EXPIRE_MAX + 5
 
 
-def test_keys_of_damaged_messages_wait_until_they_are_mended():
+def test_ordered_delivery_waits_for_repair_of_a_corrupt_entry():
     """The key is unknown until the entry is repaired, so later messages must wait."""
     cluster = Cluster(consumer("c", order="path"))
     here, asked, is_damaged = cluster.messages, [], True
@@ -822,7 +830,7 @@ def test_keys_of_damaged_messages_wait_until_they_are_mended():
     assert node.bodies("c") == [b"one", b"two"]
 
 
-def test_another_order_is_followed():
+def test_changed_order_takes_effect():
     """The new order takes effect one lease period later."""
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
@@ -847,7 +855,7 @@ def test_another_order_is_followed():
         ({"order": "path"}, {}),
     ],
 )
-def test_what_is_delivered_while_a_definition_changes_is_not_sent_again(before, after):
+def test_delivery_during_a_definition_change_is_not_repeated(before, after):
     """The old definition's attempt completes before the new one starts any."""
     cluster = Cluster(consumer("c", **before))
     node = Node(cluster)
@@ -863,7 +871,7 @@ def test_what_is_delivered_while_a_definition_changes_is_not_sent_again(before, 
     assert cluster.ledger.consumers[1].backlog == 0
 
 
-def test_another_order_forgets_no_failure():
+def test_order_change_keeps_attempt_counts():
     """The new pipeline inherits the retry state, although it is not in the log yet."""
     tried = {"retry": Retry(10_000, 1.0, 10_000, 10**12, attempts=20), "breaker": Breaker(50, 2.0)}
     cluster = Cluster(consumer("c", **tried))
@@ -878,7 +886,7 @@ def test_another_order_forgets_no_failure():
     assert [letter.attempts for letter in cluster.ledger.letters.values()] == [21]
 
 
-def test_an_order_that_is_none_is_reported_and_nothing_is_attempted():
+def test_invalid_order_is_reported_and_nothing_is_attempted():
     """An order that this version cannot parse must not mean unordered."""
     cluster = Cluster(consumer("c", order="by weight"), consumer("d"))
     node = Node(cluster, answer=lambda *_: OK)
@@ -892,7 +900,7 @@ def test_an_order_that_is_none_is_reported_and_nothing_is_attempted():
     assert node.bodies("c") == [b"one"]
 
 
-def test_what_died_just_before_another_order_holds_its_key_in_it():
+def test_dead_letter_just_before_an_order_change_blocks_its_key():
     """The old pipeline proposes its dead letters as it stops; they apply after the new one starts."""
     cluster = Cluster(consumer("c", order="all"))
     node = Node(cluster)
@@ -911,7 +919,7 @@ def test_what_died_just_before_another_order_holds_its_key_in_it():
     assert node.bodies("c") == [b"1", b"3"]
 
 
-def test_letters_from_before_hold_their_keys_once_a_definition_says_hold():
+def test_existing_letters_block_their_keys_once_on_dead_is_hold():
     cluster = Cluster(consumer("c", order="path"))
     node = Node(cluster, answer=lambda *_: BAD)
     node.dispatcher.lead()
@@ -927,7 +935,7 @@ def test_letters_from_before_hold_their_keys_once_a_definition_says_hold():
     assert node.bodies("c") == [b"1", b"3", b"2"]
 
 
-def test_without_an_order_nothing_begins_to_hold_and_attempts_go_on():
+def test_on_dead_hold_without_an_order_has_no_effect():
     cluster = Cluster(consumer("c"))
     node = Node(cluster)
     node.dispatcher.lead()
@@ -941,15 +949,15 @@ def test_without_an_order_nothing_begins_to_hold_and_attempts_go_on():
     assert cluster.settled("c") == [(1, 1)]
 
 
-def test_more_dead_letters_than_can_be_read_hold_an_ordered_consumer():
+def test_too_many_dead_letters_to_read_halt_an_ordered_consumer():
     """A leader that does not know which keys are blocked attempts nothing."""
     cluster = Cluster(consumer("c", order="path", on_dead="hold"))
     first = Node(cluster, answer=lambda *_: BAD)
     first.dispatcher.lead()
-    cluster.accept(*[stored(b"%d" % n, b"/%d" % n) for n in range(HOLDING_MAX + 1)])
+    cluster.accept(*[stored(b"%d" % n, b"/%d" % n) for n in range(BLOCKING_LETTERS_MAX + 1)])
     first.pass_s(5)
-    assert len(cluster.ledger.letters) == HOLDING_MAX + 1
-    first.dispatcher.unlead()
+    assert len(cluster.ledger.letters) == BLOCKING_LETTERS_MAX + 1
+    first.dispatcher.step_down()
     second = Node(cluster, answer=lambda *_: OK)
     second.dispatcher.lead()
     cluster.accept(stored(b"next", b"/next"))
@@ -961,14 +969,14 @@ def test_more_dead_letters_than_can_be_read_hold_an_ordered_consumer():
     assert second.bodies("c") == [b"next"]
 
 
-def test_letters_whose_keys_are_unknown_are_asked_for_now_and_then():
+def test_missing_letter_payloads_are_requested_at_a_limited_rate():
     """Doing so on every run would scan up to a thousand letters while others wait."""
     cluster = Cluster(consumer("c", order="path", on_dead="hold"))
     first = Node(cluster, answer=lambda *_: BAD)
     first.dispatcher.lead()
     cluster.accept(stored(b"bad", b"/a"))
     first.pass_s(LEASE_S + 1)
-    first.dispatcher.unlead()
+    first.dispatcher.step_down()
     asked = []
     cluster.letter = asked.append  # no payload is available yet
     second = Node(cluster)
@@ -1011,7 +1019,7 @@ class Worked(Clock):
         (True, 0.001, 0.6, 1.0, 0.003),
     ],
 )
-def test_producers_that_wait_come_first(wait, others, least, most, slice_s):
+def test_waiting_producers_have_priority_over_delivery(wait, others, least, most, slice_s):
     """While producers wait, delivery gets its share of the reactor plus any idle time.
 
     `others` is the reactor's other work between two slices, in seconds.
@@ -1031,7 +1039,7 @@ def test_producers_that_wait_come_first(wait, others, least, most, slice_s):
     assert max(clock.took_s) <= slice_s
 
 
-def test_each_consumer_has_its_turn_and_then_who_keeps_up():
+def test_every_consumer_gets_a_turn_then_smallest_backlog_has_priority():
     cluster = Cluster(
         consumer("behind", concurrency=10_000), consumer("keeps-up", concurrency=10_000, routes=("/b",))
     )  # fmt: skip
@@ -1052,7 +1060,7 @@ def test_each_consumer_has_its_turn_and_then_who_keeps_up():
     assert 2 <= names.count("behind") < 20
 
 
-def test_slices_that_are_too_short_for_all_pass_none_over():
+def test_short_slices_starve_no_consumer():
     """Each slice has time for only one or two consumers."""
     keep_up = [consumer(name, concurrency=1_000, routes=("/b",)) for name in ("a", "b", "c")]
     cluster = Cluster(*keep_up, consumer("behind", concurrency=1_000))
@@ -1072,7 +1080,7 @@ def test_slices_that_are_too_short_for_all_pass_none_over():
 
 
 @given(data=st.data())
-def test_i3_whatever_consumers_answer_everything_is_settled_in_the_end(data):
+def test_i3_every_message_is_eventually_settled_despite_failures(data):
     answers = st.sampled_from([OK, OK, DOWN, Answered(500), Answered(422, 3.0)])
     cluster = Cluster(consumer("c", concurrency=3), consumer("b", routes=("/b",)))
     random_answer = lambda *_: data.draw(answers)  # noqa: E731
@@ -1082,7 +1090,7 @@ def test_i3_whatever_consumers_answer_everything_is_settled_in_the_end(data):
         cluster.accept(*[b"x"] * data.draw(st.integers(1, 10)), route=data.draw(st.integers(1, 2)))
         node.pass_s(data.draw(st.sampled_from([0.01, 0.2])))
         if data.draw(st.booleans()):
-            node.dispatcher.unlead()
+            node.dispatcher.step_down()
             cluster.pending.clear()  # the new leader's log never had them
             node = Node(cluster, answer=random_answer)
             node.dispatcher.lead()
@@ -1092,7 +1100,7 @@ def test_i3_whatever_consumers_answer_everything_is_settled_in_the_end(data):
     assert node.fatal == []
 
 
-def test_an_operator_is_told_once_that_a_consumer_is_held_and_once_that_it_is_back(logged):
+def test_breaker_opening_and_closing_are_each_logged_once(logged):
     cluster = Cluster(consumer("c", answers=Answers()))
     node = Node(cluster, answer=lambda *_: Answered(404))
     node.dispatcher.lead()
@@ -1112,7 +1120,7 @@ def test_an_operator_is_told_once_that_a_consumer_is_held_and_once_that_it_is_ba
     assert "is back, after" in words[1]
 
 
-def test_a_flood_of_dead_letters_is_one_line_when_it_begins_and_one_when_it_ends(logged):
+def test_dead_letter_burst_is_logged_at_its_start_and_end(logged):
     cluster = Cluster(consumer("c"))
     node = Node(cluster, answer=lambda *_: BAD)
     node.dispatcher.lead()
@@ -1127,7 +1135,7 @@ def test_a_flood_of_dead_letters_is_one_line_when_it_begins_and_one_when_it_ends
     assert "refuses few messages again" in words[1]
 
 
-def test_who_waits_hears_a_404_at_once_and_it_is_tried_no_more():
+def test_404_is_returned_to_a_waiting_producer_and_not_retried():
     """The producer acts on the response, so the message must not be resent."""
     cluster = Cluster(consumer("c", answers=Answers()))
     node = Node(cluster, answer=lambda *_: Answered(404, whole=((), b"no such shop")))
@@ -1144,7 +1152,7 @@ def test_who_waits_hears_a_404_at_once_and_it_is_tried_no_more():
     assert len(node.attempts) == 1
 
 
-def test_a_message_costs_what_its_own_consumers_cost():
+def test_message_wakes_only_the_consumers_of_its_route():
     others = [consumer(f"other-{number}", routes=("/b",)) for number in range(5)]
     cluster = Cluster(consumer("own", routes=("/a",)), *others)
     node = Node(cluster, answer=lambda *_: OK)
@@ -1175,7 +1183,7 @@ def test_attempts_and_deliveries_are_timed(more):
     cluster.accept(b"one", b"two", b"three")
     node.pass_s(0.5)
     node.end()
-    (lane,) = node.dispatcher.lanes()
-    assert sum(lane.times.delays.counts) == 3
-    assert sum(lane.times.attempts.counts) == (1 if more else 3)
-    assert lane.times.attempts.seconds > 0.3
+    (pipeline,) = node.dispatcher.pipelines()
+    assert sum(pipeline.times.delays.counts) == 3
+    assert sum(pipeline.times.attempts.counts) == (1 if more else 3)
+    assert pipeline.times.attempts.seconds > 0.3

@@ -18,7 +18,7 @@ def test_an_entry_is_read_once_for_all_its_messages():
     assert reads == [7]
 
 
-def test_memory_is_bounded_and_the_least_recent_goes():
+def test_cache_is_limited_and_evicts_least_recently_used():
     """I7: the cache does not grow with the number of deliveries."""
     reads = []
 
@@ -33,7 +33,7 @@ def test_memory_is_bounded_and_the_least_recent_goes():
     assert entries._bytes == 3_000
 
 
-def test_one_entry_is_kept_however_large():
+def test_one_entry_is_cached_however_large():
     """A 16 MiB message is then read once for all consumers."""
     reads = []
 

@@ -50,7 +50,7 @@ def test_request_that_is_safe_to_repeat_is_retried(answer, method, definition):
     assert front.call(b"x", method=method) == BUFFERED
     front.respond = lambda _: response(201)
     front.pass_s(5)
-    assert front.ledger.ended_as(API, 1) == "delivered"
+    assert front.ledger.final_outcome(API, 1) == "delivered"
 
 
 def test_redirect_after_a_write_is_not_retried():
@@ -68,7 +68,7 @@ def test_batch_that_may_have_been_processed_is_not_split_and_resent():
     assert (len(front.node.batches), len(front.ledger.letters)) == (1, 4)
 
 
-def test_breaker_opens_so_that_an_outage_does_not_bury_the_backlog():
+def test_breaker_opens_so_an_outage_does_not_dead_letter_the_backlog():
     front = front_with((response(500), 0.01))
     for number in range(1000):
         front.store(b"%d" % number)
@@ -84,7 +84,7 @@ def test_client_gets_504_if_its_wait_ends_while_the_request_is_in_flight():
     front.pass_s(0.25)
     assert got == [("unknown", 504)]
     front.pass_s(3)
-    assert front.ledger.ended_as(API, 1) == "delivered"
+    assert front.ledger.final_outcome(API, 1) == "delivered"
 
 
 def test_request_is_not_repeated_while_the_dead_letter_queue_is_full():
@@ -96,7 +96,7 @@ def test_request_is_not_repeated_while_the_dead_letter_queue_is_full():
     assert front.node.dispatcher.progress()[0].alarm
     front.cluster.append(Purge("operator", (1,)))
     front.pass_s(2)
-    assert (front.received, front.ledger.ended_as(API, 2)) == ([b"one", b"two"], "dead")
+    assert (front.received, front.ledger.final_outcome(API, 2)) == ([b"one", b"two"], "dead")
 
 
 def test_replayed_dead_letter_is_sent_once():
@@ -126,7 +126,7 @@ class HangingCourier(rig.Courier):
 
 
 class HangingNode(rig.Node):
-    def courier(self, definition):
+    def sender(self, definition):
         return HangingCourier(self, definition)
 
 

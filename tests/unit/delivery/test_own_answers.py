@@ -5,26 +5,26 @@ from __future__ import annotations
 import pytest
 
 from crowd.delivery.awaited import UNKNOWN
-from crowd.delivery.client_response import ending_of
-from crowd.delivery.own_answers import ASK_S, LOOK_MAX
+from crowd.delivery.client_response import complete_result
+from crowd.delivery.own_answers import RECHECK_MAX, REGISTER_WAIT_S
 from crowd.delivery.planning.outcome import Answered
 from crowd.model.command import Control, Skip
 from crowd.model.definition import Answers
-from crowd.model.message import ANSWER_MARK, ConsumerId, Position, wait_mark
+from crowd.model.message import RESPONSE_MARK, ConsumerId, Position, wait_mark
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 FIRST = ConsumerId(1)
 MADE = Answered(201, whole=(((b"Location", b"/orders/1"),), b"made"))
 REFUSED = Answered(422, whole=(((b"A", b"b"),), b"no"))
-TOLD = {
-    201: [ending_of("delivered", 201, *MADE.whole)],
-    422: [ending_of("rejected", 422, *REFUSED.whole)],
+RESULTS = {
+    201: [complete_result("delivered", 201, *MADE.whole)],
+    422: [complete_result("rejected", 422, *REFUSED.whole)],
 }
 
 
 def posted(body=b"x"):
     """Return a message whose producer waits for the first consumer's response."""
-    return stored(body, headers=((b"X-A", b"b"), ANSWER_MARK, wait_mark(FIRST)))
+    return stored(body, headers=((b"X-A", b"b"), RESPONSE_MARK, wait_mark(FIRST)))
 
 
 def started(answer, **definition):
@@ -37,7 +37,7 @@ def started(answer, **definition):
 
 def ask(node, position=1, within_s=10.0, who="a"):
     told, now_s = [], node.cluster.clock.seconds()
-    end = node.cluster.ledger.ended_as(FIRST, Position(position))
+    end = node.cluster.ledger.final_outcome(FIRST, Position(position))
     node.dispatcher.awaited.ask(
         FIRST, Position(position), who, told.append, now_s, now_s + within_s, end
     )
@@ -46,14 +46,14 @@ def ask(node, position=1, within_s=10.0, who="a"):
 
 @pytest.mark.parametrize("answer", [MADE, REFUSED])
 @pytest.mark.parametrize("late_s", [0.0, 0.05])
-def test_an_answer_that_is_given_ends_the_message(answer, late_s):
+def test_response_returned_to_the_producer_settles_the_message(answer, late_s):
     """This holds even if the response arrives before the producer's node asks for it."""
     node = started(lambda: answer)
     node.cluster.accept(posted())
     node.pass_s(late_s)
     told = ask(node)
     node.pass_s(0.1)
-    assert told == TOLD[answer.status]
+    assert told == RESULTS[answer.status]
     node.pass_s(3600, step=10)
     assert len(node.attempts) == 1
     assert not node.cluster.ledger.letters
@@ -61,7 +61,7 @@ def test_an_answer_that_is_given_ends_the_message(answer, late_s):
 
 
 @pytest.mark.parametrize("answer", [MADE, REFUSED])
-def test_i3_an_answer_is_told_once_the_log_has_the_end(answer):
+def test_i3_response_is_returned_only_after_commit(answer):
     """Otherwise the next leader could resend a request whose response the producer has."""
     node = started(lambda: answer)
     node.cluster.held = True
@@ -71,10 +71,10 @@ def test_i3_an_answer_is_told_once_the_log_has_the_end(answer):
     assert (told, len(node.attempts)) == ([], 1)
     node.cluster.commit()
     node.pass_s(0.1)
-    assert told == TOLD[answer.status]
+    assert told == RESULTS[answer.status]
 
 
-def test_an_answer_is_told_though_the_ledger_says_settled_alone():
+def test_response_is_returned_even_if_ledger_reports_only_settled():
     """After a skip, the ledger no longer distinguishes delivered from settled."""
     node = started(lambda: REFUSED)
     node.cluster.append(Control(FIRST, "pause"))
@@ -84,20 +84,20 @@ def test_an_answer_is_told_though_the_ledger_says_settled_alone():
     node.cluster.accept(posted())
     told = ask(node, 2)
     node.pass_s(0.1)
-    assert told == TOLD[422]
+    assert told == RESULTS[422]
 
 
-def test_a_refusal_that_nobody_heard_is_a_failure_like_any_other():
+def test_rejection_without_a_waiter_is_retried():
     node = started(lambda: REFUSED)
     node.cluster.accept(posted())
-    node.pass_s(ASK_S / 2)
+    node.pass_s(REGISTER_WAIT_S / 2)
     assert node.cluster.ledger.watermark(FIRST) == 0
     node.pass_s(5)
     assert len(node.attempts) > 1
     assert not node.cluster.ledger.letters
 
 
-def test_a_refusal_when_time_is_over_is_nobodys():
+def test_rejection_at_the_deadline_is_not_returned():
     """The producer gets crowd's own response at that moment."""
     node = started(lambda: (REFUSED, 2.0))
     node.cluster.accept(posted())
@@ -107,7 +107,7 @@ def test_a_refusal_when_time_is_over_is_nobodys():
     assert node.cluster.ledger.watermark(FIRST) == 0
 
 
-def test_an_old_refusal_keeps_no_place():
+def test_rejection_of_an_old_message_does_not_wait_for_a_waiter():
     """Nobody waits for old messages, so their rejections must not occupy a concurrency slot."""
     node = started(lambda: REFUSED, concurrency=1)
     node.cluster.append(Control(FIRST, "pause"))
@@ -120,17 +120,17 @@ def test_an_old_refusal_keeps_no_place():
     assert len(node.attempts) >= 5
 
 
-def test_who_waits_for_what_is_tried_again_hears_so_at_once():
+def test_waiter_is_released_immediately_when_message_is_retried():
     answers = iter([DOWN, MADE])
     node = started(lambda: next(answers))
     node.cluster.accept(posted())
     assert ask(node) == [UNKNOWN]
     node.pass_s(3)
-    assert ask(node) == TOLD[201]
+    assert ask(node) == RESULTS[201]
 
 
 @pytest.mark.parametrize("status", [408, 425, 429, 500, 503])
-def test_an_answer_that_says_not_now_is_given_to_nobody(status):
+def test_retryable_response_is_not_returned_to_the_producer(status):
     node = started(lambda: (Answered(status, whole=((), b"")), 0.1))
     node.cluster.accept(posted())
     told = ask(node)
@@ -138,19 +138,19 @@ def test_an_answer_that_says_not_now_is_given_to_nobody(status):
     assert told == [UNKNOWN]
 
 
-def test_refusals_that_are_given_hold_no_consumer():
+def test_returned_rejections_keep_the_breaker_closed():
     """Ten invalid forms say nothing about the next one."""
     node = started(lambda: REFUSED)
     for position in range(1, 31):
         node.cluster.accept(posted())
         told = ask(node, position)
         node.pass_s(0.1)
-        assert told == TOLD[422]
+        assert told == RESULTS[422]
     assert node.dispatcher.progress()[0].breaker == "closed"
 
 
 @pytest.mark.parametrize("early", [True, False])
-def test_while_a_consumer_is_held_nobody_waits_for_it(early):
+def test_producer_does_not_wait_while_the_breaker_is_open(early):
     """Producers that explicitly asked to wait still do, whether or not the message is applied."""
     node = started(lambda: DOWN)
     for _ in range(10):
@@ -165,7 +165,7 @@ def test_while_a_consumer_is_held_nobody_waits_for_it(early):
     assert (told, waits) == ([UNKNOWN], [])
 
 
-def test_who_waits_when_the_consumer_is_paused_hears_so():
+def test_pausing_the_consumer_releases_waiters():
     node = started(lambda: OK, rate="1/m")
     node.cluster.accept(b"x", posted())
     told = ask(node, 2)
@@ -175,17 +175,17 @@ def test_who_waits_when_the_consumer_is_paused_hears_so():
     assert told == [UNKNOWN]
 
 
-def test_i7_all_who_wait_hear_that_the_consumer_is_paused_over_some_turns():
+def test_i7_pause_releases_waiters_over_several_iterations():
     node = started(lambda: OK, rate="1/m")
-    node.cluster.accept(b"x", *(posted() for _ in range(3 * LOOK_MAX)))
-    told = [ask(node, position) for position in range(2, 3 * LOOK_MAX + 2)]
+    node.cluster.accept(b"x", *(posted() for _ in range(3 * RECHECK_MAX)))
+    told = [ask(node, position) for position in range(2, 3 * RECHECK_MAX + 2)]
     node.cluster.append(Control(FIRST, "pause"))
-    assert told.count([UNKNOWN]) == LOOK_MAX
+    assert told.count([UNKNOWN]) == RECHECK_MAX
     node.pass_s(0.1)
-    assert told == [[UNKNOWN]] * 3 * LOOK_MAX
+    assert told == [[UNKNOWN]] * 3 * RECHECK_MAX
 
 
-def test_an_answer_that_cannot_be_passed_on_is_given_to_nobody():
+def test_rejection_without_a_body_is_retried_not_returned():
     """Otherwise the producer would get crowd's 200 for a permanently rejected request."""
     node = started(lambda: Answered(422))
     node.cluster.accept(posted())
@@ -195,7 +195,7 @@ def test_an_answer_that_cannot_be_passed_on_is_given_to_nobody():
     assert len(node.attempts) > 1
 
 
-def test_who_waits_behind_a_message_that_failed_hears_so():
+def test_waiter_behind_a_failed_message_of_its_key_is_released():
     """Other keys are unaffected, and this key recovers once the message is delivered."""
     answers = {b"/a": [(DOWN, 0.1), MADE, MADE, MADE], b"/b": [MADE]}
     node = Node(
@@ -204,11 +204,11 @@ def test_who_waits_behind_a_message_that_failed_hears_so():
     )
     node.dispatcher.lead()
     node.pass_s(2)  # with an order, a new leader waits out the previous lease
-    marks = (ANSWER_MARK, wait_mark(FIRST))
+    marks = (RESPONSE_MARK, wait_mark(FIRST))
     node.cluster.accept(*(stored(b"x", target, marks) for target in (b"/a", b"/a", b"/b")))
     told = [ask(node, position) for position in (1, 2, 3)]
     node.pass_s(0.2)
-    assert told == [[UNKNOWN], [UNKNOWN], TOLD[201]]
+    assert told == [[UNKNOWN], [UNKNOWN], RESULTS[201]]
     node.cluster.accept(stored(b"x", b"/a", marks))
     assert ask(node, 4) == [UNKNOWN]
     node.pass_s(3)
@@ -217,10 +217,10 @@ def test_who_waits_behind_a_message_that_failed_hears_so():
     node.cluster.accept(stored(b"x", b"/a", marks))
     told = ask(node, 5)
     node.pass_s(0.1)
-    assert told == TOLD[201]
+    assert told == RESULTS[201]
 
 
-def test_while_a_backlog_is_delivered_nobody_waits_behind_it():
+def test_producer_does_not_wait_behind_a_backlog():
     """A short burst is still waited for."""
     node = started(lambda: (MADE, 0.5), concurrency=1, adaptive=False)
     for position in range(1, 5):
@@ -237,4 +237,4 @@ def test_while_a_backlog_is_delivered_nobody_waits_behind_it():
     node.cluster.accept(posted())
     told = ask(node, 36)
     node.pass_s(1)
-    assert told == TOLD[201]
+    assert told == RESULTS[201]

@@ -58,9 +58,9 @@ class Watched(Node):
         self.watch = watch
         super().__init__(cluster, answer=answer)
 
-    def courier(self, definition):
-        courier = super().courier(definition)
-        attempt, attempt_batch = courier.attempt, courier.attempt_batch
+    def sender(self, definition):
+        sender = super().sender(definition)
+        attempt, attempt_batch = sender.attempt, sender.attempt_batch
 
         def watched(message, naming):
             assert definition.batch is None
@@ -71,13 +71,13 @@ class Watched(Node):
             self.watch(self, definition, items)
             return attempt_batch(items)
 
-        courier.attempt, courier.attempt_batch = watched, watched_batch
-        return courier
+        sender.attempt, sender.attempt_batch = watched, watched_batch
+        return sender
 
 
 @settings(max_examples=60, deadline=None)
 @given(given_consumers=st.lists(CONSUMERS, min_size=1, max_size=3), steps=STEPS, data=st.data())
-def test_order_bounds_and_an_end_for_every_message(given_consumers, steps, data):
+def test_order_and_limits_hold_and_every_message_is_settled(given_consumers, steps, data):
     """Checked across failures, open breakers, outages and leader changes."""
     definitions = {}
     for number, each in enumerate(given_consumers):
@@ -89,12 +89,12 @@ def test_order_bounds_and_an_end_for_every_message(given_consumers, steps, data)
     delivered = {name: set() for name in definitions}
     begun = {name: set() for name in definitions}
     starts = {name: [] for name in definitions}
-    under_way = dict.fromkeys(definitions, 0)
+    in_flight = dict.fromkeys(definitions, 0)
 
     def watch(node, definition, items):
         name, batch = definition.name, definition.batch
-        under_way[name] += 1
-        assert under_way[name] <= definition.concurrency
+        in_flight[name] += 1
+        assert in_flight[name] <= definition.concurrency
         if batch is not None:
             assert len(items) <= batch.count
             assert len(items) == 1 or sum(len(m.body) for m, _ in items) <= batch.bytes_max
@@ -104,9 +104,9 @@ def test_order_bounds_and_an_end_for_every_message(given_consumers, steps, data)
             assert len(several) == len({keys[position] for position in several})
             assert len(several) == 1 or definition.order != "all"
         for position in several:
-            look_at(definition, position)
+            check_attempt(definition, position)
 
-    def look_at(definition, position):
+    def check_attempt(definition, position):
         name = definition.name
         consumer_id = cluster.ledger.consumer_id(name)
         assert not cluster.ledger.is_settled(consumer_id, position)
@@ -125,7 +125,7 @@ def test_order_bounds_and_an_end_for_every_message(given_consumers, steps, data)
             assert len(recent) <= per_s * 1.0 + per_s // 10 + together * leaders + 1
 
     def answer(name, message, naming):
-        under_way[name] -= 1
+        in_flight[name] -= 1
         namings = naming if isinstance(naming, list) else [naming]
         each = [data.draw(st.sampled_from(ANSWERS)) if troubled else OK]
         if len(namings) > 1 and definitions[name].batch.form == "bulk" and each[0] is OK:
@@ -133,7 +133,7 @@ def test_order_bounds_and_an_end_for_every_message(given_consumers, steps, data)
         else:
             each *= len(namings)
         delivered[name].update(
-            n.position for n, said in zip(namings, each, strict=True) if said is OK
+            n.position for n, response in zip(namings, each, strict=True) if response is OK
         )
         return each if isinstance(naming, list) else each[0]
 
@@ -156,7 +156,7 @@ def test_order_bounds_and_an_end_for_every_message(given_consumers, steps, data)
             if step == "leaves":
                 node.dispatcher.report()
                 cluster.commit()
-            node.dispatcher.unlead()
+            node.dispatcher.step_down()
             cluster.pending.clear()
             leaders += 1
             node = lead()
@@ -190,7 +190,7 @@ BAD = {
     order=st.sampled_from(["none", "all", "path"]),
     gaps=st.lists(st.sampled_from([0.0, 0.01, 0.1, 0.7]), min_size=5, max_size=40),
 )
-def test_a_healthy_consumers_latency_is_not_moved_by_a_dead_one(how, order, gaps):
+def test_failing_consumer_does_not_affect_a_healthy_ones_latency(how, order, gaps):
 
     def arrivals(*others):
         cluster = Cluster(consumer("live"), *others)
@@ -264,9 +264,7 @@ def test_an_outage_makes_no_dead_letters(
     bound=st.sampled_from([{"attempts": 30}, {"for_s": 600}]),
     behind=st.integers(1, 5),
 )
-def test_a_message_that_always_fails_does_not_hold_up_its_line_for_ever(
-    order, status, failures, bound, behind
-):
+def test_poison_message_does_not_block_its_key_forever(order, status, failures, bound, behind):
     """Its own limits apply, although no other message can show that the consumer works."""
     breaker = Breaker(failures)
     cluster = Cluster(consumer("c", order=order, retry=retrying(**bound), breaker=breaker))
@@ -285,7 +283,7 @@ def test_a_message_that_always_fails_does_not_hold_up_its_line_for_ever(
     behind=st.integers(0, 3),
     failures=st.integers(1, 12),
 )
-def test_what_cannot_be_told_from_an_outage_makes_no_dead_letters(answer, behind, failures):
+def test_failure_indistinguishable_from_an_outage_makes_no_dead_letters(answer, behind, failures):
     """The consumer is unreachable or no message follows, so retries continue."""
     behind = 0 if answer in (Answered(500), Answered(404)) else behind
     retry = retrying(attempts=13, for_s=300)

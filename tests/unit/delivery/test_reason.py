@@ -23,7 +23,7 @@ def reason(node, position, *, letter=0, of=1):
     sought = SoughtMessage(letter_place(letter) if letter else position, position, tried)
     known = node.cluster.ledger.consumers[of]
     return reason_of(
-        node.dispatcher.lane(of), known, sought, MessageIds(TAG), node.cluster.clock.seconds()
+        node.dispatcher.pipeline(of), known, sought, MessageIds(TAG), node.cluster.clock.seconds()
     )
 
 
@@ -37,11 +37,11 @@ def lead(*bodies, answer=None, **definition):
     return node
 
 
-def test_an_attempt_that_is_under_way():
+def test_attempt_in_flight():
     assert reason(lead(b"one"), 1).kind == "under_way"
 
 
-def test_a_message_that_failed_is_told_with_its_answer_and_its_next_try():
+def test_failed_message_reports_its_response_and_next_attempt():
     node = lead(b"one", answer=lambda *_: Answered(503, retry_after_s=30.0))
     found = reason(node, 1)
     assert (found.kind, found.why) == (
@@ -51,7 +51,7 @@ def test_a_message_that_failed_is_told_with_its_answer_and_its_next_try():
     assert found.next_s == pytest.approx(30, abs=0.2)
 
 
-def test_a_consumer_that_is_held():
+def test_open_breaker():
     node = lead(b"one", b"two", b"three", answer=lambda *_: DOWN, breaker=Breaker(failures=2))
     found = reason(node, 3)
     assert found.kind == "held"
@@ -63,12 +63,12 @@ def test_a_consumer_that_is_held():
     ("answer", "kind"),
     [(Answered(403), "credentials"), (Answered(429, retry_after_s=9.0), "asked_to_wait")],
 )
-def test_a_consumer_that_is_held_for_a_reason_of_its_own(answer, kind):
+def test_open_breaker_reports_a_specific_cause(answer, kind):
     node = lead(b"one", b"two", answer=lambda *_: answer, breaker=Breaker(failures=2))
     assert reason(node, 2).kind == kind
 
 
-def test_a_message_behind_another_one_of_its_key():
+def test_message_behind_another_of_its_key():
     first = stored(b"1", headers=((b"X-Lead", b"7"),))
     node = lead(first, first, first, order="header:x-lead", answer=lambda *_: Answered(500))
     assert reason(node, 1).why == "c waits for the leader before to end"
@@ -79,7 +79,7 @@ def test_a_message_behind_another_one_of_its_key():
         assert message_id(TAG, 1) in found.why
 
 
-def test_a_dead_letter_that_holds_its_key_is_told():
+def test_key_blocked_by_a_dead_letter():
     first = stored(b"1", headers=((b"X-Lead", b"7"),))
     node = lead(
         first, first, order="header:x-lead", answer=lambda *_: Answered(400), on_dead="hold"
@@ -88,7 +88,7 @@ def test_a_dead_letter_that_holds_its_key_is_told():
     assert reason(node, 2).why.endswith("that one is a dead letter")
 
 
-def test_a_message_behind_a_backlog():
+def test_message_behind_a_backlog():
     node = lead(*[b"x"] * 50, answer=lambda *_: OK, rate="1/s")
     found = reason(node, 50)
     assert found.kind == "backlog"
@@ -101,12 +101,12 @@ def test_a_message_behind_a_backlog():
     assert reason(node, 3).why.endswith("up to 1 before it, and it takes 1 a second")
 
 
-def test_a_consumer_whose_definition_cannot_be_followed():
+def test_invalid_consumer_definition():
     found = reason(lead(b"one", url="http://nowhere"), 1)
     assert (found.kind, found.why) == ("definition", "c cannot be attempted: no address")
 
 
-def test_a_letter_that_is_to_be_delivered_again():
+def test_replayed_letter_in_flight():
     node = lead(b"one", answer=lambda *_: Answered(400))
     node.pass_s(1)
     node.answer = None
@@ -132,7 +132,7 @@ def test_a_letter_that_is_to_be_delivered_again():
         (Failed(FailureKind.UNSIGNED, "no file"), "credentials"),
     ],
 )
-def test_each_answer_has_a_remedy_that_names_the_consumer(answer, kind):
+def test_each_failure_has_a_remedy_that_names_the_consumer(answer, kind):
     found, do = cause_of(answer, "crm")
     assert found == kind
     assert "crm" in do

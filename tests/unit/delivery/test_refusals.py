@@ -67,7 +67,7 @@ KINDS = {
 
 @pytest.mark.parametrize("status", [422, 500])
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
-def test_a_burst_that_is_refused_holds_up_no_other_for_long(status, kind):
+def test_burst_of_rejections_delays_other_messages_only_briefly(status, kind):
     api = Refusing(status, **kind)
     api.accept(*[b"bad %d" % number for number in range(400)])
     api.good(300)
@@ -76,13 +76,13 @@ def test_a_burst_that_is_refused_holds_up_no_other_for_long(status, kind):
     assert late_s[-1] < 30.0
 
 
-def test_a_consumer_that_refuses_most_goes_on_with_the_rest():
+def test_consumer_rejecting_nine_in_ten_gets_the_rest_promptly():
     api = Refusing(404)
     api.good(400, bad_beside=9)
     assert sorted(api.late_s[200:])[100] < 1.0
 
 
-def test_a_consumer_that_refused_much_is_held_when_it_refuses_all():
+def test_breaker_still_opens_when_partial_rejection_becomes_total():
     """Afterwards the backlog is delivered in full."""
     api = Refusing(422)
     api.accept(*[b"bad %d" % number for number in range(400)])
@@ -102,7 +102,7 @@ def test_a_consumer_that_refused_much_is_held_when_it_refuses_all():
 
 
 @pytest.mark.parametrize("status", [400, 503])
-def test_after_an_outage_all_goes_on_in_order(status):
+def test_backlog_is_delivered_in_order_after_an_outage(status):
     api = Refusing(status)
     api.is_down = True
     api.good(300)

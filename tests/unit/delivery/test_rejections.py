@@ -7,7 +7,7 @@ import pytest
 from crowd.config.replays import new_replay
 from crowd.delivery.client_response import TOO_LARGE
 from crowd.delivery.planning.outcome import Answered
-from crowd.ledger.standings import standing_of
+from crowd.ledger.standings import message_status_of
 from crowd.model.command import Replay
 from crowd.model.definition import BatchBounds
 from tests.unit.delivery.front import API, BUFFERED, Front, response
@@ -33,8 +33,8 @@ def test_rejected_write_is_not_replayed_after_a_failover(own):
     front.fail_over()
     assert replay_all(front) == [b"good"]
     assert front.received == []
-    assert standing_of(front.ledger, 1).state == ("rejected" if own else "dead")
-    assert front.ledger.ended_as(API, 2) == "delivered"
+    assert message_status_of(front.ledger, 1).state == ("rejected" if own else "dead")
+    assert front.ledger.final_outcome(API, 2) == "delivered"
 
 
 def test_log_format_is_raised_only_by_the_first_rejection():
@@ -58,7 +58,7 @@ def test_operator_can_replay_the_dead_letter_of_a_rejected_write():
     front.respond = lambda _: response(201)
     front.cluster.append(Replay(API, (1,)))
     front.pass_s(1)
-    assert front.ledger.ended_as(API, 1) == "delivered"
+    assert front.ledger.final_outcome(API, 1) == "delivered"
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_other_consumers_wait_no_longer_than_the_client():
 def test_state_says_whether_the_write_was_done(answer, expected):
     front = Front(lambda _: answer)
     assert front.call(b"x") == expected
-    assert front.ledger.ended_as(API, 1) == expected[0]
+    assert front.ledger.final_outcome(API, 1) == expected[0]
 
 
 def test_outcome_for_a_waiting_client_is_proposed_without_a_timer():

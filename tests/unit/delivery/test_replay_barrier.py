@@ -47,7 +47,7 @@ def test_new_message_follows_the_replayed_ones_of_its_key(more, fails_over):
     state.write(b"/a", 10)
     state.node.pass_s(2)
     if fails_over:
-        state.node.dispatcher.unlead()
+        state.node.dispatcher.step_down()
         state.lead()
     state.write(b"/a", 11)
     state.node.pass_s(10)

@@ -12,7 +12,7 @@ from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer
 from tests.unit.delivery.test_dispatcher import Worked
 
 
-def test_where_time_is_short_new_messages_have_it_and_a_replay_what_is_left():
+def test_new_messages_have_priority_over_a_replay():
     """An overloaded leader makes first deliveries before repeated ones."""
     crm = consumer("crm", concurrency=10_000)
     cluster = Cluster(crm)
@@ -37,7 +37,7 @@ def test_where_time_is_short_new_messages_have_it_and_a_replay_what_is_left():
     assert names.count("crm.replay-1") == 500
 
 
-def test_nobody_is_woken_for_a_replay_that_is_held():
+def test_open_breaker_of_a_replay_raises_no_alert():
     """An outage is reported for the live consumer instead."""
     crm = consumer("crm")
     cluster = Cluster(crm)
@@ -49,14 +49,14 @@ def test_nobody_is_woken_for_a_replay_that_is_held():
     node.answer = lambda *_: DOWN
     cluster.define(new_replay(crm, "crm.replay-1", (), "100/s", 1, 30))
     node.pass_s(30)
-    crm_told, replay_told = node.dispatcher.progress()
-    assert (crm_told.held, crm_told.troubles, replay_told.troubles) == ("", {}, {})
-    assert replay_told.breaker != "closed"
-    assert replay_told.held
+    crm_progress, replay_progress = node.dispatcher.progress()
+    assert (crm_progress.held, crm_progress.troubles, replay_progress.troubles) == ("", {}, {})
+    assert replay_progress.breaker != "closed"
+    assert replay_progress.held
 
 
 @pytest.mark.parametrize("batch", [None, BatchBounds("ndjson", 3)])
-def test_a_replay_says_so_and_the_live_stream_goes_on_beside_it(batch):
+def test_replay_is_flagged_and_live_delivery_continues(batch):
     crm = consumer("crm", batch=batch)
     cluster = Cluster(crm)
     cluster.append(RaiseFormat(2))
@@ -77,7 +77,7 @@ def test_a_replay_says_so_and_the_live_stream_goes_on_beside_it(batch):
     again = [(n.position, n.replay) for name, _, n in node.attempts if name == "crm.replay-1"]
     assert sorted(again) == [(position, True) for position in range(6, 16)]
     assert cluster.ledger.consumers[2].backlog == 0
-    live, replayed = (node.dispatcher.lane(number).times.delays for number in (1, 2))
+    live, replayed = (node.dispatcher.pipeline(number).times.delays for number in (1, 2))
     assert (sum(live.counts), sum(replayed.counts)) == (21, 0), (
         "how old they are says nothing of the delay"
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from crowd.delivery.planning.outcome import Answered
-from crowd.delivery.reports import BURIED_S
+from crowd.delivery.reports import LETTERS_TIMEOUT_S
 from crowd.ledger.records import Records
 from crowd.model.command import Purge
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer
@@ -11,7 +11,7 @@ from tests.unit.delivery.rig import OK, Cluster, Node, consumer
 BAD = Answered(400)
 
 
-def with_room_for(count, *consumers):
+def with_letter_limit(count, *consumers):
     """Return a cluster limited to `count` letters, and its leader."""
     cluster = Cluster(*consumers)
     cluster.ledger._letters._records = Records(count_max=count)
@@ -24,8 +24,8 @@ def alarms(node):
     return {each.name: each.alarm for each in node.dispatcher.progress()}
 
 
-def test_what_finds_no_room_in_the_cluster_waits():
-    cluster, node = with_room_for(2, consumer("c", concurrency=1))
+def test_message_waits_with_an_alarm_at_the_cluster_letter_limit():
+    cluster, node = with_letter_limit(2, consumer("c", concurrency=1))
     cluster.accept(b"1", b"2", b"3", b"4")
     node.pass_s(1)
     assert len(cluster.ledger.letters) == 2
@@ -41,14 +41,14 @@ def test_what_finds_no_room_in_the_cluster_waits():
     assert node.fatal == []
 
 
-def test_two_consumers_that_want_the_last_place():
+def test_two_consumers_competing_for_the_last_letter_slot_lose_nothing():
     """The consumer whose proposal the ledger ignored keeps its message."""
-    cluster, node = with_room_for(1, consumer("b"), consumer("c"))
+    cluster, node = with_letter_limit(1, consumer("b"), consumer("c"))
     cluster.accept(b"1")
     node.pass_s(1)
     assert len(cluster.ledger.letters) == 1
     assert alarms(node) == {"b": False, "c": False}
-    node.pass_s(BURIED_S)
+    node.pass_s(LETTERS_TIMEOUT_S)
     assert sorted(alarms(node).values()) == [False, True]
     cluster.append(Purge("operator", (1,)))
     node.pass_s(5)
@@ -57,10 +57,10 @@ def test_two_consumers_that_want_the_last_place():
     assert alarms(node) == {"b": False, "c": False}
 
 
-def test_a_burial_of_which_only_a_part_found_room():
-    cluster, node = with_room_for(3, consumer("b", concurrency=2), consumer("c", concurrency=2))
+def test_rest_of_a_partly_applied_dead_letter_proposal_is_retried():
+    cluster, node = with_letter_limit(3, consumer("b", concurrency=2), consumer("c", concurrency=2))
     cluster.accept(b"1", b"2")
-    node.pass_s(1 + BURIED_S)
+    node.pass_s(1 + LETTERS_TIMEOUT_S)
     assert len(cluster.ledger.letters) == 3
     assert True in alarms(node).values()
     cluster.append(Purge("operator", (1, 2)))

@@ -20,7 +20,7 @@ def signed(keyring):
     return [key.sign(b"x") for key in keyring.current()]
 
 
-def test_files_and_variables_in_their_order(tmp_path):
+def test_keys_load_from_files_and_variables_in_order(tmp_path):
     (tmp_path / "one").write_text(ONE + "\n")
     keyring = Keyring([f"file:{tmp_path}/one", "env:TWO"], Clock().seconds, {"TWO": TWO}.get)
     keys = keyring.current()
@@ -29,11 +29,11 @@ def test_files_and_variables_in_their_order(tmp_path):
     assert keyring.current() is keys
 
 
-def test_no_secrets_no_keys():
+def test_no_references_give_no_keys():
     assert Keyring([], Clock().seconds).current() == ()
 
 
-def test_a_changed_file_signs_a_minute_later(tmp_path):
+def test_changed_file_is_reloaded_after_a_minute(tmp_path):
     clock, path = Clock(), tmp_path / "secret"
     path.write_text(ONE)
     keyring = Keyring([f"file:{path}"], clock.seconds)
@@ -45,7 +45,7 @@ def test_a_changed_file_signs_a_minute_later(tmp_path):
     assert signed(keyring) != old
 
 
-def test_one_that_is_missing_may_come_and_go(tmp_path):
+def test_missing_file_fails_until_it_appears_and_again_when_removed(tmp_path):
     clock, path = Clock(), tmp_path / "secret"
     keyring = Keyring([f"file:{path}"], clock.seconds)
     for _ in range(3):
@@ -81,7 +81,7 @@ def make_pipe(path):
         (lambda path: path.write_text("x" * (FILE_BYTES_MAX + 1)), "at most 4096 bytes"),
     ],
 )
-def test_what_cannot_be_used(tmp_path, make, why):
+def test_unusable_secret_is_reported_without_leaking_it(tmp_path, make, why):
     """The error names the reference and the expected format. A FIFO must not block the read."""
     path = tmp_path / "secret"
     make(path)
@@ -98,19 +98,19 @@ def test_what_cannot_be_used(tmp_path, make, why):
     assert ONE[6:] not in shown
 
 
-def test_a_variable_that_is_not_there():
+def test_missing_variable_is_named_in_the_error():
     with pytest.raises(SecretUnreadableError, match="env:NONE cannot be used: there is no such"):
         Keyring(["env:NONE"], Clock().seconds, {}.get).current()
     with pytest.raises(SecretUnreadableError, match="file:/path or env:NAME"):
         Keyring(["NONE"], Clock().seconds, {}.get).current()
 
 
-def test_the_environment_itself(monkeypatch):
+def test_variables_default_to_the_process_environment(monkeypatch):
     monkeypatch.setenv("CROWD_TEST_SECRET", ONE)
     assert len(Keyring(["env:CROWD_TEST_SECRET"], Clock().seconds).current()) == 1
 
 
-def test_what_cannot_be_read_is_told_when_it_is_looked_for(tmp_path):
+def test_unreadable_secret_is_reported_once_per_reload(tmp_path):
     told, clock = [], Clock()
     keyring = Keyring([f"file:{tmp_path}/none"], clock.seconds, tell=told.append)
     for _ in range(3):

@@ -10,7 +10,7 @@ import pytest
 from crowd.config.replays import new_replay
 from crowd.delivery import sieve
 from crowd.delivery.planning.outcome import Answered
-from crowd.delivery.sieve import SIFTED_MAX, Sieve
+from crowd.delivery.sieve import SCAN_MESSAGES_MAX, Sieve
 from crowd.model.command import Accept, Control, Erase, RaiseFormat
 from crowd.model.definition import BatchBounds
 from crowd.model.errors import DamagedEntryError
@@ -21,16 +21,16 @@ NAME = "crm.replay-1"
 COUNT = 300
 
 
-def is_meant(number):
+def is_match(number):
     """Return whether the message matches the filter: every seventh does."""
     return number % 7 == 0
 
 
 def body(number):
-    return b"%d of %b" % (number, b"ANNA" if is_meant(number) else b"bert")
+    return b"%d of %b" % (number, b"ANNA" if is_match(number) else b"bert")
 
 
-MEANT = [number for number in range(1, COUNT + 1) if is_meant(number)]
+MATCHING = [number for number in range(1, COUNT + 1) if is_match(number)]
 
 
 class Stage:
@@ -71,22 +71,22 @@ class Stage:
         return [naming.position for name, _, naming in attempts if name == NAME]
 
 
-def test_what_is_meant_is_sent_at_the_rate_and_the_rest_takes_nothing_of_it():
+def test_only_matching_messages_use_the_rate_limit():
     stage = Stage(rate="10/s")
     stage.node.pass_s(1)
     assert 9 <= len(stage.positions()) <= 13
     stage.node.pass_s(5)
-    assert stage.positions() == MEANT
+    assert stage.positions() == MATCHING
     assert all(naming.replay for _, _, naming in stage.node.attempts)
     assert stage.backlog == 0
-    lane = stage.node.dispatcher.lane(stage.id)
-    assert (lane.counts.attempts, lane.counts.delivered) == (len(MEANT), len(MEANT))
-    assert stage.ledger.ended_as(stage.id, 1) == "settled", "nobody says that it was delivered"
-    assert stage.ledger.ended_as(1, 1) == "delivered"
+    pipeline = stage.node.dispatcher.pipeline(stage.id)
+    assert (pipeline.counts.attempts, pipeline.counts.delivered) == (len(MATCHING), len(MATCHING))
+    assert stage.ledger.final_outcome(stage.id, 1) == "settled", "nobody says that it was delivered"
+    assert stage.ledger.final_outcome(1, 1) == "delivered"
 
 
 @pytest.mark.parametrize("order", ["all", "header:X-Key"])
-def test_in_an_order_what_is_not_meant_holds_up_nothing(order):
+def test_filtered_out_messages_do_not_block_their_key(order):
     bodies = [
         stored(body(number), headers=((b"X-Key", b"%d" % (number % 2)),))
         for number in range(1, COUNT + 1)
@@ -97,43 +97,45 @@ def test_in_an_order_what_is_not_meant_holds_up_nothing(order):
     positions = stage.positions()
     for odd in (0, 1):
         of_key = [position for position in positions if position % 2 == odd]
-        assert of_key == [position for position in MEANT if position % 2 == odd]
+        assert of_key == [position for position in MATCHING if position % 2 == odd]
     assert stage.backlog == 0
 
 
-def test_batches_are_filled_with_what_is_meant():
+def test_batches_are_filled_with_matching_messages():
     stage = Stage(batch=BatchBounds("ndjson", 10))
     stage.node.pass_s(5)
-    assert stage.positions() == MEANT
+    assert stage.positions() == MATCHING
     assert [len(batch) for _, batch in stage.node.batches] == [10, 10, 10, 10, 2]
     assert stage.backlog == 0
 
 
-def test_the_next_leader_goes_on_and_begins_with_what_was_not_looked_through():
+def test_new_leader_resumes_the_scan():
     stage = Stage(rate="20/s")
     stage.node.pass_s(1)
-    stage.node.dispatcher.unlead()
+    stage.node.dispatcher.step_down()
     first, left = stage.positions(), stage.backlog
     assert 0 < left < COUNT
     stage.cluster.listeners.clear()
     node = stage.lead()
     node.pass_s(5)
-    assert sorted({*first, *stage.positions(node)}) == MEANT
-    assert len(first) + len(stage.positions(node)) <= len(MEANT) + 4, "no more than was under way"
+    assert sorted({*first, *stage.positions(node)}) == MATCHING
+    assert len(first) + len(stage.positions(node)) <= len(MATCHING) + 4, (
+        "no more than was under way"
+    )
     assert stage.backlog == 0
 
 
-def test_a_consumer_with_another_order_keeps_the_filter():
+def test_order_change_keeps_the_filter():
     stage = Stage(rate="20/s")
     stage.node.pass_s(1)
     moved = msgspec.structs.replace(stage.crm, order="all", url="http://127.0.0.1:2")
     stage.cluster.define(moved)
     stage.node.pass_s(8)
-    assert sorted(set(stage.positions())) == MEANT
+    assert sorted(set(stage.positions())) == MATCHING
     assert stage.backlog == 0
 
 
-def test_while_it_is_paused_nothing_is_looked_through():
+def test_paused_replay_scans_nothing():
     stage = Stage(rate="20/s")
     stage.node.pass_s(0.5)
     stage.cluster.append(Control(stage.id, "pause"))
@@ -143,36 +145,36 @@ def test_while_it_is_paused_nothing_is_looked_through():
     assert stage.backlog == left > 0
     stage.cluster.append(Control(stage.id, "resume"))
     stage.node.pass_s(5)
-    assert (sorted(set(stage.positions())), stage.backlog) == (MEANT, 0)
+    assert (sorted(set(stage.positions())), stage.backlog) == (MATCHING, 0)
 
 
-def test_a_consumer_that_is_down_gets_what_is_meant_once_it_is_back():
+def test_matches_are_delivered_after_an_outage():
     stage = Stage()
     stage.says = DOWN
     stage.node.pass_s(20)
-    assert set(stage.positions()) < set(MEANT)
+    assert set(stage.positions()) < set(MATCHING)
     stage.says = OK
     stage.node.pass_s(60)
-    assert (sorted(set(stage.positions())), stage.backlog) == (MEANT, 0)
+    assert (sorted(set(stage.positions())), stage.backlog) == (MATCHING, 0)
 
 
-def test_only_what_was_sent_and_refused_is_a_letter():
+def test_only_rejected_matches_become_dead_letters():
     stage = Stage()
     stage.says = Answered(400)
     stage.node.pass_s(5)
     letters = [letter.position for letter in stage.ledger.letters.values()]
-    assert (sorted(letters), stage.backlog) == (MEANT, 0)
+    assert (sorted(letters), stage.backlog) == (MATCHING, 0)
 
 
-def test_erased_messages_stay_away():
+def test_erased_messages_are_not_replayed():
     stage = Stage(before=lambda cluster: cluster.append(Erase((7, 8, 14))))
     stage.node.pass_s(5)
-    assert (stage.positions(), stage.backlog) == (MEANT[2:], 0)
+    assert (stage.positions(), stage.backlog) == (MATCHING[2:], 0)
 
 
-def test_a_damaged_entry_is_waited_for_and_nothing_of_it_goes_unseen():
+def test_scan_waits_for_repair_of_a_corrupt_entry():
     stage = Stage()
-    stage.node.dispatcher.unlead()
+    stage.node.dispatcher.step_down()
     stage.cluster.listeners.clear()
     accepted = [index for index, command in stage.cluster.log.items() if type(command) is Accept]
     read, asked = stage.cluster.messages, []
@@ -187,14 +189,14 @@ def test_a_damaged_entry_is_waited_for_and_nothing_of_it_goes_unseen():
     node = stage.lead()
     node.pass_s(3)
     assert asked
-    assert stage.positions(node) == [position for position in MEANT if position <= 100]
+    assert stage.positions(node) == [position for position in MATCHING if position <= 100]
     assert stage.backlog == 200
     damaged.clear()
     node.pass_s(3)
-    assert (stage.positions(node), stage.backlog) == (MEANT, 0)
+    assert (stage.positions(node), stage.backlog) == (MATCHING, 0)
 
 
-def test_what_cannot_be_decoded_is_a_letter_if_its_bytes_have_the_text():
+def test_undecodable_message_is_dead_lettered_if_its_bytes_match():
     def odd(cluster):
         cluster.number += 1
         cluster.append(
@@ -215,7 +217,7 @@ def test_what_cannot_be_decoded_is_a_letter_if_its_bytes_have_the_text():
 # --- Work per iteration ---
 
 
-def test_a_turn_is_bounded_in_messages_and_bytes():
+def test_scan_per_iteration_is_limited_in_messages_and_bytes():
     """A body that inflates to a large size is scanned over several iterations and read once."""
     large = stored(
         gzip.compress(bytes(1 << 20) + b"anna"), headers=((b"Content-Encoding", b"gzip"),)
@@ -231,17 +233,17 @@ def test_a_turn_is_bounded_in_messages_and_bytes():
     turns = 0
     while 3 in positions:
         turns += 1
-        done, others = looked.sift(positions)
+        done, others = looked.scan(positions)
         ended += others
         positions = positions[len(done) :]
-    assert turns >= (1 << 20) // sieve.SIFTED_BYTES
+    assert turns >= (1 << 20) // sieve.SCAN_BYTES_MAX
     assert read.count(3) == 1
     assert 3 not in ended
-    done, others = looked.sift(positions)
-    assert len(done) == len(others) == SIFTED_MAX
+    done, others = looked.scan(positions)
+    assert len(done) == len(others) == SCAN_MESSAGES_MAX
 
 
-def test_the_consumer_and_others_are_not_held_up():
+def test_scan_does_not_delay_live_messages():
     stage = Stage(bodies=[b"bert"] * 20_000)
     for _ in range(20):
         stage.cluster.accept(b"new")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from crowd.ledger import Ledger
 from crowd.model.command import (
-    FORMAT_AT_BIRTH,
+    BOOTSTRAP_FORMAT,
     Accept,
     Birth,
     Burial,
@@ -35,7 +35,7 @@ BIRTH = Birth(
     "leads",
     "0123abcd",
     tuple(Member(name, f"{name}:2104", name.encode() * 16) for name in "abc"),
-    FORMAT_AT_BIRTH,
+    BOOTSTRAP_FORMAT,
 )
 RETRY = Retry(1_000_000, 2.0, 300_000_000, 86_400_000_000)
 
@@ -65,7 +65,7 @@ def digests(key: object, request: object = 0) -> bytes:
     return b"".join(sha256(str(one).encode()).digest()[:16] for one in (key, request))
 
 
-def burial(
+def letter_payload(
     position: int, state: str = "dead", *, words: str = "no", message: bytes = b"mmm"
 ) -> Burial:
     return Burial(position, state, "answer", 400, words, 2, 5, 6, message)
@@ -137,7 +137,7 @@ class History:
     def settle(self, consumer: int, *ranges: tuple[int, int]) -> None:
         self.apply(Settle(consumer, ranges))
 
-    def bury(self, consumer: int, *burials: Burial | int, target: int = 0) -> None:
+    def make_letters(self, consumer: int, *letter_payloads: Burial | int, target: int = 0) -> None:
         """Dead-letter messages, or letters pending for `target`, given as `Burial`s or positions."""
-        letters = tuple(burial(b) if isinstance(b, int) else b for b in burials)
+        letters = tuple(letter_payload(b) if isinstance(b, int) else b for b in letter_payloads)
         self.apply(Bury(consumer, letters, target))

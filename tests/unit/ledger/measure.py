@@ -21,7 +21,7 @@ from time import perf_counter
 from crowd.ledger import Ledger
 from crowd.ledger.records import RECORDS_MAX
 from crowd.model.command import (
-    TRIALS_MAX,
+    RETRY_STATES_MAX,
     Accept,
     Bury,
     Conclude,
@@ -34,7 +34,7 @@ from crowd.model.command import (
 )
 from crowd.model.definition import KeyBounds
 from crowd.model.idempotency import keyed
-from tests.unit.ledger.history import History, burial, consumer, route
+from tests.unit.ledger.history import History, consumer, letter_payload, route
 
 ROUTES = 10
 WINDOW = 100_000
@@ -106,9 +106,11 @@ def with_letters() -> None:
     message, worst_s = bytes(300), 0.0
     for start in range(1, RECORDS_MAX, 1_000):
         positions = range(start, start + 1_000)
-        bury = Bury(1, tuple(burial(n, words="w" * 40, message=message) for n in positions))
+        make_letters = Bury(
+            1, tuple(letter_payload(n, words="w" * 40, message=message) for n in positions)
+        )
         began_s = perf_counter()
-        ledger.apply(ledger.applied_index + 1, 1, 1, bury)
+        ledger.apply(ledger.applied_index + 1, 1, 1, make_letters)
         worst_s = max(worst_s, perf_counter() - began_s)
         ledger.take_letter_changes()
     print(
@@ -120,8 +122,10 @@ def with_letters() -> None:
     numbers = tuple(range(1, 1_001))
     print(f"  replay 1 000: {took(ledger, Replay(1, numbers))}")
     print(f"  conclude 1 000: {took(ledger, Conclude(1, numbers))}")
-    trials = tuple(RememberedTrial(n, 0, 1, 1 << 50, 1 << 50) for n in range(1, TRIALS_MAX + 1))
-    print(f"  remember {TRIALS_MAX} trials: {took(ledger, Remember(1, 0, 0, 0, trials))}")
+    trials = tuple(
+        RememberedTrial(n, 0, 1, 1 << 50, 1 << 50) for n in range(1, RETRY_STATES_MAX + 1)
+    )
+    print(f"  remember {RETRY_STATES_MAX} trials: {took(ledger, Remember(1, 0, 0, 0, trials))}")
     print(f"  capture with them: {held(ledger)}")
     restored = Ledger()
     began_s = perf_counter()
@@ -134,22 +138,22 @@ def with_keys() -> None:
     history = History(chunk_rows=4096)
     history.define(route("/x"), consumer("c"))
     ledger, session = history.ledger, history.open()
-    count, chance = ledger.key_bounds.count_max, random.Random(1)
+    count, rng = ledger.key_limits.count_max, random.Random(1)
     plain_s = keyed_s = 0.0
     tracemalloc.start()
     before, _ = tracemalloc.get_traced_memory()
     for number in range(1, count // 250):
-        keys = b"".join(keyed(place, chance.randbytes(32)) for place in range(250))
+        keys = b"".join(keyed(place, rng.randbytes(32)) for place in range(250))
         messages = (bytes(300),) * 250
         command = Accept(session, number, number, (1,) * 250, messages, keys)
         ledger.apply(ledger.applied_index + 1, 1, 1, command)
     after, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    print(f"  {ledger.keys_held} keys, {(after - before) / ledger.keys_held:.0f} bytes each")
+    print(f"  {ledger.key_count} keys, {(after - before) / ledger.key_count:.0f} bytes each")
     for number in range(count // 250, count // 250 + 40):
         for with_key in (False, True):
             some = range(250) if with_key else ()
-            keys = b"".join(keyed(place, chance.randbytes(32)) for place in some)
+            keys = b"".join(keyed(place, rng.randbytes(32)) for place in some)
             number_now = 2 * number + with_key
             command = Accept(session, number_now, number_now, (1,) * 250, messages, keys)
             began_s = perf_counter()
@@ -158,7 +162,7 @@ def with_keys() -> None:
             plain_s, keyed_s = plain_s + took_s * (not with_key), keyed_s + took_s * with_key
     print(f"  a message costs {plain_s * 100:.2f} us, one with a new key {keyed_s * 100:.2f} us")
     index = ledger._keys._index
-    unknown = iter([chance.randbytes(16) for _ in range(100_000)])
+    unknown = iter([rng.randbytes(16) for _ in range(100_000)])
     find_s = timeit.timeit(lambda: index.find(next(unknown)), number=100_000)
     print(f"  an unknown key takes {find_s * 10:.2f} us to miss")
     print(f"  capture with them: {held(ledger)}")

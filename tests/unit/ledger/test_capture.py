@@ -49,7 +49,7 @@ def answers(ledger: Ledger) -> list[object]:
         dict(ledger.letters),
         dict(ledger.gone),
         [
-            (ledger.letter_counts(one), ledger.letter_tally(one), ledger.dead_bytes(one))
+            (ledger.letter_counts(one), ledger.letter_counters(one), ledger.dead_bytes(one))
             for one in (*ledger.consumers, *ledger.gone)
         ],
         ledger.expired(2**62, 999),
@@ -59,7 +59,7 @@ def answers(ledger: Ledger) -> list[object]:
         dict(ledger.digests),
         (ledger.members_index, ledger.released_index, ledger.beginning, ledger.live_rows),
         (ledger.lowest_watermark, ledger.backlog_bytes, ledger.tip, ledger.refused),
-        (ledger.keys_held, ledger.key_bounds, ledger.key_tally),
+        (ledger.key_count, ledger.key_limits, ledger.key_counters),
         (ledger.cluster, ledger.tag, ledger.format, ledger.log_time_us),
         (ledger.applied_index, ledger.applied_term, ledger.state(), ledger.digest()),
     ]
@@ -70,7 +70,7 @@ def answers(ledger: Ledger) -> list[object]:
 
 @settings(deadline=None)
 @given(st.lists(STEP, max_size=30), st.integers(0, 29), st.integers(0, 40))
-def test_i5_a_restored_ledger_answers_and_goes_on_like_the_captured_one(steps, cut, below):
+def test_i5_restored_ledger_behaves_like_the_original(steps, cut, below):
     whole = [history.ledger.digest() for history, _ in play(steps)]
     digests = []
     for step, (history, model) in enumerate(play(steps)):
@@ -87,7 +87,7 @@ def test_i5_a_restored_ledger_answers_and_goes_on_like_the_captured_one(steps, c
     assert digests == whole
 
 
-def test_the_same_object_has_the_other_state():
+def test_restore_replaces_state_in_place():
     """References to the ledger or its bound methods see the restored state."""
     ledger, source = Ledger(), scripted()
     route_id, place = ledger.route_id, ledger.place
@@ -96,7 +96,7 @@ def test_the_same_object_has_the_other_state():
     assert place(ledger.tip) == source.place(source.tip)
 
 
-def test_what_goes_on_behind_a_capture_does_not_show_in_it():
+def test_later_entries_do_not_change_a_snapshot():
     ledger = scripted()
     sections, digest = ledger.capture(), ledger.digest()
     for _ in range(20):
@@ -106,14 +106,14 @@ def test_what_goes_on_behind_a_capture_does_not_show_in_it():
     assert restored.digest() == digest
 
 
-def test_an_empty_ledger_and_one_of_a_cluster_just_born_are_captured_too():
+def test_empty_and_newly_bootstrapped_ledgers_round_trip():
     for source in (Ledger(), History(born=False).ledger, History().ledger):
         ledger = scripted()
         ledger.restore(source.capture())
         assert answers(ledger) == answers(source)
 
 
-def test_sealed_chunks_are_the_same_bytes_each_time():
+def test_sealed_chunks_are_identical_across_snapshots():
     """A later checkpoint reuses the sealed chunks unchanged."""
     history = History()
     history.define(route("/x"), consumer("c"))
@@ -126,7 +126,7 @@ def test_sealed_chunks_are_the_same_bytes_each_time():
     assert history.ledger.capture()[1:3] == earlier[1:3]
 
 
-def test_remembered_digests_survive():
+def test_digest_history_survives_a_restore():
     ledger, restored = Ledger(), Ledger()
     for index in range(1, DIGEST_EVERY * 2 + 1):
         ledger.skip(index, 0)
@@ -135,7 +135,7 @@ def test_remembered_digests_survive():
     assert len(restored.digests) == 2
 
 
-def test_rows_of_a_real_chunk_survive():
+def test_rows_of_a_full_size_chunk_survive_a_restore():
     """Uses the production chunk size and entries of several messages."""
     history = History(chunk_rows=4096)
     history.define(route("/x"), route("/y"), consumer("c", "/y"))
@@ -159,7 +159,7 @@ KEYS = range(_FIRST_KEYS, _FIRST_KEYS + len(list(scripted()._keys.sections())))
 """Indexes of the sections that contain idempotency key records instead of CBOR."""
 
 
-def refused_or_whole(sections: list[bytes]) -> None:
+def assert_rejected_or_round_trips(sections: list[bytes]) -> None:
     """Assert that a restore either fails without effect or round-trips exactly."""
     ledger = scripted()
     try:
@@ -175,7 +175,7 @@ def refused_or_whole(sections: list[bytes]) -> None:
 @pytest.mark.long
 @settings(deadline=None)
 @given(st.lists(st.binary(max_size=60), max_size=3))
-def test_arbitrary_bytes_are_no_ledger(sections):
+def test_arbitrary_bytes_are_rejected(sections):
     ledger = scripted()
     with pytest.raises((MalformedError, NeedsNewerCrowdError)):
         ledger.restore(sections)
@@ -185,20 +185,20 @@ def test_arbitrary_bytes_are_no_ledger(sections):
 @pytest.mark.long
 @settings(deadline=None, max_examples=150)
 @given(st.data())
-def test_damaged_sections_are_refused_or_are_another_whole_ledger(data):
+def test_corrupt_sections_are_rejected_or_form_a_valid_ledger(data):
     sections = list(GOOD)
     which = data.draw(st.integers(0, len(sections) - 1) | st.just(0))
     good = sections[which]
     place = data.draw(st.integers(0, len(good) - 1))
     flipped = good[:place] + bytes([good[place] ^ 1 << place % 8]) + good[place + 1 :]
     sections[which] = data.draw(st.sampled_from([flipped, good[:place], good + good[:place], b""]))
-    refused_or_whole(sections)
+    assert_rejected_or_round_trips(sections)
 
 
 @pytest.mark.long
 @settings(deadline=None)
 @given(st.data())
-def test_sections_missing_doubled_or_out_of_order_are_refused(data):
+def test_missing_duplicate_or_reordered_sections_are_rejected(data):
     sections = list(GOOD)
     which = data.draw(st.integers(0, len(sections) - 1))
     other = data.draw(st.integers(0, len(sections) - 1).filter(lambda n: n != which))
@@ -242,17 +242,17 @@ def changed(value, data):
 @pytest.mark.long
 @settings(deadline=None, max_examples=150)
 @given(st.data())
-def test_fields_of_other_values_are_refused_or_are_another_whole_ledger(data):
+def test_mutated_fields_are_rejected_or_form_a_valid_ledger(data):
     sections = list(GOOD)
     cbor = [n for n in range(1, len(sections)) if n not in KEYS]
     which = data.draw(st.sampled_from([0, 0, 0, *cbor]))
     sections[which] = pack(changed(unpack(sections[which]), data))
-    refused_or_whole(sections)
+    assert_rejected_or_round_trips(sections)
 
 
 @settings(deadline=None)
 @given(st.data())
-def test_keys_of_which_a_head_says_something_else_are_refused(data):
+def test_key_segments_that_do_not_match_the_header_are_rejected(data):
     sections = list(GOOD)
     which = data.draw(st.sampled_from(KEYS))
     place = data.draw(st.integers(0, len(sections[which]) - 1))
@@ -292,35 +292,35 @@ def with_keys(change):
         lambda sealed, opened: (sealed, [*opened[:2], opened[2] + bytes(32) + b"\x00" * 8]),
     ],
 )
-def test_keys_that_cannot_be_are_refused_even_where_their_hashes_are_right(change):
+def test_inconsistent_keys_are_rejected_despite_valid_hashes(change):
     """Segments reordered, duplicated, truncated or in the future; duplicate keys; bad positions."""
     assert with_keys(lambda *both: both) == list(GOOD)
     with pytest.raises(MalformedError):
         Ledger().restore(with_keys(change))
 
 
-def test_a_newer_format_says_so_whatever_follows():
+def test_newer_format_is_reported_before_further_parsing():
     ledger = scripted()
     with pytest.raises(NeedsNewerCrowdError, match="format 4; this version knows 1-3"):
         ledger.restore([pack([FORMAT + 1, "another shape"]), b"whatever"])
     assert answers(ledger) == STATE
 
 
-def test_columns_inflate_to_no_more_than_their_rows():
+def test_decompression_bomb_is_rejected():
     *fields, _ = unpack(GOOD[1])
     bomb = pack([*fields, zlib.compress(bytes(50_000_000))])
     with pytest.raises(MalformedError):
         Ledger().restore([GOOD[0], bomb, *GOOD[2:]])
 
 
-def test_a_head_of_another_byte_form_is_refused():
+def test_non_canonical_header_is_rejected():
     """The values are the same, but one integer has a longer encoding."""
     assert GOOD[0][1:2] == b"\x01"
     with pytest.raises(MalformedError, match="byte form"):
         Ledger().restore([GOOD[0][:1] + b"\x18\x01" + GOOD[0][2:], *GOOD[1:]])
 
 
-def test_what_is_damaged_above_has_something_of_everything():
+def test_fuzzed_snapshot_covers_every_part_of_the_state():
     *parts, digests = unpack(GOOD[0])
     names = Head.__struct_fields__
 

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crowd.ledger import Ledger
-from crowd.ledger.keys import OWN_PARTS, TOGETHER, WINDOW_PARTS, Keys
+from crowd.ledger.keys import OWN_PARTITION_DIVISOR, SEGMENTS_PER_WINDOW, SHARED_PARTITION, Keys
 from crowd.model.command import RaiseFormat
 from crowd.model.definition import KeyBounds
 from crowd.model.errors import MalformedError
@@ -35,12 +35,12 @@ class Story:
     def __init__(self, count_max):
         self.keys, self.now_us, self.tip = Keys(), 0, 0
         self.keys.bound(KeyBounds(WINDOW_US, count_max), 0)
-        self.keys.have_owners(0)
+        self.keys.enable_partitions(0)
 
     def take(self, owner, *numbers):
         """Accept one producer's batch; return the numbers whose keys were already known."""
         if self.now_us >= self.keys.due_us:
-            self.keys.tidy(self.now_us)
+            self.keys.seal_and_expire(self.now_us)
         packed = keys_of(owner, *numbers)
         left_out = self.keys.take(packed, self.tip + 1, self.now_us)
         known = {numbers[place] for place, _, _ in left_out_spans(left_out)}
@@ -53,7 +53,7 @@ class Story:
 
 
 @pytest.mark.parametrize("count_max", [32, 100, 3_200, 40_000])
-def test_one_producers_many_keys_leave_anothers_few(count_max):
+def test_busy_producer_does_not_evict_a_quiet_producers_keys(count_max):
     story = Story(count_max)
     story.take(1, 0)
     many, step = 3 * count_max, count_max // 16
@@ -68,7 +68,7 @@ def test_one_producers_many_keys_leave_anothers_few(count_max):
     assert story.keys.tally.evicted >= many - count_max
 
 
-def test_of_many_the_largest_share_gives_way():
+def test_largest_partition_is_evicted_first():
     """Three busy producers end with similar shares of their newest keys."""
     story = Story(3_200)
     story.take(1, *range(3_000))
@@ -80,7 +80,7 @@ def test_of_many_the_largest_share_gives_way():
     assert not story.knows(1, 100)
 
 
-def test_where_all_have_few_the_oldest_go():
+def test_oldest_keys_are_evicted_when_all_producers_have_few():
     story = Story(320)
     for owner in range(200):
         story.take(owner, *range(4))
@@ -89,7 +89,7 @@ def test_where_all_have_few_the_oldest_go():
     assert all(story.knows(owner, 3) for owner in range(140, 200))
 
 
-def test_a_key_is_the_same_whoever_sends_it():
+def test_key_matches_regardless_of_its_owner():
     """A producer's address may change, and a node may not know yet that keys have owners."""
     story = Story(320)
     for start in range(0, 200, 50):
@@ -101,19 +101,19 @@ def test_a_key_is_the_same_whoever_sends_it():
     assert story.keys.tally.replays == 2
 
 
-def test_keys_from_before_are_one_producers():
+def test_keys_from_before_partitioning_share_one_partition():
     """They last for their window unless theirs is the largest partition."""
     story = Story(320)
     story.keys = Keys()
     story.keys.bound(KeyBounds(WINDOW_US, 320), 0)
     story.take(1, 0)
     story.take(2, *range(100))
-    story.keys.have_owners(0)
+    story.keys.enable_partitions(0)
     for start in range(100, 900, 10):
         story.take(2, *range(start, start + 10))
     assert story.knows(1, 0)
     assert story.knows(2, 99)
-    story.now_us = WINDOW_US + WINDOW_US // WINDOW_PARTS + 1
+    story.now_us = WINDOW_US + WINDOW_US // SEGMENTS_PER_WINDOW + 1
     story.take(3, 0)
     assert story.keys.held == 1
 
@@ -123,48 +123,51 @@ def test_keys_from_before_are_one_producers():
     st.sampled_from([2, 16, 33, 64, 400]),
     st.lists(st.tuples(st.integers(0, 5), st.integers(1, 40)), max_size=60),
 )
-def test_who_has_few_loses_none_while_another_has_many(count_max, steps):
+def test_quiet_producer_loses_no_key_while_another_has_many(count_max, steps):
     story, posted = Story(count_max), Counter()
-    few = max(1, count_max // OWN_PARTS)
+    few = max(1, count_max // OWN_PARTITION_DIVISOR)
     for owner, many in steps:
         story.take(owner, *range(posted[owner], posted[owner] + many))
         posted[owner] += many
-        held = {name: share.held for name, share in story.keys._shares.items()}
+        held = {name: share.held for name, share in story.keys._partitions.items()}
         assert sum(held.values()) == story.keys.held <= count_max
         evicted = story.keys.tally.evicted
-        if evicted and max((held[name] for name in held if name != TOGETHER), default=0) > few:
+        if (
+            evicted
+            and max((held[name] for name in held if name != SHARED_PARTITION), default=0) > few
+        ):
             for one, count in posted.items():
                 if count <= few:
                     assert all(story.knows(one, number) for number in range(count))
 
 
-def test_a_restored_ledger_has_the_same_shares():
+def test_restored_ledger_has_the_same_partitions():
     history = History()
     history.define(route("/x"))
     history.apply(RaiseFormat(2))
     history.bound(10**12, 64)
-    session, chance = history.open(), random.Random(3)
+    session, rng = history.open(), random.Random(3)
     for n in range(300):
-        one = chance.choice([1, 2, 2, 2, 3, 3, 4, 5, 6, 7])
+        one = rng.choice([1, 2, 2, 2, 3, 3, 4, 5, 6, 7])
         history.accept_keyed(session, (1, n, "r"), owner=one)
         if n % 60 == 59:
             copy = Ledger()
             copy.restore(history.ledger.capture())
             assert copy.digest() == history.ledger.digest()
             history.ledger = copy
-            assert copy._keys._few == few_of(copy._keys)
-    assert len(history.ledger._keys._shares) > 3
-    assert history.ledger.key_tally.evicted > 200
+            assert copy._keys._few == shared_key_counts(copy._keys)
+    assert len(history.ledger._keys._partitions) > 3
+    assert history.ledger.key_counters.evicted > 200
 
 
-def few_of(keys):
+def shared_key_counts(keys):
     """Count the keys in the shared partition by owner."""
-    share = keys._shares.get(TOGETHER)
+    share = keys._partitions.get(SHARED_PARTITION)
     records = b"".join(share.records()) if share else b""
     return Counter(records[at + 14 : at + 16] for at in range(0, len(records), 40))
 
 
-def test_shares_are_only_believed_of_a_log_that_has_them():
+def test_partitions_are_rejected_in_a_format_1_snapshot():
     history = History()
     history.define(route("/x"))
     history.apply(RaiseFormat(2))

@@ -11,19 +11,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crowd.ledger import Ledger
-from crowd.ledger.key_index import NUMBERS, RECORD_BYTES, KeyIndex
+from crowd.ledger.key_index import RECORD_BYTES, SEGMENT_NUMBERS, KeyIndex
 from crowd.ledger.key_share import SEGMENT_KEYS_MAX
-from crowd.ledger.keys import DROPPED_MAX, WINDOW_PARTS, Keys
+from crowd.ledger.keys import DROPPED_MAX, SEGMENTS_PER_WINDOW, Keys
 from crowd.model.command import Define
 from crowd.model.definition import KeyBounds
 from crowd.model.idempotency import (
     NAME_BYTES,
     Grouped,
-    is_keyed,
-    is_left_out,
+    are_valid_key_records,
+    is_valid_left_out,
+    key_records,
     keyed,
-    keyed_messages,
-    left_out_places,
+    left_out_offsets,
     left_out_spans,
     moved,
     pack_left_out,
@@ -38,7 +38,7 @@ WINDOW_US = 1_600
 def take(keys: Keys, *named: object, first: int, now_us: int) -> dict[int, int]:
     """Accept one message per named key; return the original positions of duplicates by offset."""
     if now_us >= keys.due_us:
-        keys.tidy(now_us)
+        keys.seal_and_expire(now_us)
     packed = b"".join(keyed(place, digests(key)) for place, key in enumerate(named))
     spans = left_out_spans(keys.take(packed, first, now_us))
     return {place: position for place, _, position in spans}
@@ -49,17 +49,19 @@ def take(keys: Keys, *named: object, first: int, now_us: int) -> dict[int, int]:
     st.sampled_from([1, 16, 40, 100, 500]),
     st.lists(st.tuples(st.integers(0, 60), st.integers(50, 1_100), st.integers(0, 130)), max_size=99),
 )  # fmt: skip
-def test_a_key_is_known_for_its_window_and_among_the_newest_seven_eighths(count_max, steps):
+def test_key_is_kept_for_its_window_if_among_newest_seven_eighths(count_max, steps):
     keys, now_us, position = Keys(), 0, 0
     keys.bound(KeyBounds(WINDOW_US, count_max), 0)
     stored: list[tuple[int, int]] = []  # (key, time) in order of storage
     for step_us, base, key in steps:
         now_us += step_us * step_us
-        sure = max(0, count_max - 2 * max(1, count_max // WINDOW_PARTS))
+        sure = max(0, count_max - 2 * max(1, count_max // SEGMENTS_PER_WINDOW))
         newest = [other for other, _ in stored[max(0, len(stored) - sure) :]]
         times = dict(stored)
         must_know = key in newest and now_us < times[key] + WINDOW_US
-        may_know = key in times and now_us < times[key] + WINDOW_US + WINDOW_US // WINDOW_PARTS + 1
+        may_know = (
+            key in times and now_us < times[key] + WINDOW_US + WINDOW_US // SEGMENTS_PER_WINDOW + 1
+        )
         left_out = take(keys, key, first=position + 1, now_us=now_us)
         assert bool(left_out) >= must_know
         assert bool(left_out) <= may_know
@@ -73,7 +75,7 @@ def test_a_key_is_known_for_its_window_and_among_the_newest_seven_eighths(count_
         assert keys.held <= count_max
 
 
-def test_segments_that_are_past_go_whole_and_are_not_early():
+def test_expired_segments_are_dropped_and_not_counted_as_evicted():
     keys = Keys()
     keys.bound(KeyBounds(WINDOW_US, 1_000), 0)
     for n in range(100):
@@ -84,7 +86,7 @@ def test_segments_that_are_past_go_whole_and_are_not_early():
     assert keys.tally.evicted == 0
 
 
-def test_what_goes_for_lack_of_room_is_counted_with_its_time():
+def test_evictions_are_counted_with_their_time():
     keys = Keys()
     keys.bound(KeyBounds(WINDOW_US, 160), 0)
     for n in range(150):
@@ -97,17 +99,17 @@ def test_what_goes_for_lack_of_room_is_counted_with_its_time():
 
 
 def filled(count: int) -> Keys:
-    keys, chance = Keys(), random.Random(7)
+    keys, rng = Keys(), random.Random(7)
     keys.bound(KeyBounds(10**12, count), 0)
     for start in range(0, count, 1_000):
-        packed = b"".join(keyed(n, chance.randbytes(32)) for n in range(1_000))
+        packed = b"".join(keyed(n, rng.randbytes(32)) for n in range(1_000))
         if keys.due_us <= 5:
-            keys.tidy(5)
+            keys.seal_and_expire(5)
         keys.take(packed, start + 1, 5)
     return keys
 
 
-def test_a_lower_bound_is_reached_over_several_entries():
+def test_lowered_limit_is_reached_over_several_entries():
     """Eviction per entry is limited to fit in a tick, and still outpaces new keys."""
     keys = filled(8 * DROPPED_MAX)
     keys.bound(KeyBounds(10**12, DROPPED_MAX), 6)
@@ -133,7 +135,7 @@ def test_i7_a_key_costs_less_than_64_bytes():
     assert (after - before) / keys.held < 64
 
 
-def test_a_capture_has_the_same_segments_each_time():
+def test_snapshots_share_sealed_segments():
     history = History()
     history.define(route("/x"))
     session = history.open()
@@ -148,7 +150,7 @@ def test_a_capture_has_the_same_segments_each_time():
     assert len(second) == 6
 
 
-def test_i5_keys_alone_make_another_digest():
+def test_i5_keys_are_part_of_the_digest():
     seen = set()
     for key, request in (("k", "r"), ("l", "r"), ("k", "s"), (None, None)):
         history = History()
@@ -158,45 +160,45 @@ def test_i5_keys_alone_make_another_digest():
     assert len(seen) == 4
 
 
-def test_the_newest_file_that_was_applied_bounds_keys():
+def test_most_recently_applied_file_sets_the_key_limits():
     """Nodes' files may differ. A request without limits or a repeated file changes nothing."""
     history = History()
     history.define(route("/x"))
-    assert history.ledger.key_bounds == KeyBounds()
+    assert history.ledger.key_limits == KeyBounds()
     history.bound(7_000_000, 100, node="a")
     older = history.commands[-1]
     history.bound(9_000_000, 200, node="b")
     history.apply(older)
     history.apply(Define("a", bytes(32), (), ()))
-    assert history.ledger.key_bounds == KeyBounds(9_000_000, 200)
+    assert history.ledger.key_limits == KeyBounds(9_000_000, 200)
     restored = Ledger()
     restored.restore(history.ledger.capture())
-    assert restored.key_bounds == KeyBounds(9_000_000, 200)
+    assert restored.key_limits == KeyBounds(9_000_000, 200)
 
 
-def test_with_a_bound_of_none_keys_are_not_looked_at():
+def test_limit_of_zero_disables_deduplication():
     history = History()
     history.define(route("/x"))
     session = history.open()
     history.bound(7_000_000, 0)
     for _ in range(2):
         history.accept_keyed(session, (1, "k", "r"), (1, "k", "s"))
-    assert (history.ledger.tip, history.ledger.keys_held) == (4, 0)
+    assert (history.ledger.tip, history.ledger.key_count) == (4, 0)
 
 
-def test_a_batch_that_is_refused_leaves_no_key():
+def test_rejected_batch_stores_no_key():
     """The batch took no position, and its proposer retries it under an open session."""
     history = History()
     history.define(route("/x"))
     old = history.open("a", b"1" * 16)
     new = history.open("a", b"2" * 16)
     history.accept_keyed(old, (1, "k", "r"))
-    assert (history.ledger.tip, history.ledger.keys_held, history.ledger.refused) == (0, 0, 1)
+    assert (history.ledger.tip, history.ledger.key_count, history.ledger.refused) == (0, 0, 1)
     history.accept_keyed(new, (1, "k", "r"))
-    assert (history.ledger.tip, history.ledger.keys_held) == (1, 1)
+    assert (history.ledger.tip, history.ledger.key_count) == (1, 1)
 
 
-def test_results_are_forgotten_with_their_proposals():
+def test_deduplication_results_are_dropped_with_their_proposals():
     history = History()
     history.define(route("/x"))
     session = history.open()
@@ -222,7 +224,7 @@ def record(n: int) -> bytes:
     return sha256(b"%d" % n).digest()[:16] + bytes(16) + n.to_bytes(8, "big")
 
 
-def test_keys_that_share_all_that_tells_them_apart_are_found_by_themselves():
+def test_index_finds_keys_with_colliding_hashes():
     index = KeyIndex()
     segment = index.begin(b"".join(map(record, range(50))))
     for n in range(50):
@@ -234,7 +236,7 @@ def test_keys_that_share_all_that_tells_them_apart_are_found_by_themselves():
 
 
 @pytest.mark.parametrize("gone", range(3))
-def test_a_segment_goes_and_the_others_stay(gone):
+def test_dropping_a_segment_keeps_the_others(gone):
     index = KeyIndex()
     segments = [
         index.add_all(b"".join(map(record, range(start, start + 4_000))))
@@ -246,11 +248,11 @@ def test_a_segment_goes_and_the_others_stay(gone):
         assert index.find(record(n)[:NAME_BYTES]) == expected
 
 
-def test_a_segments_number_is_no_others():
+def test_segment_number_in_use_is_not_reused_after_wraparound():
     """Segment numbers wrap after 65,536, when an old segment may still exist."""
     index = KeyIndex()
     old = index.add_all(record(1))
-    for n in range(2, NUMBERS + 9):
+    for n in range(2, SEGMENT_NUMBERS + 9):
         index.drop(index.add_all(record(n)))
     assert index.find(record(1)[:NAME_BYTES]) == record(1)
     assert len(index.segments) == 1
@@ -274,20 +276,18 @@ def placed(spans):
 
 
 @given(SPANS, st.integers(1, 60), st.integers(0, 60))
-def test_a_batchs_keys_are_those_of_its_messages(spans, messages, by):
+def test_packed_keys_round_trip_and_shift_with_their_messages(spans, messages, by):
     spans = placed(spans)
     packed = b"".join(keyed(place, digests(place), count) for place, count in spans)
     fits = all(count for _, count in spans) and sum(spans[-1] if spans else ()) <= messages
-    assert is_keyed(packed, messages) == fits
-    assert [(place, count) for place, count, *_ in keyed_messages(packed)] == spans
-    further = list(keyed_messages(moved(packed, by)))
+    assert are_valid_key_records(packed, messages) == fits
+    assert [(place, count) for place, count, *_ in key_records(packed)] == spans
+    further = list(key_records(moved(packed, by)))
     assert [(place, count) for place, count, *_ in further] == [(n + by, m) for n, m in spans]
     assert all(key + request == digests(place - by) for place, _, key, request in further)
     assert without_first(moved(packed, by), by) == packed
     first = spans[0][0] + 1 if spans else 0
-    assert len(list(keyed_messages(without_first(packed, first)))) == sum(
-        n >= first for n, _ in spans
-    )
+    assert len(list(key_records(without_first(packed, first)))) == sum(n >= first for n, _ in spans)
 
 
 @pytest.mark.parametrize(
@@ -302,28 +302,28 @@ def test_a_batchs_keys_are_those_of_its_messages(spans, messages, by):
         keyed(8, bytes(32), 3),
     ],
 )
-def test_keys_that_do_not_rise_are_none(packed):
-    assert not is_keyed(packed, 10)
+def test_malformed_or_overlapping_packed_keys_are_invalid(packed):
+    assert not are_valid_key_records(packed, 10)
 
 
 @given(SPANS, st.lists(st.integers(0, 50), min_size=6, max_size=6))
-def test_what_was_left_out_rises_and_lies_in_the_ledger(spans, positions):
+def test_duplicate_spans_must_be_ascending_and_in_range(spans, positions):
     spans = [(*span, at) for span, at in zip(placed(spans), positions, strict=False)]
     packed = pack_left_out(spans)
     assert list(left_out_spans(packed)) == spans
     places = [n for place, count, _ in spans for n in range(place, place + count)]
-    assert left_out_places(packed) == places
+    assert left_out_offsets(packed) == places
     fits = bool(spans) and all(
         count and place + count <= 20 and (at == 0 or at + count - 1 <= 40)
         for place, count, at in spans
     )
-    assert is_left_out(packed, 20, 40) == fits
-    assert not is_left_out(packed + b"x", 20, 40)
-    assert not is_left_out(pack_left_out([(3, 2, 1), (4, 1, 9)]), 20, 40)
+    assert is_valid_left_out(packed, 20, 40) == fits
+    assert not is_valid_left_out(packed + b"x", 20, 40)
+    assert not is_valid_left_out(pack_left_out([(3, 2, 1), (4, 1, 9)]), 20, 40)
 
 
 @given(SPANS, st.integers(0, 20), st.integers(1, 90))
-def test_a_groups_positions_are_those_of_its_messages(spans, rest, first):
+def test_group_positions_combine_new_and_duplicate_messages(spans, rest, first):
     """A stored message takes the next position; a duplicate has its original's."""
     spans = [(place, count, 100 + 10 * place) for place, count in placed(spans) if count]
     count = sum(spans[-1][:2]) + rest if spans else rest
@@ -335,7 +335,7 @@ def test_a_groups_positions_are_those_of_its_messages(spans, rest, first):
     assert Grouped(Position(first), count, tuple(spans)).positions() == expected
 
 
-def test_a_group_under_a_known_key_takes_no_position():
+def test_group_with_a_known_key_takes_no_position():
     """The group is deduplicated as a unit, and its neighbours get consecutive positions."""
     history = History()
     history.define(route("/x"))
@@ -345,11 +345,11 @@ def test_a_group_under_a_known_key_takes_no_position():
     number = history.accept_keyed(session, (1, "new", "r", 2), (1, "k", "r", 3), (1, "late", "r"))
     assert list(left_out_spans(history.ledger.left_out(session, number))) == [(2, 3, 2)]
     assert history.ledger.tip == 8
-    assert history.ledger.key_tally.replays == 3
+    assert history.ledger.key_counters.replays == 3
     number = history.accept_keyed(session, (1, "late", "r"), (1, "k", "s", 3))
     assert list(left_out_spans(history.ledger.left_out(session, number))) == [(0, 1, 8), (1, 3, 0)]
     assert history.ledger.tip == 8
-    assert history.ledger.key_tally.mismatches == 3
+    assert history.ledger.key_counters.mismatches == 3
 
 
 # --- Read-only lookups ---
@@ -357,7 +357,7 @@ def test_a_group_under_a_known_key_takes_no_position():
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.integers(0, 20), st.integers(0, 1), st.integers(0, 130)), max_size=99))
-def test_what_is_known_is_what_the_next_batch_would_leave_out(steps):
+def test_lookup_matches_what_the_next_batch_would_deduplicate(steps):
     """This holds below the key limit. The lookup has no side effects."""
     keys, now_us, position = Keys(), 0, 0
     keys.bound(KeyBounds(WINDOW_US, 1_000), 0)
@@ -368,12 +368,12 @@ def test_what_is_known_is_what_the_next_batch_would_leave_out(steps):
         known = keys.known(packed, now_us)
         assert (keys.state(), list(keys.sections())) == before
         if now_us >= keys.due_us:
-            keys.tidy(now_us)
+            keys.seal_and_expire(now_us)
         assert known == keys.take(packed, position + 1, now_us)
         position += not known
 
 
-def test_keys_that_are_past_the_window_are_not_known_though_nothing_came_since():
+def test_lookup_ignores_expired_keys_that_are_still_stored():
     """Expired keys, sealed or open, stay stored until the next batch."""
     keys = Keys()
     keys.bound(KeyBounds(WINDOW_US, 32), 0)
@@ -389,7 +389,7 @@ def test_keys_that_are_past_the_window_are_not_known_though_nothing_came_since()
     assert keys.held == 3
 
 
-def test_messages_are_known_if_all_of_them_are():
+def test_lookup_succeeds_only_if_all_messages_are_known():
     """The result has the original positions, or 0 for a key reused with another request."""
     history = History()
     history.define(route("/x"))

@@ -6,8 +6,8 @@ import pytest
 
 from crowd.ledger import Ledger, MemberState, Place
 from crowd.ledger.definitions import bounds
-from crowd.ledger.head import MARKS_MAX
-from crowd.ledger.heard import HEARD_MAX, HeardOrders
+from crowd.ledger.head import TIME_SAMPLES_MAX
+from crowd.ledger.heard import APPLIED_REQUESTS_MAX, HeardOrders
 from crowd.ledger.marks import Marks
 from crowd.model.command import (
     FORMAT,
@@ -49,7 +49,7 @@ def ready(**given) -> tuple[History, int]:
 # --- Log order ---
 
 
-def test_an_entry_out_of_order_is_refused_and_changes_nothing():
+def test_out_of_order_entry_is_rejected_and_changes_nothing():
     history, session = ready()
     digest = history.ledger.digest()
     index = history.ledger.applied_index
@@ -68,7 +68,7 @@ def test_log_time_never_goes_back():
     assert history.ledger.log_time_us == before
 
 
-def test_before_birth_nothing_has_effect():
+def test_commands_before_bootstrap_have_no_effect():
     history = History(born=False)
     changes_nothing(
         history,
@@ -83,7 +83,7 @@ def test_before_birth_nothing_has_effect():
     )
 
 
-def test_a_cluster_is_born_once():
+def test_cluster_is_bootstrapped_once():
     history = History()
     assert (history.ledger.cluster, history.ledger.tag) == ("leads", "0123abcd")
     assert history.ledger.members == {
@@ -117,7 +117,7 @@ def test_the_format_rises_and_never_falls():
 # --- Proposals ----------------------------------------------------------------------------------
 
 
-def test_i2_a_proposal_repeated_is_accepted_once():
+def test_i2_repeated_proposal_is_accepted_once():
     history, session = ready()
     first = Accept(session, 1, 1, (1, 2), (b"one", b"two"))
     history.apply(first)
@@ -127,7 +127,7 @@ def test_i2_a_proposal_repeated_is_accepted_once():
     assert history.ledger.acceptance(session, 1) == 1
 
 
-def test_i2_a_late_lower_number_is_accepted_not_taken_for_a_repeat():
+def test_i2_late_lower_number_is_not_treated_as_a_duplicate():
     history, session = ready()
     history.apply(Accept(session, 3, 1, (1,), (b"three",)))
     assert history.ledger.acceptance(session, 1) is None
@@ -136,7 +136,7 @@ def test_i2_a_late_lower_number_is_accepted_not_taken_for_a_repeat():
     assert [history.ledger.acceptance(session, n) for n in (1, 2, 3)] == [2, 4, 1]
 
 
-def test_below_the_low_mark_nothing_is_accepted_or_known():
+def test_proposal_below_the_low_mark_is_rejected_and_forgotten():
     history, session = ready()
     history.apply(Accept(session, 1, 1, (1,), (b"",)))
     history.apply(Accept(session, 4, 3, (1,), (b"",)))
@@ -173,7 +173,7 @@ def test_a_newer_session_closes_the_older_and_late_proposals_are_refused():
     assert history.ledger.acceptance(old, 1) is None
 
 
-def test_an_opening_repeated_or_late_opens_nothing():
+def test_repeated_or_late_open_session_has_no_effect():
     history, session = ready()
     changes_nothing(history, OpenSession("a", b"n" * 16))
     history.open(nonce=b"2" * 16)
@@ -181,7 +181,7 @@ def test_an_opening_repeated_or_late_opens_nothing():
     assert not history.ledger.session_is_open(session)
 
 
-def test_sessions_of_other_nodes_stay_open_and_a_stranger_gets_none():
+def test_other_nodes_sessions_stay_open_and_non_member_gets_none():
     history, session = ready()
     other = history.open(node="b")
     assert history.ledger.session_is_open(session)
@@ -198,7 +198,7 @@ def test_an_unknown_session_or_route_is_refused():
     assert history.ledger.refused == 2
 
 
-def test_positions_are_dense_and_a_place_names_the_entry():
+def test_positions_are_consecutive_and_map_to_log_locations():
     history, session = ready()
     history.accept(session, 1, 2, 1)
     history.settle(1, (1, 1))
@@ -218,7 +218,7 @@ def test_positions_are_dense_and_a_place_names_the_entry():
 # --- Definitions --------------------------------------------------------------------------------
 
 
-def test_ids_stay_and_what_a_file_leaves_out_is_not_removed():
+def test_ids_are_stable_and_omitted_definitions_are_kept():
     history, _ = ready()
     history.define(consumer("one"), consumer("two"))
     history.define(route("/y", upstream="http://up"), consumer("two", url="http://new"))
@@ -229,7 +229,7 @@ def test_ids_stay_and_what_a_file_leaves_out_is_not_removed():
     assert ledger.consumers[2].definition.url == "http://new"
 
 
-def test_the_same_file_again_does_not_undo_another_nodes():
+def test_repeated_file_does_not_undo_another_nodes_changes():
     history = History()
     old = Define("a", b"1" * 32, (), (consumer("c", url="http://old"),))
     history.apply(old)
@@ -239,13 +239,13 @@ def test_the_same_file_again_does_not_undo_another_nodes():
     assert history.ledger.file_hashes == {"a": b"1" * 32, "b": b"2" * 32}
 
 
-def test_a_file_of_no_members_changes_nothing():
+def test_file_from_a_non_member_changes_nothing():
     history = History()
     changes_nothing(history, Define("z", bytes(32), (route("/x"),), ()))
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_a_file_past_the_bounds_changes_nothing_and_leaves_no_hash(version):
+def test_file_over_the_limits_changes_nothing_and_records_no_hash(version):
     """The limits depend on the log format, because older nodes apply the same entries."""
     history = History()
     history.apply(RaiseFormat(version))
@@ -278,7 +278,7 @@ def test_a_consumer_begins_now_or_at_the_beginning():
     assert history.ledger.consumers[1].from_position == 3
 
 
-def test_a_consumer_begins_at_a_position_within_what_there_is():
+def test_start_position_is_clamped_to_the_retained_range():
     history, session = ready()
     history.define(consumer("c", from_="beginning"))
     history.accept(session, 1, 2, 1)
@@ -293,7 +293,7 @@ def test_a_consumer_begins_at_a_position_within_what_there_is():
     assert [history.ledger.backlog(number) for number in (2, 3, 4, 5)] == [4, 2, 0, 1]
 
 
-def test_a_consumer_begins_at_a_time_by_the_logs_own():
+def test_start_time_is_resolved_by_log_time():
     """With one entry per second, it starts at that second or at most a minute earlier."""
     history, session = ready()
     first = history.ledger.applied_index + 1
@@ -307,7 +307,7 @@ def test_a_consumer_begins_at_a_time_by_the_logs_own():
     assert begins[1:] == [0, 300]
 
 
-def test_an_order_has_its_effect_once_however_often_it_comes():
+def test_operator_request_is_applied_at_most_once():
     """A duplicate does not restore a removed consumer. Request IDs are part of the digest."""
     history = History()
     add = Once(b"1" * 16, Define("a", NO_FILE, (), (consumer("c"),)))
@@ -315,18 +315,18 @@ def test_an_order_has_its_effect_once_however_often_it_comes():
     history.apply(Once(b"2" * 16, Dismiss(1, "drop")))
     changes_nothing(history, add, Once(b"2" * 16, Control(1, "pause")))
     assert not history.ledger.consumers
-    assert history.ledger.has_heard(b"1" * 16)
+    assert history.ledger.has_applied_request(b"1" * 16)
     before = history.ledger.digest()
     history.apply(Once(b"3" * 16, Control(1, "pause")))
     assert history.ledger.digest() != before
 
 
-def test_i7_the_orders_that_are_remembered_are_bounded():
+def test_i7_remembered_request_ids_are_limited():
     heard = HeardOrders()
-    for number in range(HEARD_MAX + 1):
+    for number in range(APPLIED_REQUESTS_MAX + 1):
         assert heard.hear(Once(number.to_bytes(16, "big"), Control(1, "pause")))
     assert bytes(16) not in heard
-    assert len(heard.state()) == 16 * HEARD_MAX
+    assert len(heard.state()) == 16 * APPLIED_REQUESTS_MAX
     again = HeardOrders()
     again.restore(heard.state())
     assert again.state() == heard.state()
@@ -334,18 +334,18 @@ def test_i7_the_orders_that_are_remembered_are_bounded():
         again.restore(b"1" * 17)
 
 
-def test_i7_marks_are_bounded_and_the_oldest_are_the_farthest_apart():
+def test_i7_time_index_is_limited_and_thins_out_oldest_samples():
     marks = Marks()
-    for n in range(3 * MARKS_MAX):
+    for n in range(3 * TIME_SAMPLES_MAX):
         marks.note(60_000_000 * n, n)
-    assert len(marks.state()) <= 16 * MARKS_MAX
-    exact = [marks.before(60_000_000 * n + 1) == n for n in range(3 * MARKS_MAX)]
-    assert all(exact[-MARKS_MAX // 4 :])
-    assert all(marks.before(60_000_000 * n + 1) <= n for n in range(3 * MARKS_MAX))
+    assert len(marks.state()) <= 16 * TIME_SAMPLES_MAX
+    exact = [marks.before(60_000_000 * n + 1) == n for n in range(3 * TIME_SAMPLES_MAX)]
+    assert all(exact[-TIME_SAMPLES_MAX // 4 :])
+    assert all(marks.before(60_000_000 * n + 1) <= n for n in range(3 * TIME_SAMPLES_MAX))
     assert exact[0]
 
 
-def test_changed_routes_count_for_what_is_accepted_from_then_on():
+def test_changed_routes_apply_only_to_later_messages():
     history, session = ready()
     history.define(consumer("c", "/x"))
     history.accept(session, 1, 2)
@@ -361,7 +361,7 @@ def test_changed_routes_count_for_what_is_accepted_from_then_on():
     assert history.ledger.watermark(1) == 6
 
 
-def test_i7_routes_changed_often_leave_nothing_behind_once_all_is_settled():
+def test_i7_route_history_is_dropped_once_all_is_settled():
     """Old route subscriptions are dropped once the watermark passes them."""
     history, session = ready()
     for n in range(20):
@@ -374,7 +374,7 @@ def test_i7_routes_changed_often_leave_nothing_behind_once_all_is_settled():
     assert history.ledger.watermark(1) == 40
 
 
-def test_a_route_that_comes_later_is_taken_from_then_on():
+def test_consumer_receives_a_route_that_is_defined_later():
     history = History()
     history.define(consumer("c", "/later"))
     history.define(route("/later"), node="b")
@@ -412,7 +412,7 @@ def test_i3_the_watermark_stops_at_the_first_unsettled_message():
     changes_nothing(history, Settle(1, ((1, 4),)), Settle(9, ((1, 9),)))
 
 
-def test_what_does_not_exist_yet_is_not_settled():
+def test_future_positions_cannot_be_settled():
     history, session = ready()
     history.define(consumer("c"))
     history.accept(session, 1)
@@ -421,7 +421,7 @@ def test_what_does_not_exist_yet_is_not_settled():
     assert history.ledger.pending(1, 0, 9) == [2]
 
 
-def test_i3_the_slowest_consumer_says_what_is_kept():
+def test_i3_slowest_consumer_determines_retention():
     history, session = ready()
     ledger = history.ledger
     history.accept(session, 1, size=100)
@@ -438,7 +438,7 @@ def test_i3_the_slowest_consumer_says_what_is_kept():
     assert (ledger.lowest_watermark, ledger.backlog_bytes) == (3, 0)
 
 
-def test_what_is_skipped_is_settled_and_counted():
+def test_skipped_messages_are_settled_and_counted():
     history, session = ready()
     history.define(consumer("c"), consumer("xs", "/x"))
     history.accept(session, 1, 2, 1, 2, 1)
@@ -455,7 +455,7 @@ def test_what_is_skipped_is_settled_and_counted():
     changes_nothing(history, Skip(9, 1))
 
 
-def test_i7_a_full_consumer_that_skips_is_left_out_until_it_has_room():
+def test_i7_full_consumer_with_skip_misses_messages_until_it_has_capacity():
     history, session = ready()
     history.define(consumer("c", "/x", backlog_bytes=10, when_full="skip"), consumer("all"))
     for _ in range(3):
@@ -475,7 +475,7 @@ def test_i7_a_full_consumer_that_skips_is_left_out_until_it_has_room():
     assert (known.backlog_bytes, known.backlog, ledger.watermark(1)) == (0, 0, 10)
 
 
-def test_i7_a_full_consumer_that_refuses_is_told_of_by_its_routes():
+def test_i7_full_consumer_with_refuse_marks_its_routes_full():
     history, session = ready()
     history.define(consumer("c", "/x", backlog_bytes=6), consumer("all"), consumer("d", "/x"))
     history.accept(session, 1)
@@ -489,7 +489,7 @@ def test_i7_a_full_consumer_that_refuses_is_told_of_by_its_routes():
     assert history.ledger.pending(1, 0, 9) == [1, 2, 3]
 
 
-def test_messages_that_no_consumer_takes_hold_nothing_up():
+def test_watermark_passes_messages_of_other_routes():
     history, session = ready()
     history.define(consumer("xs", "/x"))
     for _ in range(20):
@@ -502,7 +502,7 @@ def test_messages_that_no_consumer_takes_hold_nothing_up():
     assert history.ledger.watermark(1) == 24
 
 
-def test_i7_settled_messages_among_others_are_few_ranges():
+def test_i7_settled_ranges_merge_across_other_routes():
     """The consumer gets every other message and settles all but the first: one range."""
     history, session = ready()
     history.define(consumer("xs", "/x"))
@@ -543,7 +543,7 @@ def test_i3_entries_are_released_once_no_consumer_needs_them():
     assert (ledger.released_index, ledger.beginning) == (ledger.applied_index, 3)
 
 
-def test_the_beginning_is_what_no_entry_has_released():
+def test_from_beginning_starts_after_the_released_entries():
     history, session = ready()
     history.define(consumer("c", from_="beginning"))
     history.accept(session, 1, 2, 1)
@@ -557,7 +557,7 @@ def test_the_beginning_is_what_no_entry_has_released():
     assert [history.ledger.consumers[c].from_position for c in (2, 3)] == [3, 3]
 
 
-def test_forgetting_does_not_change_the_state_and_never_takes_what_was_not_released():
+def test_forget_keeps_the_digest_and_drops_only_released_rows():
     history, session = ready()
     history.define(consumer("c"))
     for _ in range(20):
@@ -580,7 +580,7 @@ def test_forgetting_does_not_change_the_state_and_never_takes_what_was_not_relea
     assert history.ledger.pending(1, 0, 3) == [11, 12, 13]
 
 
-def test_an_empty_ledger_knows_nothing():
+def test_empty_ledger_has_no_state():
     ledger = Ledger()
     assert (ledger.applied_index, ledger.tip, ledger.tag, ledger.backlog_bytes) == (0, 0, None, 0)
     assert not ledger.consumers

@@ -9,13 +9,13 @@ from itertools import pairwise
 import pytest
 
 from crowd.ledger import Ledger
-from crowd.ledger.head import GONE_MAX
+from crowd.ledger.head import REMOVED_CONSUMERS_MAX
 from crowd.ledger.letters import NOBODY
 from crowd.ledger.memories import Memories
-from crowd.ledger.records import JOINED_MAX, LEAF_MAX, RECORDS_BYTES_MAX, Record, Records
+from crowd.ledger.records import LEAF_MAX, MERGED_MAX, RECORDS_BYTES_MAX, Record, Records
 from crowd.model.command import (
     LETTERS_MAX,
-    TRIALS_MAX,
+    RETRY_STATES_MAX,
     Bury,
     Conclude,
     Dismiss,
@@ -26,7 +26,7 @@ from crowd.model.command import (
     Settle,
 )
 from crowd.model.errors import MalformedError
-from tests.unit.ledger.history import History, burial, consumer, route
+from tests.unit.ledger.history import History, consumer, letter_payload, route
 from tests.unit.ledger.test_ledger import changes_nothing
 
 
@@ -43,10 +43,12 @@ def with_messages(count: int = 10, *consumers, **given) -> tuple[History, int]:
 # --- Dead-lettering ---
 
 
-def test_i3_a_buried_message_is_settled_and_kept_with_what_is_known_of_it():
+def test_i3_dead_lettered_message_is_settled_and_kept_with_metadata():
     history, _ = with_messages()
     ledger = history.ledger
-    history.apply(Bury(1, (burial(2), burial(4, "parked", words="late", message=b"four"))))
+    history.apply(
+        Bury(1, (letter_payload(2), letter_payload(4, "parked", words="late", message=b"four")))
+    )
     assert ledger.pending(1, 0, 9) == [1, 3, 5, 6, 7, 8, 9, 10]
     assert ledger.pending(2, 0, 2) == [1, 2]
     dead, parked = ledger.letters[1], ledger.letters[2]
@@ -60,46 +62,50 @@ def test_i3_a_buried_message_is_settled_and_kept_with_what_is_known_of_it():
     assert ledger.dead_bytes(1) == 7
 
 
-def test_only_ones_own_unsettled_messages_are_buried():
+def test_only_the_consumers_unsettled_messages_can_be_dead_lettered():
     history, session = with_messages(3, route("/y"), consumer("xs", "/x"))
     history.accept(session, 2)
     history.settle(1, (1, 1))
-    changes_nothing(history, Bury(1, (burial(1), burial(4), burial(5))), Bury(9, (burial(2),)))
-    history.bury(1, 2)
-    changes_nothing(history, Bury(1, (burial(2), burial(2 + 2))))
+    changes_nothing(
+        history,
+        Bury(1, (letter_payload(1), letter_payload(4), letter_payload(5))),
+        Bury(9, (letter_payload(2),)),
+    )
+    history.make_letters(1, 2)
+    changes_nothing(history, Bury(1, (letter_payload(2), letter_payload(2 + 2))))
     assert list(history.ledger.letters) == [1]
 
 
-def test_a_watermark_passes_what_is_parked():
+def test_watermark_passes_parked_messages():
     history, _ = with_messages()
     history.settle(1, (2, 10))
     assert history.ledger.watermark(1) == 0
-    history.bury(1, burial(1, "parked"))
+    history.make_letters(1, letter_payload(1, "parked"))
     assert history.ledger.watermark(1) == 10
 
 
-def test_a_letter_that_waits_dies_under_a_new_number():
+def test_pending_letter_that_fails_gets_a_new_number():
     """Applies to parked and replayed letters. The age restarts, and the old number is removed."""
     history, _ = with_messages()
     ledger = history.ledger
-    history.bury(1, burial(1, "parked"), burial(2))
+    history.make_letters(1, letter_payload(1, "parked"), letter_payload(2))
     history.apply(Replay(2, (2,)))
-    changes_nothing(history, Bury(1, (burial(1, "parked"), burial(2, "parked"))))
+    changes_nothing(history, Bury(1, (letter_payload(1, "parked"), letter_payload(2, "parked"))))
     ledger.take_letter_changes()
-    history.bury(1, burial(1, words="again"))
-    history.bury(1, burial(2), target=2)
+    history.make_letters(1, letter_payload(1, words="again"))
+    history.make_letters(1, letter_payload(2), target=2)
     assert {number: known.state for number, known in ledger.letters.items()} == {
         3: "dead",
         4: "dead",
     }
     assert ledger.letters[3].words == "again"
     assert ledger.take_letter_changes() == ([(3, b"mmm"), (4, b"mmm")], [1, 2])
-    tally = ledger.letter_tally(1)
+    tally = ledger.letter_counters(1)
     assert (tally.dead, tally.parked, tally.again, tally.held) == (1, 1, 2, 2)
-    changes_nothing(history, Bury(1, (burial(1), burial(2))))
+    changes_nothing(history, Bury(1, (letter_payload(1), letter_payload(2))))
 
 
-def test_i7_at_the_bound_a_message_stays_in_its_backlog():
+def test_i7_message_stays_in_backlog_at_the_letter_limit():
     """Error text counts toward the limit: about 24,000 letters with the longest fill 96 MiB."""
     count = RECORDS_BYTES_MAX // 4_096
     history, session = with_messages(0)
@@ -108,25 +114,27 @@ def test_i7_at_the_bound_a_message_stays_in_its_backlog():
     words = "\N{OPEN MAILBOX WITH RAISED FLAG}" * 1_024
     for start in range(1, count, LETTERS_MAX):
         positions = range(start, min(start + LETTERS_MAX, count + 1))
-        bury = Bury(1, tuple(burial(position, words=words) for position in positions))
-        history.ledger.apply(history.ledger.applied_index + 1, 1, 0, bury)
+        make_letters = Bury(
+            1, tuple(letter_payload(position, words=words) for position in positions)
+        )
+        history.ledger.apply(history.ledger.applied_index + 1, 1, 0, make_letters)
         history.ledger.take_letter_changes()
     held = len(history.ledger.letters)
     assert count * 0.95 < held < count
     assert history.ledger.pending(1, 0, 1) == [held + 1]
     for position in range(held + 1, held + 40):  # one by one, until none fits
-        history.bury(1, burial(position, words=words))
+        history.make_letters(1, letter_payload(position, words=words))
     assert len(history.ledger.letters) < held + 39
-    history.bury(2, burial(1, words=words))
+    history.make_letters(2, letter_payload(1, words=words))
     assert history.ledger.pending(2, 0, 1) == [1]
     assert not history.ledger.has_room_for_letters(1, len(words.encode()))
     history.apply(Purge("operator", (7,)))
     assert history.ledger.has_room_for_letters(1, len(words.encode()))
-    history.bury(2, burial(1, words=words))
+    history.make_letters(2, letter_payload(1, words=words))
     assert history.ledger.pending(2, 0, 1) == [2]
 
 
-def test_i7_records_have_room_up_to_their_bound():
+def test_i7_letter_records_enforce_count_and_byte_limits():
     records = Records(count_max=3, bytes_max=1_000)
     records.add([record(1)])
     assert records.has_room(2, 0)
@@ -137,10 +145,10 @@ def test_i7_records_have_room_up_to_their_bound():
 # --- Replay, expiry and purge ---
 
 
-def test_dead_letters_are_replayed_to_any_consumer_and_concluded():
+def test_dead_letters_are_replayed_to_any_consumer_and_settled():
     history, _ = with_messages()
     ledger = history.ledger
-    history.bury(1, 1, 2, burial(3, "parked"))
+    history.make_letters(1, 1, 2, letter_payload(3, "parked"))
     history.apply(Replay(2, (1, 2, 3, 99)))
     assert ledger.letters_due(2, 0, 9) == [1, 2]
     assert ledger.letters_due(1, 0, 9) == [3]  # a parked letter is already being retried
@@ -151,44 +159,46 @@ def test_dead_letters_are_replayed_to_any_consumer_and_concluded():
     history.apply(Conclude(1, (1, 3, 99)))
     assert list(ledger.letters) == [2]
     assert ledger.take_letter_changes()[1] == [1, 3]
-    assert ledger.letter_tally(1).concluded == 2
+    assert ledger.letter_counters(1).concluded == 2
     changes_nothing(history, Replay(9, (2,)), Conclude(1, (1,)))
 
 
-def test_a_letter_ordered_elsewhere_is_not_ended_by_whom_it_waited_for_before():
+def test_previous_target_cannot_settle_a_retargeted_letter():
     history, _ = with_messages()
-    history.bury(1, 1, 2)
+    history.make_letters(1, 1, 2)
     history.apply(Replay(1, (1, 2)))
     history.apply(Replay(2, (1, 2)))
-    changes_nothing(history, Conclude(1, (1,)), Bury(1, (burial(2),)), Bury(1, (burial(2),), 9))
+    changes_nothing(
+        history, Conclude(1, (1,)), Bury(1, (letter_payload(2),)), Bury(1, (letter_payload(2),), 9)
+    )
     assert history.ledger.letters_due(2, 0, 9) == [1, 2]
     history.apply(Conclude(2, (1,)))
-    history.apply(Bury(1, (burial(2),), 2))
+    history.apply(Bury(1, (letter_payload(2),), 2))
     assert {number: known.state for number, known in history.ledger.letters.items()} == {3: "dead"}
 
 
-def test_ordered_elsewhere_and_back_a_letter_is_ended_by_the_first_delivery():
+def test_letter_retargeted_and_back_is_settled_by_the_first_delivery():
     """The latest target has received it, which is all that the replay requested."""
     history, _ = with_messages()
-    history.bury(1, 1)
+    history.make_letters(1, 1)
     for target in (1, 2, 1):
         history.apply(Replay(target, (1,)))
     history.apply(Conclude(1, (1,)))
     assert not history.ledger.letters
 
 
-def test_a_dead_letter_is_not_concluded():
+def test_dead_letter_cannot_be_settled_without_a_replay():
     history, _ = with_messages()
-    history.bury(1, 1)
+    history.make_letters(1, 1)
     changes_nothing(history, Conclude(1, (1,)))
 
 
-def test_letters_go_by_age_only_if_they_are_dead_and_old_enough():
+def test_only_old_dead_letters_expire():
     history, _ = with_messages(10, consumer("c", dead_for_us=5_000_000), consumer("d"))
     ledger = history.ledger
-    history.bury(1, 1, burial(2, "parked"), 3)
+    history.make_letters(1, 1, letter_payload(2, "parked"), 3)
     history.apply(Replay(1, (3,)))
-    history.bury(2, 1)
+    history.make_letters(2, 1)
     changes_nothing(history, Purge("age", (1, 2, 3, 4)))
     assert ledger.expired(ledger.log_time_us, 9) == []
     while not ledger.expired(ledger.log_time_us, 9):
@@ -199,16 +209,16 @@ def test_letters_go_by_age_only_if_they_are_dead_and_old_enough():
     assert ledger.expired(ledger.log_time_us, 9) == [1]
     ledger.apply(ledger.applied_index + 1, 1, 0, Purge("age", (1, 2, 3, 4)))
     assert list(ledger.letters) == [2, 3, 4]
-    assert (ledger.letter_tally(1).expired, ledger.letter_tally(1).purged) == (1, 0)
+    assert (ledger.letter_counters(1).expired, ledger.letter_counters(1).purged) == (1, 0)
     history.apply(Purge("operator", (2, 3, 4)))
     assert not ledger.letters
-    assert (ledger.letter_tally(1).expired, ledger.letter_tally(1).purged) == (1, 2)
+    assert (ledger.letter_counters(1).expired, ledger.letter_counters(1).purged) == (1, 2)
 
 
 # --- Consumer removal ---
 
 
-def test_a_consumer_that_went_leaves_its_name_and_what_became_of_its_backlog():
+def test_removed_consumer_leaves_its_name_and_dropped_count():
     history, session = with_messages()
     ledger = history.ledger
     history.settle(1, (1, 4))
@@ -230,7 +240,7 @@ def test_a_consumer_that_went_leaves_its_name_and_what_became_of_its_backlog():
     assert list(ledger.gone) == [1, 3]
 
 
-def test_the_same_file_again_does_not_bring_a_dismissed_consumer_back():
+def test_repeated_file_does_not_restore_a_removed_consumer():
     history = History()
     history.define(route("/x"), consumer("c"))
     file = history.commands[-1]
@@ -239,7 +249,7 @@ def test_the_same_file_again_does_not_bring_a_dismissed_consumer_back():
     assert not history.ledger.consumers
 
 
-def test_i3_what_a_dismissed_consumer_had_not_had_holds_nothing_up():
+def test_i3_removed_consumers_backlog_does_not_block_release():
     history, _ = with_messages()
     history.settle(2, (1, 8))
     assert history.ledger.lowest_watermark == 0
@@ -249,11 +259,11 @@ def test_i3_what_a_dismissed_consumer_had_not_had_holds_nothing_up():
     assert history.ledger.lowest_watermark == history.ledger.beginning == 0
 
 
-def test_letters_of_a_consumer_that_went_stay_and_those_that_waited_for_it_are_dead():
+def test_removed_consumers_letters_remain_and_pending_ones_become_dead():
     history, _ = with_messages()
     ledger = history.ledger
-    history.bury(1, 1, burial(2, "parked"))
-    history.bury(2, 3)
+    history.make_letters(1, 1, letter_payload(2, "parked"))
+    history.make_letters(2, 3)
     history.apply(Replay(1, (3,)))
     history.apply(Remember(1, 0, 0, 0, ()))
     history.apply(Dismiss(1, "drop"))
@@ -266,37 +276,37 @@ def test_letters_of_a_consumer_that_went_stay_and_those_that_waited_for_it_are_d
     assert ledger.expired(old, 9) == [1]
 
 
-def test_a_letter_of_a_consumer_that_went_dies_again_where_it_is_replayed():
+def test_removed_consumers_letter_can_fail_again_at_its_replay_target():
     history, _ = with_messages()
-    history.bury(1, 1, 2)
+    history.make_letters(1, 1, 2)
     history.apply(Dismiss(1, "drop"))
     history.apply(Replay(2, (1,)))
-    history.bury(1, 1, 2, 3, target=2)
+    history.make_letters(1, 1, 2, 3, target=2)
     assert {number: known.state for number, known in history.ledger.letters.items()} == {
         2: "dead",
         3: "dead",
     }
 
 
-def test_i7_of_many_that_went_the_oldest_without_letters_is_forgotten():
+def test_i7_oldest_removed_consumer_without_letters_is_forgotten():
     history = History()
     history.define(route("/x"), consumer("c1"), consumer("c2"))
     history.accept(history.open(), 1)
-    history.bury(1, 1)
+    history.make_letters(1, 1)
     history.apply(Dismiss(1, "drop"))
-    for number in range(2, GONE_MAX + 2):
+    for number in range(2, REMOVED_CONSUMERS_MAX + 2):
         history.define(consumer(f"c{number + 1}"))
         history.apply(Dismiss(number, "drop"))
-    assert list(history.ledger.gone) == [1, *range(3, GONE_MAX + 2)]
+    assert list(history.ledger.gone) == [1, *range(3, REMOVED_CONSUMERS_MAX + 2)]
     history.apply(Purge("operator", (1,)))
-    history.apply(Dismiss(GONE_MAX + 2, "drop"))
-    assert list(history.ledger.gone) == list(range(3, GONE_MAX + 3))
+    history.apply(Dismiss(REMOVED_CONSUMERS_MAX + 2, "drop"))
+    assert list(history.ledger.gone) == list(range(3, REMOVED_CONSUMERS_MAX + 3))
 
 
 # --- Retry state ---
 
 
-def test_the_newest_memory_of_a_consumer_is_kept():
+def test_newest_retry_state_of_a_consumer_is_kept():
     history, _ = with_messages()
     older = Remember(
         1, 2, 50, 7, (RememberedTrial(1, 0, 3, 5, 90), RememberedTrial(2, 0, 1, 5, 80))
@@ -310,7 +320,7 @@ def test_the_newest_memory_of_a_consumer_is_kept():
     changes_nothing(history, Remember(9, 0, 0, 0, ()))
 
 
-def test_i7_memories_past_their_bound_are_kept_without_their_trials():
+def test_i7_retry_state_over_the_limit_drops_per_message_entries():
     memories = Memories(bytes_max=60_000)
     trials = tuple(RememberedTrial(n, 0, 1, 2**40, 2**40) for n in range(1, 2_000))
     for number in (1, 2):
@@ -322,11 +332,13 @@ def test_i7_memories_past_their_bound_are_kept_without_their_trials():
     assert memories.of(2) == Remember(2, 1, 2, 3, trials)
 
 
-def test_memories_are_sections_made_when_they_came():
+def test_retry_state_section_is_encoded_once():
     history, _ = with_messages()
     before = len(history.ledger.capture()[0])
     history.apply(
-        Remember(1, 1, 2, 3, tuple(RememberedTrial(n, 0, 1, 5, 9) for n in range(1, TRIALS_MAX)))
+        Remember(
+            1, 1, 2, 3, tuple(RememberedTrial(n, 0, 1, 5, 9) for n in range(1, RETRY_STATES_MAX))
+        )
     )
     head, *_, section = history.ledger.capture()
     assert len(head) < before + 50
@@ -341,7 +353,7 @@ def record(number: int, words: str = "w") -> Record:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_leaves_stay_few_whatever_comes_and_goes(seed):
+def test_record_leaves_stay_compact_under_adds_and_removes(seed):
     chance = random.Random(seed)
     records, model = Records(), {}
     last = 0
@@ -364,7 +376,7 @@ def test_leaves_stay_few_whatever_comes_and_goes(seed):
             assert records.after(after, limit) == [n for n in sorted(model) if n > after][:limit]
         sizes = [len(leaf.numbers) for leaf in records._leaves]
         assert all(0 < size <= LEAF_MAX for size in sizes)
-        assert all(a + b > JOINED_MAX for a, b in pairwise(sizes))
+        assert all(a + b > MERGED_MAX for a, b in pairwise(sizes))
     assert all(records.get(number) == one for number, one in model.items())
     again = Records()
     assert list(again.restore(records.sections())) == [model[number] for number in sorted(model)]
@@ -373,14 +385,14 @@ def test_leaves_stay_few_whatever_comes_and_goes(seed):
     )  # fmt: skip
 
 
-def test_a_record_that_is_not_there_is_not_found():
+def test_missing_record_is_not_found():
     records = Records()
     assert records.get(1) is None
     records.add([record(2), record(4)])
     assert [number in records for number in range(6)] == [False, False, True, False, True, False]
 
 
-def test_sections_that_are_not_joined_as_they_should_be_are_refused():
+def test_record_sections_that_should_be_merged_are_rejected():
     one, other = Records(), Records()
     one.add([record(1)])
     other.add([record(2)])
@@ -397,13 +409,15 @@ def test_a_letter_costs_less_than_500_bytes():
     for _ in range(20):
         history.accept(session, *[1] * LETTERS_MAX)
     batches = [
-        Bury(1, tuple(burial(n, words="w" * 100) for n in range(start, start + LETTERS_MAX)))
+        Bury(
+            1, tuple(letter_payload(n, words="w" * 100) for n in range(start, start + LETTERS_MAX))
+        )
         for start in range(1, count, LETTERS_MAX)
     ]
     tracemalloc.start()
     try:
-        for bury in batches:
-            history.ledger.apply(history.ledger.applied_index + 1, 1, 2**50, bury)
+        for make_letters in batches:
+            history.ledger.apply(history.ledger.applied_index + 1, 1, 2**50, make_letters)
             history.ledger.take_letter_changes()
         grown, _ = tracemalloc.get_traced_memory()
     finally:
@@ -412,13 +426,13 @@ def test_a_letter_costs_less_than_500_bytes():
     assert grown < count * 500
 
 
-def test_sections_of_letters_are_the_same_bytes_each_time():
+def test_unchanged_letter_sections_are_shared_across_snapshots():
     history, _ = with_messages(0)
     session = history.open(nonce=b"2" * 16)
     history.accept(session, *[1] * 300)
-    history.bury(1, *range(1, 201))
+    history.make_letters(1, *range(1, 201))
     earlier = history.ledger.capture()
-    history.bury(1, *range(201, 301))
+    history.make_letters(1, *range(201, 301))
     later = history.ledger.capture()
     assert [a is b for a, b in zip(earlier[-4:], later[-5:], strict=False)] == [True] * 3 + [False]
     restored = Ledger()

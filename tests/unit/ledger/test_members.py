@@ -29,7 +29,7 @@ def change(history: History, kind, *fields) -> bool:
     return history.ledger.members_index == index
 
 
-def test_a_newcomer_learns_then_votes_then_learns_and_leaves():
+def test_member_is_added_promoted_demoted_and_removed():
     history = History()
     members = history.ledger.members
     assert change(history, Enroll, "d", "d:2104")
@@ -45,14 +45,14 @@ def test_a_newcomer_learns_then_votes_then_learns_and_leaves():
     assert "d" not in members
 
 
-def test_a_member_moves_and_keeps_its_vote():
+def test_address_change_keeps_the_vote():
     history = History()
     joined = history.ledger.members_index
     assert change(history, Enroll, "a", "elsewhere:2104")
     assert history.ledger.members["a"] == MemberState("elsewhere:2104", b"a" * 16, joined)
 
 
-def test_a_change_overtaken_by_another_has_no_effect():
+def test_change_based_on_a_stale_configuration_has_no_effect():
     history = History()
     seen = history.ledger.members_index
     history.apply(Enroll("d", "d:2104", seen))
@@ -68,7 +68,7 @@ def test_a_change_overtaken_by_another_has_no_effect():
     assert history.ledger.state()[3] == before
 
 
-def test_what_is_so_already_is_no_change():
+def test_redundant_change_has_no_effect():
     history = History()
     assert not change(history, Enroll, "a", "a:2104")
     assert not change(history, Promote, "a", b"a" * 16)
@@ -76,7 +76,7 @@ def test_what_is_so_already_is_no_change():
     assert not change(history, Demote, "a")
 
 
-def test_a_voter_gets_no_other_journal_before_it_was_demoted():
+def test_voter_must_be_demoted_before_its_journal_id_changes():
     """D14: replacing a voter's journal would be two membership changes at once."""
     history = History()
     assert not change(history, Promote, "a", JOURNALS[0])
@@ -84,14 +84,14 @@ def test_a_voter_gets_no_other_journal_before_it_was_demoted():
     assert change(history, Promote, "a", JOURNALS[0])
 
 
-def test_a_stranger_is_not_promoted_demoted_or_expelled():
+def test_non_member_cannot_be_promoted_demoted_or_removed():
     history = History()
     assert not change(history, Promote, "z", JOURNALS[0])
     assert not change(history, Demote, "z")
     assert not change(history, Expel, "z")
 
 
-def test_the_last_voter_stays():
+def test_last_voter_cannot_be_demoted_or_removed():
     history = History()
     assert change(history, Expel, "c")
     assert change(history, Demote, "b")
@@ -101,7 +101,7 @@ def test_the_last_voter_stays():
     assert change(history, Expel, "a")
 
 
-def test_there_are_at_most_so_many_members():
+def test_member_count_is_limited():
     history = History()
     added = [change(history, Enroll, f"m{n}", "m:2104") for n in range(MEMBERS_MAX)]
     assert added == [True] * (MEMBERS_MAX - 3) + [False] * 3
@@ -110,7 +110,7 @@ def test_there_are_at_most_so_many_members():
     assert change(history, Enroll, "another", "m:2104")
 
 
-def test_an_expelled_members_sessions_and_file_go_with_it():
+def test_removing_a_member_drops_its_sessions_and_file_hash():
     history = History()
     history.define(route("/x"), node="b")
     session, other = history.open("b"), history.open("a")
@@ -132,7 +132,7 @@ def test_an_expelled_members_sessions_and_file_go_with_it():
     assert ledger.session_is_open(history.open("b"))
 
 
-def test_a_learner_takes_messages_and_brings_its_file():
+def test_learner_can_propose_messages_and_definitions():
     history = History()
     assert change(history, Enroll, "d", "d:2104")
     history.define(route("/x"), node="d")
@@ -151,7 +151,7 @@ CHANGE = st.one_of(
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(CHANGE, st.booleans()), max_size=30))
-def test_the_members_are_what_a_dictionary_of_them_would_be(changes):
+def test_membership_matches_a_dictionary_model(changes):
     history = History()
     model = {name: (f"{name}:2104", name.encode() * 16) for name in "abc"}
     last = history.ledger.members_index

@@ -27,7 +27,7 @@ from crowd.model.command import (
     Skip,
 )
 from crowd.model.idempotency import left_out_spans
-from tests.unit.ledger.history import History, burial, consumer, route
+from tests.unit.ledger.history import History, consumer, letter_payload, route
 
 PATHS = ("/r1", "/r2", "/r3")
 NAMES = ("c1", "c2")
@@ -193,7 +193,7 @@ class Model:
     def count(self, consumer_id, what):
         self.tallies.setdefault(consumer_id, dict.fromkeys(TALLY, 0))[what] += 1
 
-    def bury(self, consumer_id, positions, state, target, index, messages):
+    def make_letters(self, consumer_id, positions, state, target, index, messages):
         name = self.name_of(consumer_id)
         left = [] if name is None else self.left(name)
         for position, message in zip(positions, messages, strict=True):
@@ -426,9 +426,9 @@ def play_to_one(history, model, index, what, consumer_id, *given_):
         target = 0 if target == consumer_id else target
         messages = [b"m" * (1 + position % 3) for position in positions]
         both = zip(positions, messages, strict=True)
-        burials = [burial(p, state, message=m) for p, m in both]
-        history.bury(consumer_id, *burials, target=target)
-        model.bury(consumer_id, positions, state, target, index, messages)
+        letter_payloads = [letter_payload(p, state, message=m) for p, m in both]
+        history.make_letters(consumer_id, *letter_payloads, target=target)
+        model.make_letters(consumer_id, positions, state, target, index, messages)
     elif what == "replay":
         history.apply(Replay(consumer_id, tuple(given_[0])))
         if name is not None:
@@ -489,10 +489,10 @@ def check(ledger: Ledger, model: Model) -> None:
     assert ledger.lowest_watermark == lowest
     assert ledger.backlog_bytes == sum(model.sizes[lowest:])
     assert ledger.backlog_messages == len(model.sizes[lowest:])
-    assert ledger.passed_bytes == sum(model.sizes[:lowest])
+    assert ledger.drained_bytes == sum(model.sizes[:lowest])
     check_letters(ledger, model)
-    tally, keys = ledger.key_tally, model.keys
-    assert ledger.keys_held == keys.held
+    tally, keys = ledger.key_counters, model.keys
+    assert ledger.key_count == keys.held
     assert (tally.replays, tally.mismatches) == (keys.replays, keys.mismatches)
     assert tally.evicted == keys.evicted
 
@@ -527,7 +527,7 @@ def check_letters(ledger, model):
         due = sorted(n for n, letter in model.letters.items() if letter[3] == consumer_id)
         assert ledger.letters_due(consumer_id, 0, 999) == due
         assert ledger.letters_due(consumer_id, 2, 2) == [n for n in due if n > 2][:2]
-        tally = ledger.letter_tally(consumer_id)
+        tally = ledger.letter_counters(consumer_id)
         wanted = model.tallies.get(consumer_id, dict.fromkeys(TALLY, 0))
         assert {what: getattr(tally, what) for what in TALLY} == wanted
         assert tally.held == len(letters)
@@ -563,7 +563,7 @@ def check_ranges(ledger, consumer_id, left):
         ("settle", 1, [(3, 0)]),
     ]
 )
-def test_i3_the_ledger_is_what_its_model_is_after_every_entry(steps):
+def test_i3_ledger_matches_the_model_after_every_entry(steps):
     for history, model in play(steps):
         check(history.ledger, model)
         came, went = history.ledger.take_letter_changes()
@@ -573,7 +573,7 @@ def test_i3_the_ledger_is_what_its_model_is_after_every_entry(steps):
 
 @settings(deadline=None)
 @given(st.lists(STEP, max_size=30), st.data())
-def test_i5_one_history_is_one_digest_whatever_was_asked_meanwhile(steps, data):
+def test_i5_digest_depends_only_on_the_log(steps, data):
     """Chunk size, queries, compaction and restores must not affect the state."""
     asked = []
     for history, model in play(steps, chunk_rows=2):
@@ -594,7 +594,7 @@ def test_i5_one_history_is_one_digest_whatever_was_asked_meanwhile(steps, data):
 
 @settings(deadline=None)
 @given(st.lists(STEP, min_size=1, max_size=15), st.integers(0, 14))
-def test_i5_another_history_is_another_digest(steps, drop):
+def test_i5_different_logs_have_different_digests(steps, drop):
     """One extra message anywhere changes the final digest."""
     place = drop % (len(steps) + 1)
     longer = [*steps[:place], ("accept", [1], 0), *steps[place:]]
@@ -603,7 +603,7 @@ def test_i5_another_history_is_another_digest(steps, drop):
     assert digests[0] != digests[1]
 
 
-def test_i5_the_messages_themselves_are_in_the_digest():
+def test_i5_digest_covers_message_bodies():
     """Both the bodies and the boundaries between them count."""
     digests = set()
     for batch in ((b"one", b"three"), (b"two", b"three"), (b"onet", b"hree"), (b"o", b"nethree")):
@@ -642,24 +642,26 @@ def scripted() -> Ledger:
     for nonce in (b"2" * 16, b"3" * 16):
         history.accept(history.open("b", nonce), 2, 4)
     history.apply(Control(2, "pause"))
-    bury_some(history)
+    make_some_letters(history)
     return history.ledger
 
 
-def bury_some(history: History) -> None:
+def make_some_letters(history: History) -> None:
     """Add letters of each state in several sections, and retry state for some consumers."""
     ledger = history.ledger
     history.define(consumer("c4", from_="beginning"), consumer("c5", from_="beginning"))
     first = ledger.beginning + 1
     for state, begin, end in (("dead", 0, 50), ("parked", 50, 60), ("dead", 60, 75)):
-        history.bury(4, *(burial(first + n, state, words="w" * n) for n in range(begin, end)))
-    history.bury(5, first + 3, first + 7)
+        history.make_letters(
+            4, *(letter_payload(first + n, state, words="w" * n) for n in range(begin, end))
+        )
+    history.make_letters(5, first + 3, first + 7)
     history.apply(Replay(2, (1, 2, 5)))
     history.apply(Replay(5, (7, 76)))
     history.apply(Conclude(2, (2,)))
     history.apply(Conclude(4, (51,)))
     history.apply(Purge("operator", (10,)))
-    history.bury(4, burial(first + 53))
+    history.make_letters(4, letter_payload(first + 53))
     history.apply(Skip(4, first + 90))
     for consumer_id, trials in ((1, ()), (4, (RememberedTrial(first + 95, 0, 3, 5, 9),))):
         history.apply(Remember(consumer_id, 0, 5, 7, trials))
@@ -667,7 +669,7 @@ def bury_some(history: History) -> None:
         history.apply(Once(name, Dismiss(5, "drop")))
 
 
-def test_i5_every_process_finds_the_same_digest():
+def test_i5_digest_is_the_same_in_every_process():
     """Hash table order, which differs between processes, must not affect it."""
     script = "from tests.unit.ledger.test_model import scripted; print(scripted().digest().hex())"
     root = os.fspath(__file__).split("/tests/", maxsplit=1)[0]
@@ -685,7 +687,7 @@ def test_i5_every_process_finds_the_same_digest():
         assert done.stdout.strip() == expected
 
 
-def test_digests_are_remembered_at_multiples():
+def test_digests_are_recorded_at_fixed_intervals():
     ledger = Ledger()
     for index in range(1, DIGEST_EVERY * (DIGESTS_KEPT + 2) + 1):
         ledger.skip(index, 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.ledger import Ledger
-from crowd.ledger.standings import standing_of
+from crowd.ledger.standings import message_status_of
 from crowd.model.command import Define, Expel, RaiseFormat, Release
 from crowd.model.definition import ROUTES_MAX
 from crowd.model.message import Position
@@ -34,7 +34,7 @@ def change(history, week, nodes="abc"):
     return len(history.ledger.routes)
 
 
-def test_routes_go_when_no_file_names_them_and_others_need_the_room(history):
+def test_unreferenced_routes_are_evicted_at_the_limit(history):
     """Route IDs are never reused, and the references survive a restore."""
     assert change(history, 1) == MANY
     assert change(history, 2) == 2 * MANY
@@ -48,7 +48,7 @@ def test_routes_go_when_no_file_names_them_and_others_need_the_room(history):
     assert history.ledger.route_id("/11/0") == 10 * MANY + 1
 
 
-def test_a_route_that_one_file_names_stays(history):
+def test_route_referenced_by_one_file_is_kept(history):
     change(history, 1)
     change(history, 2, "ab")
     changed = Define("a", b"3" * 32, tuple(map(route, paths(3))), ())
@@ -59,7 +59,7 @@ def test_a_route_that_one_file_names_stays(history):
     assert history.ledger.route_id("/1/0") is None
 
 
-def test_a_route_stays_while_a_message_of_it_may_be_wanted(history):
+def test_route_is_kept_while_its_messages_are_retained(history):
     change(history, 1)
     session = history.open()
     history.accept(session, 5, 5, 6)
@@ -69,17 +69,17 @@ def test_a_route_stays_while_a_message_of_it_may_be_wanted(history):
     assert history.ledger.route_id("/1/4") == 5
     history.settle(1, (1, 3))
     history.apply(Release(last))
-    assert standing_of(history.ledger, Position(1)).route == "/1/4"
+    assert message_status_of(history.ledger, Position(1)).route == "/1/4"
     assert change(history, 4) == 2 * MANY
     assert history.ledger.route_id("/1/4") is None
     with pytest.raises(LookupError):  # as for any released message
-        standing_of(history.ledger, Position(1))
+        message_status_of(history.ledger, Position(1))
     copy = Ledger()
     copy.restore(history.ledger.capture())
     assert copy.tip == 3
 
 
-def test_what_files_named_before_is_not_known():
+def test_format_1_routes_are_kept_until_every_file_is_reapplied():
     """Format 1 did not record references, so each file is reapplied before any eviction."""
     history = History()
     few = [route(f"/old/{number}") for number in range(900)]

@@ -39,7 +39,7 @@ def runs(values):
 
 
 @given(STEPS)
-def test_it_holds_what_a_set_would_hold(steps):
+def test_contents_match_a_plain_set(steps):
     ranges, model = built(steps)
     assert [value for value in range(TOP + 15) if value in ranges] == sorted(model)
     assert list(ranges) == runs(model)
@@ -48,7 +48,7 @@ def test_it_holds_what_a_set_would_hold(steps):
 
 
 @given(STEPS, STEPS)
-def test_equal_sets_are_equal_bytes_however_they_came_about(one, other):
+def test_equal_sets_encode_to_equal_bytes(one, other):
     (left, left_model), (right, right_model) = built(one), built(other)
     assert (left == right) == (left_model == right_model)
     assert (left.to_bytes() == right.to_bytes()) == (left_model == right_model)
@@ -59,24 +59,24 @@ def test_equal_sets_are_equal_bytes_however_they_came_about(one, other):
 
 
 @given(STEPS, STEPS)
-def test_sets_without_common_values_are_united(one, other):
+def test_unite_merges_disjoint_sets(one, other):
     (left, left_model), (right, right_model) = built(one), built(other)
     for first, last in runs(left_model):
         right.discard(first, last)
-    left.unite(right)
+    left.union_update(right)
     assert list(left) == runs(left_model | right_model)
 
 
 @given(STEPS, RANGE)
-def test_gaps_are_what_is_missing(steps, asked):
+def test_gaps_are_the_missing_values(steps, asked):
     ranges, model = built(steps)
     first, last = asked
     assert list(ranges.gaps(first, last)) == runs(set(range(first, last + 1)) - model)
-    assert ranges.meets(first, last) == bool(model.intersection(range(first, last + 1)))
+    assert ranges.overlaps(first, last) == bool(model.intersection(range(first, last + 1)))
 
 
 @given(STEPS, st.integers(0, TOP + 15), st.integers(0, 20))
-def test_values_are_the_lowest_above(steps, after, limit):
+def test_values_returns_the_lowest_above_a_given_value(steps, after, limit):
     ranges, model = built(steps)
     assert ranges.values(after, limit) == [v for v in sorted(model) if v > after][:limit]
 
@@ -90,7 +90,7 @@ def test_neighbours_of_a_value(steps, value):
     assert ranges.previous_end(value) == next((b for _, b in reversed(held) if b < value), None)
 
 
-def test_bytes_are_big_endian_pairs_of_first_and_behind_last():
+def test_encoding_is_big_endian_half_open_ranges():
     ranges = RangeSet()
     ranges.add(3, 4)
     assert ranges.to_bytes() == (3).to_bytes(8, "big") + (5).to_bytes(8, "big")

@@ -72,7 +72,7 @@ def test_rejection_of_a_delivered_write_has_no_effect(cluster):
     accept(cluster, 1)
     cluster.append(Settle(1, ((1, 1),)))
     cluster.append(Reject(1, (1, 2), False))
-    assert [cluster.ledger.ended_as(each, 1) for each in (1, 2)] == ["delivered", None]
+    assert [cluster.ledger.final_outcome(each, 1) for each in (1, 2)] == ["delivered", None]
     assert not accept(cluster, 1)
 
 
@@ -80,10 +80,10 @@ def test_released_rejection_is_not_reported_as_delivered(cluster):
     accept(cluster, 1)
     cluster.append(Reject(1, (1,), False))
     restart(cluster)
-    assert [cluster.ledger.ended_as(each, 1) for each in (1, 2)] == ["rejected"] * 2
+    assert [cluster.ledger.final_outcome(each, 1) for each in (1, 2)] == ["rejected"] * 2
     cluster.append(Release(cluster.ledger.applied_index))
     restart(cluster)
-    assert cluster.ledger.ended_as(1, 1) == "settled"
+    assert cluster.ledger.final_outcome(1, 1) == "settled"
     assert accept(cluster, 1)
 
 

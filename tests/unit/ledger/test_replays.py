@@ -32,7 +32,7 @@ def begin(history, first, last, *, routes=("/x",), of=CRM, name="crm.replay-1"):
     return history.ledger.consumers[history.ledger.consumer_id(name)]
 
 
-def test_it_has_its_period_and_nothing_behind_it(history):
+def test_replay_covers_only_its_range(history):
     replay = begin(history, 3, 8)
     ledger = history.ledger
     assert (replay.backlog, replay.backlog_bytes) == (3, 9)
@@ -49,14 +49,14 @@ def test_it_has_its_period_and_nothing_behind_it(history):
 @pytest.mark.parametrize(
     ("first", "last", "taken"), [(9, 99, [9]), (10, 10, []), (99, 99, []), (1, 1, [1])]
 )
-def test_its_bounds_lie_within_the_log(history, first, last, taken):
+def test_replay_range_is_clamped_to_the_log(history, first, last, taken):
     replay = begin(history, first, last)
     assert history.ledger.pending(replay.id, 0, 9) == taken
     history.accept(history.session, 1)
     assert replay.backlog == len(taken)
 
 
-def test_what_is_said_beforehand_is_what_it_begins_with(history):
+def test_preview_matches_the_initial_backlog(history):
     history.apply(Erase((5,)))
     definition = new_replay(CRM, "crm.replay-1", ("/x",), "50/s", 2, 8)
     foreseen = history.ledger.foreseen(definition)
@@ -68,7 +68,7 @@ def test_what_is_said_beforehand_is_what_it_begins_with(history):
     assert replay.backlog == foreseen.backlog
 
 
-def test_it_follows_its_consumer_and_keeps_its_own(history):
+def test_replay_follows_parent_definition_but_keeps_its_rate_and_routes(history):
     replay = begin(history, 3, 8)
     assert (replay.definition.url, replay.definition.concurrency) == ("http://x", 8)
     moved = msgspec.structs.replace(CRM, url="http://y", rate="9/s", routes=(), backlog_messages=1)
@@ -79,7 +79,7 @@ def test_it_follows_its_consumer_and_keeps_its_own(history):
     assert history.ledger.pending(replay.id, 0, 9) == [3, 5, 7]
 
 
-def test_it_goes_with_its_consumer_and_not_the_other_way(history):
+def test_removing_parent_removes_its_replays_but_not_the_reverse(history):
     replay, other = begin(history, 3, 8), begin(history, 1, 2, name="crm.replay-2")
     history.apply(Dismiss(replay.id, "drop"))
     assert list(history.ledger.consumers) == [1, other.id]
@@ -91,7 +91,7 @@ def test_it_goes_with_its_consumer_and_not_the_other_way(history):
     assert not history.ledger.consumers, "the order for it came too late"
 
 
-def test_who_is_paused_is_not_replayed_to(history):
+def test_pausing_a_consumer_pauses_its_replays(history):
     """The service may be down on purpose. A replay can also be paused on its own."""
     first = begin(history, 3, 8)
     history.apply(Control(1, "pause"))
@@ -103,14 +103,14 @@ def test_who_is_paused_is_not_replayed_to(history):
     assert (known.paused, first.paused, second.paused) == (False, False, True)
 
 
-def test_it_keeps_its_messages_in_the_log_and_no_producer_out(history):
+def test_replay_retains_messages_without_causing_backpressure(history):
     """The backlog limits count only messages that await their first delivery."""
     replay = begin(history, 3, 8)
     ledger = history.ledger
     assert (ledger.lowest_watermark, ledger.backlog_messages, ledger.backlog_bytes) == (2, 0, 0)
     history.apply(Control(replay.id, "pause"))
     history.accept(history.session, 1)
-    assert (ledger.backlog_messages, ledger.backlog_bytes, ledger.passed_bytes) == (1, 3, 30)
+    assert (ledger.backlog_messages, ledger.backlog_bytes, ledger.drained_bytes) == (1, 3, 30)
     assert not ledger.full_routes()
     history.apply(Release(ledger.applied_index))
     assert ledger.released_index == 0, "position 3 is needed"
@@ -120,7 +120,7 @@ def test_it_keeps_its_messages_in_the_log_and_no_producer_out(history):
     assert ledger.beginning == 11
 
 
-def test_a_restored_ledger_has_it(history):
+def test_replay_survives_a_restore(history):
     replay = begin(history, 3, 8)
     history.settle(replay.id, (5, 5))
     ledger = Ledger()
@@ -131,7 +131,7 @@ def test_a_restored_ledger_has_it(history):
     assert ledger.consumers[replay.id].replay_of == "crm"
 
 
-def test_last_settled_is_where_all_that_follows_is_still_to_come(history):
+def test_last_settled_is_the_highest_settled_position(history):
     known = history.ledger.consumers[1]
     assert known.last_settled == 10
     history.accept(history.session, 1, 1, 1, 1)

@@ -48,7 +48,7 @@ def rows_of(model):
 
 
 @given(BATCHES)
-def test_every_position_has_its_place(batches):
+def test_every_position_maps_to_its_log_location(batches):
     rows, model = built(batches)
     assert rows.last == len(model)
     for position, (index, offset, route, _) in enumerate(model, 1):
@@ -84,7 +84,7 @@ def test_matches_are_the_positions_of_those_routes(batches, routes, first, lengt
 
 
 @given(BATCHES, st.integers(0, 90), st.integers(0, 90))
-def test_the_last_position_through_an_entry(batches, below, index):
+def test_last_through_returns_the_last_position_up_to_an_entry(batches, below, index):
     """Dropping rows does not change it, as long as the rows above the entry remain."""
     rows, model = built(batches)
     wanted = sum(at <= index for at, *_ in model)
@@ -94,7 +94,7 @@ def test_the_last_position_through_an_entry(batches, below, index):
 
 
 @given(BATCHES)
-def test_bytes_are_exact_where_an_entry_ends(batches):
+def test_byte_totals_are_exact_at_entry_boundaries(batches):
     rows, model = built(batches)
     total = 0
     assert rows.bytes_through(0) == 0
@@ -108,7 +108,7 @@ def test_bytes_are_exact_where_an_entry_ends(batches):
 
 
 @given(BATCHES, st.integers(0, 90))
-def test_forgetting_drops_only_what_is_below(batches, below):
+def test_forget_drops_only_rows_below_the_index(batches, below):
     rows, model = built(batches)
     whole = [rows.bytes_through(position) for position in range(len(model) + 1)]
     rows.forget(below)

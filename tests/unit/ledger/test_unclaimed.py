@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.ledger.unclaimed import left_behind, loose_ends, sentence_of, unclaimed
+from crowd.ledger.unclaimed import config_warnings, left_behind, unclaimed, unclaimed_warning_text
 from crowd.model.command import Dismiss, OpenSession, Release
 from crowd.model.definition import RouteDefinition
 from tests.unit.ledger.history import History, consumer, route
@@ -19,15 +19,17 @@ from tests.unit.ledger.history import History, consumer, route
         ([consumer("one", "/x"), consumer("other", "/y", "/z")], []),
     ],
 )
-def test_routes_that_no_consumer_takes(consumers, paths):
+def test_routes_without_a_consumer_are_listed(consumers, paths):
     reads = RouteDefinition("/reads", (), "proxy", "http://h")
     assert unclaimed([route("/x"), route("/y"), reads], consumers) == paths
 
 
-def test_the_sentence_stays_short():
-    assert sentence_of([]) == ""
-    assert "messages of /x, so nobody" in sentence_of(["/x"])
-    assert "messages of /0, /1, /2 and 5 more, so" in sentence_of([f"/{n}" for n in range(8)])
+def test_warning_abbreviates_long_route_lists():
+    assert unclaimed_warning_text([]) == ""
+    assert "messages of /x, so nobody" in unclaimed_warning_text(["/x"])
+    assert "messages of /0, /1, /2 and 5 more, so" in unclaimed_warning_text(
+        [f"/{n}" for n in range(8)]
+    )
 
 
 @pytest.fixture
@@ -44,7 +46,7 @@ def history():
     return made
 
 
-def test_what_a_new_consumer_leaves_behind_is_what_no_other_one_has_had(history):
+def test_left_behind_counts_messages_that_no_consumer_received(history):
     ledger = history.ledger
     assert left_behind(ledger, consumer("new")) == 7 + 5
     assert left_behind(ledger, consumer("new", "/x")) == 7
@@ -55,7 +57,7 @@ def test_what_a_new_consumer_leaves_behind_is_what_no_other_one_has_had(history)
     assert left_behind(ledger, consumer("new")) == 7 + 5, "all began behind them, too"
 
 
-def test_what_was_released_is_not_offered(history):
+def test_left_behind_excludes_released_messages(history):
     history.settle(1, (11, 14))
     history.apply(Release(history.ledger.applied_index))
     assert left_behind(history.ledger, consumer("new")) == 0
@@ -76,10 +78,10 @@ def renamed():
 
 
 def told(history, *paths):
-    return [each.why for each in loose_ends(history.ledger, [route(path) for path in paths])]
+    return [each.why for each in config_warnings(history.ledger, [route(path) for path in paths])]
 
 
-def test_a_node_with_the_older_file_says_that_nobody_gets_what_it_accepts(renamed):
+def test_node_with_outdated_file_warns_of_its_unconsumed_route(renamed):
     assert told(renamed, "/old") == [
         "no consumer takes the messages of /old, so nobody gets them",
         "consumer crm waits for messages of /new, which the node's file does not have",
@@ -87,9 +89,9 @@ def test_a_node_with_the_older_file_says_that_nobody_gets_what_it_accepts(rename
     assert told(renamed, "/new") == [], "crm had what came before"
 
 
-def test_what_came_on_the_older_path_is_told_of_for_some_time(renamed):
+def test_messages_on_the_old_route_cause_a_temporary_warning(renamed):
     renamed.accept(renamed.session, 1)
-    (end,) = loose_ends(renamed.ledger, [route("/new")])
+    (end,) = config_warnings(renamed.ledger, [route("/new")])
     assert "messages of /old came lately, and no consumer takes them" in end.sentence
     assert "`crowd replay CONSUMER --route /old`" in end.sentence
     for minutes in (50, 70):
@@ -101,7 +103,7 @@ def test_what_came_on_the_older_path_is_told_of_for_some_time(renamed):
     assert not told(renamed, "/new")
 
 
-def test_what_a_replay_brought_is_told_of_no_more(renamed):
+def test_replay_clears_the_warning(renamed):
     renamed.accept(renamed.session, 1)
     renamed.define(consumer("replay", "/old"))
     renamed.apply(Dismiss(renamed.ledger.consumer_id("replay"), "drop"))

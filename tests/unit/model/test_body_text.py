@@ -46,7 +46,7 @@ def small_pieces(monkeypatch):
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize("text", ["Jörg", "anna@example.com", "a", '"', "ö/ü"])
 @pytest.mark.parametrize("around", ["", "x" * 5, "aann" * 30])
-def test_it_is_found_wherever_the_pieces_end_and_however_it_is_spelt(text, around):
+def test_text_is_found_across_chunk_boundaries_in_any_encoding(text, around):
     whole = f"{around}{text}{around[:3]}"
     for body in (whole.upper().encode(), json.dumps(whole).encode(), whole.encode("latin-1")):
         for message in (stored(body), stored(gzip.compress(body), GZIP)):
@@ -60,25 +60,25 @@ def test_it_is_found_wherever_the_pieces_end_and_however_it_is_spelt(text, aroun
     st.sampled_from([b"gzip", b"deflate", b"br", b"GZIP"]),
     st.sampled_from([gzip.compress, zlib.compress, bytes, lambda body: gzip.compress(body)[:-3]]),
 )
-def test_it_is_what_find_finds(body, text, named, compress):
+def test_incremental_search_agrees_with_crowd_find(body, text, named, compress):
     """Valid compressed bodies are searched decoded. Any other body is searched as received."""
     for message in (stored(body), stored(compress(body), (b"content-encoding", named))):
         found = Sought(Wanted(text=text)).look(message) is not None
         assert has(text, message) == found
 
 
-def test_only_the_body_counts():
+def test_only_the_body_is_searched():
     assert not has("anna", stored(b"{}", (b"X-Name", b"anna")))
     assert not has("leads", stored(b"{}"))
     assert not has("\0", bytes(30)), "it was erased"
 
 
-def test_what_cannot_be_decoded_has_what_its_bytes_have():
+def test_undecodable_message_is_searched_as_raw_bytes():
     assert has("anna", b"\xffanna")
     assert not has("anna", b"\xffbert")
 
 
-def test_a_large_body_is_looked_through_in_pieces():
+def test_large_body_is_searched_in_chunks():
     """The caller must be able to yield, because 16 MiB takes too long for one reactor turn."""
     whole = b"x" * (3 << 20) + b"anna"
     for message in (stored(whole), stored(gzip.compress(whole), GZIP)):
@@ -97,7 +97,7 @@ def test_a_large_body_is_looked_through_in_pieces():
     st.sampled_from([b"gzip", b"deflate"]),
     st.integers(0, 90),
 )
-def test_the_pieces_are_what_decode_returns(parts, behind, named, bytes_max):
+def test_chunked_decoding_agrees_with_decode(parts, behind, named, bytes_max):
     compress = gzip.compress if named == b"gzip" else zlib.compress
     body = b"".join(map(compress, parts)) + behind
 

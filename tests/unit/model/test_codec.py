@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from crowd.model.codec import DEPTH_MAX, head_of_array, head_of_bytes, pack, unpack
+from crowd.model.codec import DEPTH_MAX, array_header, bytes_header, pack, unpack
 from crowd.model.errors import MalformedError
 
 LEAF = (
@@ -34,25 +34,25 @@ def depth(value) -> int:
 
 
 @given(VALUE.filter(lambda value: depth(value) < DEPTH_MAX))
-def test_a_value_survives_with_its_types(value):
+def test_value_round_trips_with_its_types(value):
     again = unpack(pack(value))
     assert again == value
     assert pack(again) == pack(value)
 
 
 @given(st.integers(0, 2**17) | st.sampled_from([23, 24, 255, 256, 65_535, 65_536]))
-def test_the_head_of_bytes_is_cbors(length):
-    assert head_of_bytes(length) == pack(bytes(length))[: -length or None]
+def test_byte_string_header_matches_cbor(length):
+    assert bytes_header(length) == pack(bytes(length))[: -length or None]
 
 
 @given(st.integers(0, 65_535) | st.sampled_from([23, 24, 255, 256]))
-def test_the_head_of_an_array_is_cbors(length):
-    assert head_of_array(length) == pack((0,) * length)[: -length or None]
+def test_array_header_matches_cbor(length):
+    assert array_header(length) == pack((0,) * length)[: -length or None]
 
 
 @settings(max_examples=500)
 @given(st.binary(max_size=40))
-def test_arbitrary_bytes_are_a_value_or_the_one_error(data):
+def test_arbitrary_bytes_decode_or_raise_malformed_error(data):
     """Tags are never decoded, so the result contains only plain types."""
     try:
         value = unpack(data)
@@ -74,7 +74,7 @@ def assert_plain(value):
 
 
 @given(VALUE, st.data())
-def test_a_value_cut_short_or_with_more_behind_it_is_refused(value, data):
+def test_truncated_value_or_trailing_bytes_are_rejected(value, data):
     packed = pack(value)
     with pytest.raises(MalformedError):
         unpack(packed[: data.draw(st.integers(0, len(packed) - 1))])
@@ -110,7 +110,7 @@ def test_no_tag_is_decoded(tag, content):
         "",
     ],
 )
-def test_what_crowd_does_not_speak_is_refused(text):
+def test_unsupported_or_invalid_cbor_is_rejected(text):
     with pytest.raises(MalformedError):
         unpack(bytes.fromhex(text))
 
@@ -119,9 +119,9 @@ def test_what_crowd_does_not_speak_is_refused(text):
 @given(
     st.lists(st.binary(max_size=12) | VALUE.map(pack) | st.just(b"\x81" * 30), max_size=6), VALUE
 )
-def test_nothing_is_left_of_what_was_decoded_before(befores, value):
+def test_decoder_keeps_no_state_between_calls(earlier_inputs, value):
     """A reused decoder behaves like a new one, even after an error."""
-    for before in befores:
+    for before in earlier_inputs:
         with contextlib.suppress(MalformedError):
             unpack(before)
     if depth(value) < DEPTH_MAX:

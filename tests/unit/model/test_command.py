@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 
 from crowd.model.codec import pack, unpack
 from crowd.model.command import (
+    DETAIL_LENGTH_MAX,
     FORMAT,
     LETTERS_MAX,
     MEMBERS_MAX,
     MESSAGES_MAX,
     NO_FILE,
     PROPOSALS_MAX,
-    WORDS_MAX,
     Accept,
     Birth,
     Burial,
@@ -41,7 +41,7 @@ from crowd.model.command import (
     Skip,
     decode_command,
     encode_command,
-    open_entry,
+    split_entry,
     stamp,
 )
 from crowd.model.definition import (
@@ -98,14 +98,14 @@ def accepts(draw):
     return Accept(draw(COUNTED), number, low, routes, messages)
 
 
-def rising(values):
+def increasing(values):
     """Return a strategy for non-empty, strictly increasing tuples of `values`."""
     return st.sets(values, min_size=1, max_size=5).map(lambda found: tuple(sorted(found)))
 
 
 @st.composite
 def buries(draw):
-    burial = st.builds(
+    letter_payload = st.builds(
         Burial,
         st.just(1),
         st.sampled_from(["dead", "parked"]),
@@ -118,8 +118,8 @@ def buries(draw):
         st.binary(min_size=1, max_size=30),
     )
     letters = [
-        msgspec.structs.replace(draw(burial), position=position)
-        for position in draw(rising(COUNTED))
+        msgspec.structs.replace(draw(letter_payload), position=position)
+        for position in draw(increasing(COUNTED))
     ]
     consumer = draw(COUNTED)
     target = draw(AMOUNT)
@@ -172,9 +172,9 @@ COMMAND = st.one_of(
     st.builds(Expel, NAME, COUNTED),
     st.builds(Release, COUNTED),
     buries(),
-    st.builds(Conclude, COUNTED, rising(COUNTED)),
-    st.builds(Replay, COUNTED, rising(COUNTED)),
-    st.builds(Purge, st.sampled_from(["operator", "age"]), rising(COUNTED)),
+    st.builds(Conclude, COUNTED, increasing(COUNTED)),
+    st.builds(Replay, COUNTED, increasing(COUNTED)),
+    st.builds(Purge, st.sampled_from(["operator", "age"]), increasing(COUNTED)),
     remembers(),
     st.builds(Dismiss, COUNTED, st.sampled_from(["drop", "refuse"])),
     st.builds(Skip, COUNTED, COUNTED),
@@ -182,7 +182,7 @@ COMMAND = st.one_of(
         Once,
         BYTES_16,
         st.builds(Dismiss, COUNTED, st.sampled_from(["drop", "refuse"]))
-        | st.builds(Replay, COUNTED, rising(COUNTED))
+        | st.builds(Replay, COUNTED, increasing(COUNTED))
         | st.builds(Define, NAME, st.just(NO_FILE), st.just(()), st.tuples(CONSUMER)),
     ),
 )
@@ -191,12 +191,12 @@ ACCEPT = Accept(5, 7, 6, (1, 2), (b"one", b"two"))
 
 
 @given(COMMAND)
-def test_a_command_survives_its_bytes(command):
+def test_command_round_trips(command):
     assert decode_command(encode_command(command)) == command
 
 
 @given(COMMAND, st.data())
-def test_a_damaged_command_is_refused_or_is_another_one_in_its_own_form(command, data):
+def test_corrupt_command_is_rejected_or_is_a_canonical_command(command, data):
     """A bit flip or truncation must never give the ledger a partially decoded command."""
     good = encode_command(command)
     place = data.draw(st.integers(0, len(good) - 1))
@@ -215,7 +215,7 @@ def test_a_damaged_command_is_refused_or_is_another_one_in_its_own_form(command,
 
 
 @given(st.binary(max_size=60))
-def test_arbitrary_bytes_are_a_command_or_its_one_error(data):
+def test_arbitrary_bytes_decode_or_raise_a_documented_error(data):
     try:
         decode_command(data)
     except (MalformedCommandError, NeedsNewerCrowdError):
@@ -231,7 +231,7 @@ VALUE = st.recursive(
 
 
 @given(st.integers(1, 22), st.lists(VALUE, max_size=6))
-def test_arbitrary_fields_under_a_known_kind_are_a_command_or_its_one_error(kind, fields):
+def test_arbitrary_fields_of_a_known_type_decode_or_raise_a_documented_error(kind, fields):
     data = pack([kind, *fields])
     try:
         command = decode_command(data)
@@ -241,7 +241,7 @@ def test_arbitrary_fields_under_a_known_kind_are_a_command_or_its_one_error(kind
 
 
 @pytest.mark.parametrize("kind", [99, 100, INTEGER_MAX])
-def test_a_kind_of_a_newer_crowd_says_so(kind):
+def test_unknown_command_type_requires_a_newer_version(kind):
     with pytest.raises(NeedsNewerCrowdError, match=r"this version knows 1-\d+"):
         decode_command(pack([kind, "whatever"]))
 
@@ -300,7 +300,7 @@ def test_a_kind_of_a_newer_crowd_says_so(kind):
         [13, 1, [[1, "replay", "answer", 400, "", 1, 0, 0, b"m"]]],
         [13, 1, [[1, "dead", "why", 400, "", 1, 0, 0, b"m"]]],
         [13, 1, [[1, "dead", "answer", 1000, "", 1, 0, 0, b"m"]]],
-        [13, 1, [[1, "dead", "answer", 400, "w" * (WORDS_MAX + 1), 1, 0, 0, b"m"]]],
+        [13, 1, [[1, "dead", "answer", 400, "w" * (DETAIL_LENGTH_MAX + 1), 1, 0, 0, b"m"]]],
         [13, 1, [[1, "dead", "answer", 400, "", 1, 0, 0, b"m"]] * 2],
         [13, 1, [[1, "dead", "answer", 400, "", 1, 0, 0, b"m"]], 1],
         [13, 1, [[1, "dead", "answer", 400, "", 1, 0, 0, b"m"]]],
@@ -324,7 +324,7 @@ def test_a_kind_of_a_newer_crowd_says_so(kind):
         [19, 1, 0],
     ],
 )
-def test_what_is_out_of_bounds_is_no_command(fields):
+def test_command_with_invalid_fields_is_rejected(fields):
     with pytest.raises(MalformedCommandError):
         decode_command(pack(fields))
 
@@ -338,14 +338,14 @@ def test_what_is_out_of_bounds_is_no_command(fields):
         ("1970-01-01T00:00:02Z", Start("time", 2_000_000)),
     ],
 )
-def test_where_a_consumer_begins(text, start):
+def test_consumer_start_position_is_parsed(text, start):
     assert read_start(text) == start
 
 
 @pytest.mark.parametrize(
     "text", ["", "then", "position:0", "position:01", f"position:{INTEGER_MAX + 1}", "2026-11-24"]
 )
-def test_a_consumer_that_begins_nowhere_is_no_command(text):
+def test_definition_with_invalid_start_position_is_rejected(text):
     definition = plain_fields(defined())
     assert decode_command(pack([5, "a", bytes(32), [], [definition], None]))
     fields = [part if part != "now" else text for part in definition]
@@ -353,7 +353,7 @@ def test_a_consumer_that_begins_nowhere_is_no_command(text):
         decode_command(pack([5, "a", bytes(32), [], [fields], None]))
 
 
-def test_a_command_has_one_byte_form():
+def test_non_canonical_encoding_is_rejected():
     """Overlong integers are rejected, so equal commands always have equal bytes."""
     good = encode_command(RaiseFormat(1))
     assert good == b"\x82\x08\x01"
@@ -363,7 +363,7 @@ def test_a_command_has_one_byte_form():
             decode_command(longer)
 
 
-def test_whole_and_broken_factors_are_the_same_bytes():
+def test_integer_and_float_retry_factors_encode_identically():
     assert encode_both(2) == encode_both(2.0)
     assert Retry(1, 2, 3, 4) == Retry(1, 2.0, 3, 4)
 
@@ -380,9 +380,9 @@ def defined():
 
 
 @given(st.integers(0, INTEGER_MAX), st.binary(min_size=1, max_size=20))
-def test_a_stamp_is_read_without_the_command(log_time_us, command):
+def test_timestamp_is_read_without_decoding_the_command(log_time_us, command):
     payload = stamp(log_time_us) + command
-    assert open_entry(payload) == (log_time_us, command)
+    assert split_entry(payload) == (log_time_us, command)
     assert len(payload) == len(command) + 10
 
 
@@ -401,12 +401,12 @@ def test_a_stamped_command_is_one_cbor_array():
         stamp(INTEGER_MAX + 1) + b"\x01",
     ],
 )
-def test_what_is_not_stamped_is_no_entry(payload):
+def test_entry_without_a_valid_timestamp_is_rejected(payload):
     with pytest.raises(MalformedCommandError):
-        open_entry(payload)
+        split_entry(payload)
 
 
-def test_a_command_cannot_be_changed():
+def test_commands_are_immutable():
     with pytest.raises(AttributeError):
         ACCEPT.number = 1
     assert FORMAT == 3

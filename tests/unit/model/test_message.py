@@ -17,9 +17,9 @@ from crowd.model.message import (
     MessageStem,
     decode_message,
     encode_message,
-    glance,
     message_id,
     parse_message_id,
+    peek_message,
 )
 
 BYTES = st.binary(max_size=30)
@@ -51,13 +51,13 @@ def test_i9_a_message_survives_the_log_byte_for_byte(message):
 
 
 @given(MESSAGE)
-def test_a_glance_sees_what_decoding_does(message):
+def test_partial_decode_agrees_with_full_decode(message):
     expected = message.headers[-2:], message.received_us
-    assert glance(encode_message(message)) == expected
+    assert peek_message(encode_message(message)) == expected
 
 
 @given(MESSAGE | st.builds(msgspec.structs.replace, MESSAGE, body=st.binary(max_size=400)))
-def test_a_message_is_what_cbor_says_it_is(message):
+def test_message_encoding_matches_a_generic_cbor_encoder(message):
     """The encoding is assembled by hand, so it is compared with the library's output."""
     flat = [part for field in message.headers for part in field]
     assert encode_message(message) == pack(
@@ -76,7 +76,7 @@ def test_a_message_is_what_cbor_says_it_is(message):
         max_size=4,
     ),
 )
-def test_a_stem_encodes_each_message_as_it_would_be_encoded_alone(message, bodies):
+def test_shared_prefix_encoding_matches_individual_encoding(message, bodies):
     """A message from a bulk request is stored exactly like one that was sent alone."""
     alone = [encode_message(msgspec.structs.replace(message, body=body)) for body in bodies]
     stem = MessageStem(message)
@@ -92,7 +92,7 @@ def test_i9_headers_keep_their_order_case_and_repetition():
 
 
 @given(st.binary(max_size=60))
-def test_arbitrary_bytes_are_a_message_or_its_one_error(stored):
+def test_arbitrary_bytes_decode_or_raise_malformed_message_error(stored):
     try:
         message = decode_message(stored)
     except MalformedMessageError:
@@ -101,11 +101,11 @@ def test_arbitrary_bytes_are_a_message_or_its_one_error(stored):
 
 
 @given(MESSAGE, st.data())
-def test_a_damaged_message_is_a_message_or_its_one_error(message, data):
+def test_corrupt_message_decodes_or_raises_malformed_message_error(message, data):
     stored = bytearray(encode_message(message))
     place = data.draw(st.integers(0, len(stored) - 1))
     stored[place] ^= 1 << data.draw(st.integers(0, 7))
-    for read in (decode_message, glance):
+    for read in (decode_message, peek_message):
         with suppress(MalformedMessageError):
             read(bytes(stored))
 
@@ -126,7 +126,7 @@ def test_a_damaged_message_is_a_message_or_its_one_error(message, data):
         7,
     ],
 )
-def test_another_shape_is_no_message(fields):
+def test_message_with_invalid_structure_is_rejected(fields):
     with pytest.raises(MalformedMessageError):
         decode_message(pack(fields))
 
@@ -150,6 +150,6 @@ def test_ids_sort_as_their_positions():
     ["", "0123abcd", "0123ABCD-0000000000000001", "0123abcd-1", "0123abcd-0000000000000001\n",
      " 0123abcd-0000000000000001", "0123abcd_0000000000000001"],
 )  # fmt: skip
-def test_what_is_no_id_is_refused(text):
+def test_invalid_message_id_is_rejected(text):
     with pytest.raises(ValueError, match="not a message id"):
         parse_message_id(text)

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from crowd.model.quantity import (
     DURATION_UNITS,
     SIZE_UNITS,
+    canonical_rate,
     duration_us,
-    plain_rate,
-    plain_time,
+    format_utc_time,
     rate_per_s,
     size_bytes,
     time_us,
@@ -69,34 +69,34 @@ def test_rates(text, expected):
 @pytest.mark.parametrize(
     "text", ["", "5", "s", "-1 s", "1e3 s", "5  s", "5 M", "5 s\n", "٣ s", "5 kB"]
 )
-def test_what_is_no_duration_is_refused(text):
+def test_invalid_duration_is_rejected(text):
     with pytest.raises(ValueError, match=r"no|not"):
         duration_us(text)
 
 
 @pytest.mark.parametrize("text", ["512 K", "512K", "1 M", "1,5 MB"])
-def test_a_size_that_means_two_things_is_refused(text):
+def test_ambiguous_size_is_rejected(text):
     """K means 1000 bytes for disks but 1024 for memory."""
     with pytest.raises(ValueError, match="a number and one of B, kB, KiB"):
         size_bytes(text)
 
 
-def test_the_log_has_one_form_of_rates_and_times():
+def test_rates_and_times_are_normalized_for_the_log():
     """Older versions, which accept fewer spellings, must be able to read the log."""
-    assert plain_rate("200 per second") == "200/s"
-    assert plain_rate("36 / h") == "36 / h"
-    assert plain_time(time_us("2026-11-24T13:00:00+01:00")) == "2026-11-24T12:00:00Z"
-    assert plain_time(time_us("2026-11-24 12:00:00.5Z")) == "2026-11-24T12:00:00.5Z"
+    assert canonical_rate("200 per second") == "200/s"
+    assert canonical_rate("36 / h") == "36 / h"
+    assert format_utc_time(time_us("2026-11-24T13:00:00+01:00")) == "2026-11-24T12:00:00Z"
+    assert format_utc_time(time_us("2026-11-24 12:00:00.5Z")) == "2026-11-24T12:00:00.5Z"
 
 
 @pytest.mark.parametrize("text", ["", "0/s", "200", "200/d", "1/", "/s", "-1/s"])
-def test_what_is_no_rate_is_refused(text):
+def test_invalid_rate_is_rejected(text):
     with pytest.raises(ValueError, match="no rate"):
         rate_per_s(text)
 
 
 @given(st.integers(0, 253_402_300_799_999_999))
-def test_times_are_those_of_the_calendar(since_us):
+def test_time_parsing_agrees_with_datetime(since_us):
     """Covers 1970 through 9999."""
     time = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=since_us)
     assert time_us(f"{time:%Y-%m-%dT%H:%M:%S.%fZ}") == since_us
@@ -113,7 +113,7 @@ def test_times_are_those_of_the_calendar(since_us):
         "2026-11-24T12:00:00Z\n",
     ],
 )  # fmt: skip
-def test_what_is_no_time_is_refused(text):
+def test_invalid_time_is_rejected(text):
     with pytest.raises(ValueError, match="no time"):
         time_us(text)
 
@@ -128,10 +128,10 @@ def test_any_text_is_a_quantity_or_a_value_error(text):
 
 
 @given(st.integers(0, 10**12), st.sampled_from([*SIZE_UNITS.items()]))
-def test_a_whole_number_of_units_is_exact(number, unit):
+def test_integer_size_is_exact(number, unit):
     assert size_bytes(f"{number} {unit[0]}") == number * unit[1]
 
 
 @given(st.integers(0, 10**12), st.sampled_from([*DURATION_UNITS.items()]))
-def test_a_whole_number_of_times_is_exact(number, unit):
+def test_integer_duration_is_exact(number, unit):
     assert duration_us(f"{number}{unit[0]}") == number * unit[1]

@@ -12,12 +12,12 @@ TIMES = st.floats(0, 10_000) | st.sampled_from(BOUNDS_S)
 
 
 @given(st.lists(TIMES, min_size=1, max_size=20))
-def test_a_bucket_has_the_times_up_to_its_bound_however_they_are_noted(times):
+def test_buckets_are_inclusive_for_single_and_batch_observations(times):
     times.sort(reverse=True)
     one_by_one, together = Timings(), Timings()
     for took_s in times:
         one_by_one.note(took_s)
-    together.note_falling(times)
+    together.record_descending(times)
     assert together.counts == one_by_one.counts
     assert together.seconds == pytest.approx(one_by_one.seconds)
     for place, bound_s in enumerate(BOUNDS_S):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from crowd.config.file import from_text
 from crowd.model.command import NO_FILE, Define, Dismiss
-from crowd.node.agreement import agreement, overruled
+from crowd.node.agreement import agreement, overridden_consumers
 from tests.unit.ledger.history import History
 
 FILE = """
@@ -36,15 +36,15 @@ def test_nodes_whose_files_differ_are_named():
     assert "differ: a, b / c." in agreement(own, history.ledger)
 
 
-def test_a_file_that_the_log_does_not_have_yet_is_another_one():
+def test_file_not_yet_in_the_log_is_reported_as_different():
     history = History()
     read(history, FILE)
     waits = from_text(FILE + "keep_host = true", "f")
     assert "differ: a / b, c." in agreement(waits, history.ledger)
-    assert overruled(waits, history.ledger) == ""
+    assert overridden_consumers(waits, history.ledger) == ""
 
 
-def test_a_consumer_that_was_removed_or_changed_since_is_named():
+def test_consumer_changed_or_removed_by_an_operator_is_reported():
     """Reloading the unchanged file would not undo the operator's change."""
     history = History()
     own = read(history, FILE)
@@ -55,10 +55,10 @@ def test_a_consumer_that_was_removed_or_changed_since_is_named():
     history.apply(Define("a", NO_FILE, (), own.consumers))
     assert agreement(own, history.ledger) == "the nodes' files agree"
     history.apply(Dismiss(history.ledger.consumer_id("api"), "drop"))
-    assert "`crowd consumer apply`" in overruled(own, history.ledger)
+    assert "`crowd consumer apply`" in overridden_consumers(own, history.ledger)
 
 
-def test_a_consumer_that_no_file_names_any_more_is_told_of():
+def test_consumer_missing_from_every_file_is_reported():
     """Renaming a consumer creates a second one, so each message is delivered twice."""
     history = History()
     read(history, FILE)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from crowd.delivery.dispatcher import DeliveryProgress
-from crowd.node.alerts import of_consumer
+from crowd.node.alerts import consumer_alerts
 
 
 @pytest.mark.parametrize(
@@ -20,12 +20,12 @@ from crowd.node.alerts import of_consumer
         ),
     ],
 )
-def test_a_queue_or_a_table_is_told_of_in_words_of_its_own(answer, title):
+def test_alert_title_is_specific_to_the_destination_type(answer, title):
     told = DeliveryProgress(
         1, "leads", False, "open", "held", 1.0, False, 0, 0, 1, 1, 0, 1, 0, 1, 0, 0, 0, 0, "",
         {"held": "held"}, last_answer=answer, cause="misplaced", do="See",
     )  # fmt: skip
-    (alert,) = of_consumer(told, dead=0, oldest_s=1.0)
+    (alert,) = consumer_alerts(told, dead=0, oldest_s=1.0)
     assert alert.title == title
     assert answer in alert.why
 
@@ -45,9 +45,9 @@ def progress(backlog, waiting, in_line):
         (9_000, 1, 8_990, "`crowd why ID`"),
     ],
 )
-def test_what_is_refused_again_and_again_is_not_helped_by_more_at_once(
+def test_alert_suggests_concurrency_only_if_retries_are_not_the_cause(
     backlog, waiting, in_line, words
 ):
-    (alert,) = of_consumer(progress(backlog, waiting, in_line), dead=0, oldest_s=3600.0)
+    (alert,) = consumer_alerts(progress(backlog, waiting, in_line), dead=0, oldest_s=3600.0)
     assert alert.title == "Messages wait for shop for 60 minutes"
     assert words in alert.do

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from crowd.node.history import EVERY_MOST_S, POINTS_MAX, SAMPLES_MAX, History
+from crowd.node.history import INTERVAL_MAX_S, POINTS_MAX, SAMPLES_MAX, History
 
 
 class Node:
@@ -36,7 +36,7 @@ def node():
     return Node()
 
 
-def test_a_node_that_has_just_started_has_a_sample_a_second(node):
+def test_new_node_has_one_sample_per_second(node):
     assert node.history.plots()["at_us"] == []
     assert node.history.rates() == (0.0, {})
     plots = node.run(4)
@@ -45,7 +45,7 @@ def test_a_node_that_has_just_started_has_a_sample_a_second(node):
     assert plots["consumers"] == {"api": {"accepted": [0, 10, 20, 30], "settled": [0, 9, 18, 27]}}
 
 
-def test_what_a_node_reads_anew_when_it_starts_did_not_come_just_now(node):
+def test_entries_replayed_at_startup_are_not_counted_as_traffic(node):
     node.has_caught_up = False
     assert node.run(3)["accepted"] == []
     assert node.history.rates() == (0.0, {})
@@ -54,18 +54,18 @@ def test_what_a_node_reads_anew_when_it_starts_did_not_come_just_now(node):
     assert node.run(3)["accepted"] == [1_000_000, 1_000_010, 1_000_020]
 
 
-def test_one_that_has_run_for_a_day_has_the_last_six_hours(node):
+def test_history_after_a_day_covers_the_last_six_hours(node):
     plots = node.run(86_400)
     at_us = plots["at_us"]
-    assert 6 * 3600 < (at_us[-1] - at_us[0]) / 1e6 <= SAMPLES_MAX * EVERY_MOST_S
+    assert 6 * 3600 < (at_us[-1] - at_us[0]) / 1e6 <= SAMPLES_MAX * INTERVAL_MAX_S
     assert POINTS_MAX // 2 < len(at_us) <= POINTS_MAX
-    assert 86_400 - at_us[-1] / 1e6 <= EVERY_MOST_S, "the last one is among them"
+    assert 86_400 - at_us[-1] / 1e6 <= INTERVAL_MAX_S, "the last one is among them"
     assert plots["accepted"] == [10 * each // 1_000_000 for each in at_us]
     assert len(node.history._at_us) <= SAMPLES_MAX
     assert node.history.rates() == (10.0, {1: (10.0, 9.0)})
 
 
-def test_a_consumer_that_is_new_begins_with_what_it_has_and_one_that_is_gone_goes(node):
+def test_new_consumer_is_backfilled_and_removed_consumer_is_dropped(node):
     node.run(5)
     definition = SimpleNamespace(name="audit")
     node.ledger.consumers[2] = SimpleNamespace(id=2, definition=definition, own=700, done=700)

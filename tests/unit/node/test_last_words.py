@@ -25,13 +25,13 @@ def start(directory):
     raise AssertionError("it starts")
 
 
-def test_a_damaged_log_is_said_to_be_one_for_repair(tmp_path):
+def test_corrupt_log_error_suggests_crowd_repair(tmp_path):
     (tmp_path / "0000000000000001.segment").touch()
     assert start(str(tmp_path)).endswith(f"; see `crowd repair {tmp_path}`")
 
 
 @pytest.mark.parametrize("name", ["lock", "memory", "letters.sqlite"])
-def test_a_file_of_another_user_s_is_said_how_to_give_back(tmp_path, monkeypatch, name):
+def test_permission_error_suggests_chown(tmp_path, monkeypatch, name):
     """This happens after a service's node has been started once as root."""
     opened = os.open
 

@@ -8,7 +8,7 @@ import socket
 import pytest
 from twisted.scripts.twistd import ServerOptions
 
-from crowd.node.leftovers import PidFile, free_socket
+from crowd.node.leftovers import PidFile, remove_stale_socket
 
 
 def parsed(*words):
@@ -17,7 +17,7 @@ def parsed(*words):
     return options
 
 
-def test_twistd_is_not_asked_about_its_own_file(tmp_path, monkeypatch):
+def test_default_pid_file_is_managed_by_crowd_instead_of_twistd(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     options = parsed()
     assert options["pidfile"] == ""
@@ -25,7 +25,7 @@ def test_twistd_is_not_asked_about_its_own_file(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["twistd.pid", "other.pid"])
-def test_a_users_own_pid_file_is_twistds(tmp_path, monkeypatch, name):
+def test_explicit_pid_file_is_managed_by_twistd(tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
     for words in ([f"--pidfile={name}"], ["--pidfile", "".join(name)], [f"--pid={name}"]):
         options = parsed(*words)
@@ -33,11 +33,11 @@ def test_a_users_own_pid_file_is_twistds(tmp_path, monkeypatch, name):
         assert options.subOptions.pid_file is None
 
 
-def test_no_pid_file_is_none():
+def test_empty_pidfile_option_disables_the_pid_file():
     assert parsed("--pidfile=").subOptions.pid_file is None
 
 
-def test_the_number_is_written_once_the_lock_is_held(tmp_path):
+def test_pid_is_written_only_once_the_lock_is_held(tmp_path):
     path = tmp_path / "twistd.pid"
     path.write_text("1234567890")
     file = PidFile(path)
@@ -49,7 +49,7 @@ def test_the_number_is_written_once_the_lock_is_held(tmp_path):
     assert not path.exists()
 
 
-def test_another_nodes_number_stays(tmp_path):
+def test_pid_file_of_another_node_is_not_removed(tmp_path):
     path = tmp_path / "twistd.pid"
     file = PidFile(path)
     file.open()
@@ -59,7 +59,7 @@ def test_another_nodes_number_stays(tmp_path):
     assert path.read_text() == "1"
 
 
-def test_a_file_that_cannot_be_written_is_none(tmp_path):
+def test_unwritable_pid_file_is_ignored(tmp_path):
     file = PidFile(tmp_path / "missing" / "twistd.pid")
     file.open()
     file.write()
@@ -74,15 +74,15 @@ def listening(path):
 
 
 @pytest.mark.parametrize("text", ["unix:{}", "unix:address={}:mode=660"])
-def test_a_socket_where_nobody_listens_is_removed_with_its_lock(tmp_path, text):
+def test_stale_unix_socket_is_removed_with_its_lock(tmp_path, text):
     path, lock = tmp_path / "a:b", tmp_path / "a:b.lock"
     lock.symlink_to(str(os.getpid()))
     endpoint = text.format(str(path).replace(":", "\\:"))
     with listening(path):
-        free_socket(endpoint)
+        remove_stale_socket(endpoint)
         assert path.exists()
         assert lock.is_symlink()
-    free_socket(endpoint)
+    remove_stale_socket(endpoint)
     assert not path.exists()
     assert not lock.is_symlink()
 
@@ -90,13 +90,13 @@ def test_a_socket_where_nobody_listens_is_removed_with_its_lock(tmp_path, text):
 def test_a_lock_without_its_socket_is_removed(tmp_path):
     lock = tmp_path / "a.lock"
     lock.symlink_to(str(os.getpid()))
-    free_socket(f"unix:{tmp_path}/a")
+    remove_stale_socket(f"unix:{tmp_path}/a")
     assert not lock.is_symlink()
 
 
-def test_what_is_no_socket_stays(tmp_path):
+def test_regular_file_at_the_socket_path_is_kept(tmp_path):
     file = tmp_path / "a"
     file.write_text("letters")
-    free_socket(f"unix:{file}")
-    free_socket("tcp:2104")
+    remove_stale_socket(f"unix:{file}")
+    remove_stale_socket("tcp:2104")
     assert file.read_text() == "letters"

@@ -13,7 +13,7 @@ from crowd.config.file import from_text
 from crowd.delivery.planning.outcome import Answered
 from crowd.model.errors import BacklogFullError, ConfigurationError
 from crowd.node.notices import (
-    AFTER_S,
+    DEBOUNCE_S,
     GIVE_UP_S,
     HELD,
     REFUSED,
@@ -35,7 +35,7 @@ class Lane:
         self.consumer, self.definition, self.is_replay = 1, SimpleNamespace(name=name), False
         self.plan = SimpleNamespace(hold=SimpleNamespace(held=False, since_s=0.0))
         self.plan.held = lambda _: ("answers 503", None)
-        self.counts, self.lately = SimpleNamespace(delivered=0), SimpleNamespace(last=None)
+        self.counts, self.activity = SimpleNamespace(delivered=0), SimpleNamespace(last=None)
 
 
 class Node:
@@ -43,8 +43,8 @@ class Node:
 
     def __init__(self, *, held_before=False):
         self.clock, self.asked = Clock(), []
-        self.lane = Lane("api")
-        known = SimpleNamespace(id=1, definition=self.lane.definition, replay_of=None)
+        self.pipeline = Lane("api")
+        known = SimpleNamespace(id=1, definition=self.pipeline.definition, replay_of=None)
         self.ledger = SimpleNamespace(
             consumers={1: known}, backlog=lambda _: 5,
             remembered=lambda _: SimpleNamespace(opened=int(held_before)),
@@ -55,7 +55,7 @@ class Node:
             room=SimpleNamespace(is_short=False),
             proposer=SimpleNamespace(refusal=None, refusals={}),
         )  # fmt: skip
-        dispatcher = SimpleNamespace(lanes=lambda: (self.lane,))
+        dispatcher = SimpleNamespace(pipelines=lambda: (self.pipeline,))
         self.notices = Notices(self.clock, self.wall_us, self.engine, dispatcher, self)
         self.notices.start()
         self.leads(True)
@@ -84,69 +84,69 @@ class Node:
         return notice, naming
 
 
-def test_what_lasts_is_told_once_and_its_end():
+def test_lasting_condition_is_notified_once_and_again_when_it_ends():
     told = ToldTroubles()
     assert told.look(0.0, [API], bool) == []
-    assert told.look(AFTER_S - 1, [], bool) == []
-    assert told.look(AFTER_S, [API], bool) == [], "it began anew"
-    assert told.look(2 * AFTER_S, [API], bool) == [(API, True)]
-    assert told.look(3 * AFTER_S, [API], bool) == []
-    assert told.look(3 * AFTER_S, [], lambda _: False) == []
-    assert told.look(3 * AFTER_S, [], lambda _: True) == [(API, False)]
-    assert told.look(4 * AFTER_S, [], lambda _: True) == []
+    assert told.look(DEBOUNCE_S - 1, [], bool) == []
+    assert told.look(DEBOUNCE_S, [API], bool) == [], "it began anew"
+    assert told.look(2 * DEBOUNCE_S, [API], bool) == [(API, True)]
+    assert told.look(3 * DEBOUNCE_S, [API], bool) == []
+    assert told.look(3 * DEBOUNCE_S, [], lambda _: False) == []
+    assert told.look(3 * DEBOUNCE_S, [], lambda _: True) == [(API, False)]
+    assert told.look(4 * DEBOUNCE_S, [], lambda _: True) == []
 
 
-def test_a_consumer_that_is_held_and_is_back():
+def test_breaker_opening_and_closing_are_notified():
     node = Node()
-    node.lane.plan.hold.held = True
-    node.pass_s(AFTER_S + 2)
+    node.pipeline.plan.hold.held = True
+    node.pass_s(DEBOUNCE_S + 2)
     notice, naming = node.answer()
     assert notice["text"].startswith("cluster leads: consumer api: held for ")
     facts = {"what": HELD, "state": "began", "consumer": "api", "cluster": "leads", "node": "a"}
     assert facts.items() <= notice.items()
     assert notice["time"] == "2023-11-14T22:13:31+00:00"
-    node.lane.plan.hold.held, node.lane.counts.delivered = False, 1
+    node.pipeline.plan.hold.held, node.pipeline.counts.delivered = False, 1
     node.pass_s(2)
     assert node.answer()[0]["state"] == "over"
     assert node.asked[-1][1].id != naming.id
     assert len(node.asked) == 2
 
 
-def test_a_new_leader_tells_the_end_of_what_the_one_before_it_told():
+def test_new_leader_notifies_the_end_of_an_inherited_condition():
     """It waits for a successful delivery, because until then the consumer may still be down."""
     node = Node(held_before=True)
     node.ledger.remembered = lambda _: None  # only the state at election time may count
     node.pass_s(60)
     assert node.asked == []
-    node.lane.counts.delivered = 1
+    node.pipeline.counts.delivered = 1
     node.pass_s(2)
     assert node.answer()[0]["state"] == "over"
 
 
-def test_refused_producers_are_told_by_the_leader_and_a_full_disk_by_its_node():
+def test_leader_notifies_rejections_and_each_node_its_own_full_disk():
     node = Node()
     node.engine.proposer.refusals = {1: BacklogFullError("the backlog of api is full")}
-    node.pass_s(AFTER_S + 2)
+    node.pass_s(DEBOUNCE_S + 2)
     notice, _ = node.answer()
     assert notice["text"] == "cluster leads: messages are refused: the backlog of api is full"
     assert (notice["what"], notice["consumer"]) == (REFUSED, None)
     node.leads(False)
     node.engine.proposer.refusals = {}
     node.engine.room.is_short = True
-    node.pass_s(AFTER_S + 2)
+    node.pass_s(DEBOUNCE_S + 2)
     assert "node a: its disk is full" in node.answer()[0]["text"]
     node.engine.room.is_short = False
     node.pass_s(2)
     assert node.answer()[0]["state"] == "over"
     node.engine.raft.leader = None
-    node.pass_s(AFTER_S + 2)
+    node.pass_s(DEBOUNCE_S + 2)
     assert "finds no leader" in node.answer()[0]["text"]
 
 
-def test_a_notice_is_tried_again_under_its_name_and_given_up_when_it_is_old():
+def test_notification_is_retried_with_the_same_id_until_it_expires():
     node = Node()
-    node.lane.plan.hold.held = True
-    node.pass_s(AFTER_S + 2)
+    node.pipeline.plan.hold.held = True
+    node.pass_s(DEBOUNCE_S + 2)
     names = set()
     while node.clock.seconds() < GIVE_UP_S + 200:
         before = len(node.asked)
@@ -160,12 +160,12 @@ def test_a_notice_is_tried_again_under_its_name_and_given_up_when_it_is_old():
     assert [naming.attempt for _, naming, _ in node.asked][:3] == [1, 2, 3]
 
 
-def test_what_waits_for_the_url_is_bounded():
+def test_notification_queue_is_limited():
     node = Node()
     for _ in range(WAITING_MAX):
-        node.lane.plan.hold.held, node.lane.counts.delivered = True, 1
-        node.pass_s(AFTER_S + 2)
-        node.lane.plan.hold.held = False
+        node.pipeline.plan.hold.held, node.pipeline.counts.delivered = True, 1
+        node.pass_s(DEBOUNCE_S + 2)
+        node.pipeline.plan.hold.held = False
         node.pass_s(2)
     assert len(node.notices._waiting) == WAITING_MAX
     assert len(node.asked) == 1
@@ -181,13 +181,13 @@ def test_what_waits_for_the_url_is_bounded():
         ("https://h.example?x=1", ("https://h.example", "/?x=1")),
     ],
 )
-def test_a_url_is_notified_as_it_was_given(url, parts):
+def test_notify_url_keeps_its_path_and_query(url, parts):
     notify = from_text(f'[notify]\nurl = "{url}"', "t").notify
     assert (notify.url, notify.path) == parts
 
 
 @pytest.mark.parametrize("url", ["ftp://h/", "https://u:hush@h/", "h/hush", "https://h/a#hush", ""])
-def test_what_is_no_url_is_said_without_what_may_be_a_secret(url):
+def test_invalid_notify_url_is_reported_without_secrets(url):
     with pytest.raises(ConfigurationError) as caught:
         from_text(f'[notify]\nurl = "{url}"', "t")
     (problem,) = caught.value.problems

@@ -10,7 +10,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.internet.testing import MemoryReactorClock
 from twisted.python import context
 
-from crowd.node.polling import call_directly
+from crowd.node.polling import patch_reactor_dispatch
 
 
 class Reader:
@@ -43,14 +43,14 @@ class Reader:
 @pytest.fixture
 def reactor():
     made = EPollReactor()
-    assert call_directly(made)
+    assert patch_reactor_dispatch(made)
     yield made
     for reader in made.removeAll():
         reader.close()
     made._poller.close()
 
 
-def test_what_is_ready_is_read(reactor):
+def test_only_ready_descriptors_are_read(reactor):
     calls = []
     ready, idle = Reader(calls), Reader(calls)
     reactor.addReader(ready)
@@ -62,25 +62,25 @@ def test_what_is_ready_is_read(reactor):
     assert calls == [(ready, b"x")]
 
 
-def test_one_that_fails_is_let_go_and_the_others_are_read(reactor):
+def test_failing_reader_is_removed_and_others_are_still_read(reactor):
     calls = []
 
     def fail():
         raise ZeroDivisionError
 
-    broken, sound = Reader(calls, fail), Reader(calls)
-    for each in (broken, sound):
+    broken, healthy = Reader(calls, fail), Reader(calls)
+    for each in (broken, healthy):
         reactor.addReader(each)
         each.far.send(b"x")
     reactor.iterate(0)
     assert sorted(calls, key=str) == sorted(
-        [(broken, b"x"), (broken, ZeroDivisionError), (sound, b"x")], key=str
+        [(broken, b"x"), (broken, ZeroDivisionError), (healthy, b"x")], key=str
     )
     assert reactor.getReaders().count(broken) == 0
     broken.close()
 
 
-def test_one_that_ends_hears_why(reactor):
+def test_closed_reader_receives_connection_lost_with_the_reason(reactor):
     calls = []
     ended = Reader(calls, ConnectionDone)
     reactor.addReader(ended)
@@ -90,7 +90,7 @@ def test_one_that_ends_hears_why(reactor):
     ended.close()
 
 
-def test_one_that_was_taken_out_by_another_is_not_called(reactor):
+def test_reader_removed_by_another_reader_is_not_called(reactor):
     calls = []
     both = [Reader(calls), Reader(calls)]
     for each, other in (both, both[::-1]):
@@ -104,12 +104,12 @@ def test_one_that_was_taken_out_by_another_is_not_called(reactor):
         each.close()
 
 
-def test_other_reactors_stay_as_they_are():
-    assert not call_directly(MemoryReactorClock())
+def test_other_reactor_types_are_not_patched():
+    assert not patch_reactor_dispatch(MemoryReactorClock())
 
 
 @pytest.mark.parametrize("name", ["_poller", "_selectables", "_doReadOrWrite"])
-def test_a_reactor_without_a_name_that_is_used_stays_as_it_is(name, monkeypatch):
+def test_reactor_missing_a_required_attribute_is_not_patched(name, monkeypatch):
     made = EPollReactor()
     poller = made._poller
     for each in made.removeAll():
@@ -118,6 +118,6 @@ def test_a_reactor_without_a_name_that_is_used_stays_as_it_is(name, monkeypatch)
         monkeypatch.delattr("twisted.internet.posixbase._PollLikeMixin._doReadOrWrite")
     else:
         delattr(made, name)
-    assert not call_directly(made)
+    assert not patch_reactor_dispatch(made)
     assert "doIteration" not in vars(made)
     poller.close()

@@ -78,7 +78,7 @@ def node(file):
     return Node(file)
 
 
-def test_a_consumer_that_is_new_is_used_and_told(node, file):
+def test_new_consumer_is_applied_and_logged(node, file):
     file.write_text(FILE + MORE)
     assert node.look() == [("info", "configuration read again: consumer second is new")]
     (used,) = node.used
@@ -88,7 +88,7 @@ def test_a_consumer_that_is_new_is_used_and_told(node, file):
     assert len(node.used) == 1
 
 
-def test_where_a_known_consumer_was_to_begin_is_no_news(node, file):
+def test_changing_from_of_an_existing_consumer_logs_that_it_is_ignored(node, file):
     """Otherwise the operator would wait for earlier messages that are never delivered."""
     file.write_text(FILE + 'from = "beginning"')
     (line,) = node.look()
@@ -97,22 +97,26 @@ def test_where_a_known_consumer_was_to_begin_is_no_news(node, file):
     assert node.look() == [("info", "configuration read again: consumer first is changed")]
 
 
-def test_what_the_same_file_does_not_undo_is_told(file):
+def test_unchanged_file_warns_about_operator_overrides(file):
     node = Node(file)
     node.reload = Reload(
-        node.reactor, file, load_file(file), node.use, overruled=lambda: "first was removed since"
+        node.reactor,
+        file,
+        load_file(file),
+        node.use,
+        overridden_consumers=lambda: "first was removed since",
     )
     assert node.look()[0] == ("warn", "configuration read again: first was removed since")
     file.write_text(FILE + MORE)
     assert node.look() == [("info", "configuration read again: consumer second is new")]
 
 
-def test_a_new_route_is_told_once(node, file):
+def test_new_route_is_logged_once(node, file):
     file.write_text(FILE + '[[route]]\npath = "/new"\nwait = "5 s"\n')
     assert node.look() == [("info", "configuration read again: route /new is new")]
 
 
-def test_a_policy_that_is_changed_is_used_and_told(node, file):
+def test_changed_policy_is_applied_and_logged(node, file):
     keyed = FILE.replace(
         "[[consumer]]", f'[[route.key]]\nname = "a"\nsha256 = ["{"a" * 64}"]\n[[consumer]]'
     )
@@ -124,7 +128,7 @@ def test_a_policy_that_is_changed_is_used_and_told(node, file):
         assert len(node.used) == count
 
 
-def test_secrets_are_read_again_though_the_file_is_the_same(file):
+def test_secrets_are_reloaded_even_if_the_file_is_unchanged(file):
     """Secrets are stored in separate files, and SIGHUP must apply their changes immediately."""
     file.write_text(
         FILE.replace(
@@ -137,7 +141,7 @@ def test_secrets_are_read_again_though_the_file_is_the_same(file):
     assert len(node.used) == 2
 
 
-def test_a_consumer_that_is_left_out_stays_and_that_is_told(node, file):
+def test_consumer_removed_from_the_file_is_kept_and_logged(node, file):
     file.write_text(FILE.replace("first", "third").replace("/leads", "/other"))
     (line,) = node.look()
     for words in (
@@ -147,7 +151,7 @@ def test_a_consumer_that_is_left_out_stays_and_that_is_told(node, file):
         assert words in line[1]
 
 
-def test_what_a_node_is_built_of_takes_a_restart(node, file):
+def test_changed_startup_settings_warn_that_a_restart_is_needed(node, file):
     """The warning is repeated on each reload, and the other changes are still applied."""
     changed = FILE.replace('"data"', '"other"\nhttp = ["tcp:1"]') + MORE
     file.write_text(changed + '[limits]\nbacklog = "3 GiB"\nacknowledge_within = "9 s"\n')
@@ -165,7 +169,7 @@ def test_what_a_node_is_built_of_takes_a_restart(node, file):
     assert last == ("info", "configuration read again: nothing else changed")
 
 
-def test_the_bounds_of_idempotency_keys_go_through_the_log_and_take_none(node, file):
+def test_idempotency_limits_change_without_a_restart(node, file):
     file.write_text(FILE + "[limits]\nidempotency_keys = 7\n")
     words = "limits.idempotency_window and limits.idempotency_keys are changed"
     assert node.look() == [("info", f"configuration read again: {words}")]
@@ -173,7 +177,7 @@ def test_the_bounds_of_idempotency_keys_go_through_the_log_and_take_none(node, f
     assert used.idempotency.count_max == 7
 
 
-def test_a_node_on_its_own_does_not_become_a_member_by_that(node, file):
+def test_reload_does_not_turn_a_single_node_into_a_cluster_member(node, file):
     file.write_text(
         FILE.replace('directory = "data"', 'name = "a"\ndirectory = "data"')
         + '[cluster]\nname = "c"\npeers = { a = "h:1" }\ncertificate = "c"\n'
@@ -195,7 +199,7 @@ def test_a_node_on_its_own_does_not_become_a_member_by_that(node, file):
         (None, 1),
     ],
 )
-def test_a_file_with_problems_changes_nothing_and_each_is_a_line(node, file, text, lines):
+def test_invalid_file_changes_nothing_and_logs_each_problem(node, file, text, lines):
     if text is None:
         file.unlink()
     else:
@@ -209,7 +213,7 @@ def test_a_file_with_problems_changes_nothing_and_each_is_a_line(node, file, tex
     assert len(node.used) == 1
 
 
-def test_what_cannot_be_used_is_a_line_and_is_tried_again(node, file):
+def test_failure_to_apply_is_logged_and_retried_on_the_next_reload(node, file):
     node.refusal = ConfigurationError(("route: found x; expected y",))
     file.write_text(FILE + MORE)
     assert node.look() == [("error", "configuration not read again: route: found x; expected y")]
@@ -218,7 +222,7 @@ def test_what_cannot_be_used_is_a_line_and_is_tried_again(node, file):
     assert len(node.used) == 1
 
 
-def test_the_signal_asks_the_reactor_for_one_turn(node, file):
+def test_repeated_sighups_schedule_one_reload(node, file):
     before = signal.getsignal(signal.SIGHUP)
     node.reload.start()
     try:
@@ -238,7 +242,7 @@ def test_the_signal_asks_the_reactor_for_one_turn(node, file):
         signal.signal(signal.SIGHUP, before)
 
 
-def test_a_signal_before_the_file_was_read_does_not_end_the_node(monkeypatch):
+def test_sighup_during_startup_is_ignored(monkeypatch):
     before, found = signal.getsignal(signal.SIGHUP), []
 
     def read(_):
@@ -254,7 +258,7 @@ def test_a_signal_before_the_file_was_read_does_not_end_the_node(monkeypatch):
     assert found == [signal.SIG_IGN]
 
 
-def test_a_file_is_read_elsewhere_and_one_time_after_the_other(file):
+def test_reloads_run_off_the_reactor_one_at_a_time(file):
     """Nothing changes until the read completes, and a second reload waits for the first."""
     node, calls = Node(file), []
 
@@ -275,7 +279,7 @@ def test_a_file_is_read_elsewhere_and_one_time_after_the_other(file):
     assert len(calls) == 2
 
 
-def test_a_route_that_opens_is_told(file):
+def test_route_that_loses_its_authentication_logs_a_warning(file):
     """An empty file is valid and accepts any request from any client."""
     key = "[[route.key]]\nname = 'x'\nsha256 = ['" + "a" * 64 + "']\n"
     file.write_text(FILE.replace("[[consumer]]", key + "[[consumer]]", 1))

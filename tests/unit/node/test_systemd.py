@@ -11,7 +11,7 @@ from twisted.logger import capturedLogs
 
 from crowd.ledger.unclaimed import LooseEnd
 from crowd.node.announcements import Announcements, status_of
-from crowd.node.systemd import ALIVE_EVERY_S, Systemd
+from crowd.node.systemd import WATCHDOG_EVERY_S, Systemd
 
 WELL = [("quorum", True, "a leads"), ("consumers", True, "WARNING: api is held")]
 ALONE = [("quorum", False, "no leader"), ("journal", True, "entries 1 to 2")]
@@ -51,12 +51,12 @@ def supervisor(place):
     made.close()
 
 
-def test_what_is_told_arrives_as_one_line_each(supervisor, place):
+def test_each_variable_is_sent_as_one_line(supervisor, place):
     Systemd({"NOTIFY_SOCKET": place[1]}, 7).tell(READY="1", STATUS="a\nSTOPPING=1 b")
     assert supervisor.heard() == ["READY=1\nSTATUS=a STOPPING=1 b"]
 
 
-def test_without_systemd_nothing_is_said_and_a_deaf_one_harms_nobody(tmp_path):
+def test_absent_notify_socket_is_ignored_and_unreachable_one_is_logged(tmp_path):
     with capturedLogs() as events:
         Systemd({}, 7).tell(READY="1")
         assert not events
@@ -64,25 +64,25 @@ def test_without_systemd_nothing_is_said_and_a_deaf_one_harms_nobody(tmp_path):
     assert "does not hear" in events[0]["log_format"]
 
 
-def test_a_watchdog_hears_twice_in_its_time_from_the_process_that_it_watches():
+def test_watchdog_interval_is_half_the_timeout_for_the_watched_pid():
     watched = {"WATCHDOG_USEC": "4000000", "WATCHDOG_PID": "7"}
-    assert Systemd(watched, 7).alive_every_s == 2
-    assert Systemd(watched, 8).alive_every_s == ALIVE_EVERY_S
-    assert Systemd({"WATCHDOG_USEC": "60000000"}, 7).alive_every_s == ALIVE_EVERY_S
+    assert Systemd(watched, 7).watchdog_every_s == 2
+    assert Systemd(watched, 8).watchdog_every_s == WATCHDOG_EVERY_S
+    assert Systemd({"WATCHDOG_USEC": "60000000"}, 7).watchdog_every_s == WATCHDOG_EVERY_S
 
 
-def test_the_status_says_what_readyz_says():
+def test_status_mirrors_readyz():
     assert status_of(ALONE) == "not ready: quorum: no leader"
     assert status_of(WELL) == "ready; WARNING: api is held"
 
 
-def test_a_node_is_up_before_it_is_ready_lives_and_ends(supervisor, place):
-    clock, parts, greeted, loose_ends = Clock(), [ALONE], [], []
+def test_notifications_follow_startup_readiness_and_shutdown(supervisor, place):
+    clock, parts, greeted, config_warnings = Clock(), [ALONE], [], []
     announcements = Announcements(
         clock,
         Systemd({"NOTIFY_SOCKET": place[1]}, os.getpid()),
         lambda: parts[-1],
-        lambda: loose_ends,
+        lambda: config_warnings,
         lambda: greeted.append(clock.seconds()),
     )
     announcements.start()
@@ -95,8 +95,8 @@ def test_a_node_is_up_before_it_is_ready_lives_and_ends(supervisor, place):
     clock.advance(0.25)
     assert supervisor.heard() == ["WATCHDOG=1", "STATUS=ready; WARNING: api is held"]
     with capturedLogs() as events:
-        loose_ends.append(LooseEnd("", "nobody gets /x", "add one"))
-        clock.pump([ALIVE_EVERY_S] * 3)
+        config_warnings.append(LooseEnd("", "nobody gets /x", "add one"))
+        clock.pump([WATCHDOG_EVERY_S] * 3)
     assert [event["warning"] for event in events] == ["nobody gets /x: add one"], "once"
     assert supervisor.heard() == ["WATCHDOG=1"] * 3
     assert greeted == [0.5]
@@ -105,23 +105,23 @@ def test_a_node_is_up_before_it_is_ready_lives_and_ends(supervisor, place):
     assert [said.partition("\n")[0] for said in supervisor.heard()] == ["STOPPING=1"]
 
 
-def test_the_log_says_when_messages_are_refused_and_when_that_is_over():
+def test_start_and_end_of_message_rejection_are_logged():
     """Log once per set of reasons, because details such as durations change at every check."""
     clock, parts = Clock(), [WELL]
     announcements = Announcements(clock, Systemd({}, 7), lambda: parts[-1], tuple, list)
-    lonely = [("quorum", False, "no leader for 9 s")]
+    no_leader = [("quorum", False, "no leader for 9 s")]
     full = [("accepting", True, "the backlog is full; Retry-After is 5 s or a little more")]
     with capturedLogs() as events:
         announcements.start()
         for look in (
-            lonely,
+            no_leader,
             [("quorum", False, "no leader for 14 s")],
-            [*lonely, *full],
+            [*no_leader, *full],
             full,
             WELL,
         ):
             parts.append(look)
-            clock.advance(ALIVE_EVERY_S)
+            clock.advance(WATCHDOG_EVERY_S)
     announcements.stop()
     assert [event["log_format"].format(**event) for event in events] == [
         "refuses messages: quorum: no leader for 9 s",
@@ -131,7 +131,7 @@ def test_the_log_says_when_messages_are_refused_and_when_that_is_over():
     ]
 
 
-def test_a_look_that_fails_does_not_end_the_others(supervisor, place):
+def test_failed_readiness_check_does_not_stop_watchdog_pings(supervisor, place):
     clock = Clock()
     systemd = Systemd({"NOTIFY_SOCKET": place[1]}, os.getpid())
     announcements = Announcements(clock, systemd, lambda: 1 / 0, tuple, list)

@@ -12,7 +12,7 @@ from crowd.model.command import Define, RaiseFormat, Reject, Settle
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import ResponseReceiver
 from crowd.node.waits import WAITS_MAX, EngineWaits
-from crowd.raft.wire import ANSWER_BYTES_BEFORE, ANSWER_BYTES_MAX, Await, AwaitEnded, ResponsePart
+from crowd.raft.wire import ANSWER_BYTES_MAX, LEGACY_BODY_BYTES_MAX, Await, AwaitEnded, ResponsePart
 from tests.unit.raft.cluster import LEADS, REST_API, Cluster
 
 DONE = Ending("delivered", 201, ((b"X-A", b"b"),), b"made")
@@ -41,7 +41,7 @@ def end(cluster, position, ending=DONE):
     )
 
 
-def test_the_leader_and_a_follower_hear_the_same(cluster):
+def test_leader_and_followers_receive_the_same_result(cluster):
     cluster.fill(1)
     told = [wait(cluster, name, 1) for name in cluster.names]
     cluster.run(0.1)
@@ -53,7 +53,7 @@ def test_the_leader_and_a_follower_hear_the_same(cluster):
     assert [waits.tally.delivered for waits in cluster.waits.values()] == [1, 1, 1]
 
 
-def test_a_follower_that_asks_when_it_is_over_hears_it_too(cluster):
+def test_follower_that_waits_after_delivery_still_gets_the_result(cluster):
     """The leader may already have the consumer's response when the follower applies the entry."""
     cluster.fill(1)
     end(cluster, 1)
@@ -62,10 +62,10 @@ def test_a_follower_that_asks_when_it_is_over_hears_it_too(cluster):
     assert told == [DONE]
 
 
-def test_a_long_answer_goes_to_those_that_take_it(cluster):
+def test_long_response_is_sent_only_to_members_that_support_it(cluster):
     """A 0.1.0 node would close the peer connection on receiving it."""
     cluster.fill(1)
-    end(cluster, 1, long := Ending("delivered", 200, (), bytes(ANSWER_BYTES_BEFORE + 1)))
+    end(cluster, 1, long := Ending("delivered", 200, (), bytes(LEGACY_BODY_BYTES_MAX + 1)))
     new, old = cluster.followers
     cluster.engines[cluster.leader].formats.heard(old, 1)
     told = [wait(cluster, name, 1) for name in (new, old)]
@@ -105,7 +105,7 @@ def test_part_that_is_out_of_sequence_completes_no_response():
     assert receiver.receive("a", last).body == b"abab"
 
 
-def test_time_that_is_over(cluster):
+def test_wait_times_out_and_ignores_a_late_result(cluster):
     cluster.fill(1)
     told = wait(cluster, cluster.followers[0], 1, within_s=1.0)
     cluster.run(0.9)
@@ -118,7 +118,7 @@ def test_time_that_is_over(cluster):
     assert told == [None]
 
 
-def test_what_was_settled_long_ago_is_not_waited_for(cluster):
+def test_wait_for_a_settled_message_returns_immediately(cluster):
     cluster.fill(1)
     cluster.engines[cluster.leader].propose(Settle(consumer=FIRST, ranges=((1, 1),)))
     cluster.run(0.5)
@@ -138,14 +138,14 @@ def test_a_message_that_the_leader_has_not_applied_yet_is_waited_for(cluster):
     assert told == [DONE]
 
 
-def test_a_consumer_that_is_none_is_not_waited_for(cluster):
+def test_wait_for_an_unknown_consumer_returns_immediately(cluster):
     cluster.fill(1)
     told = wait(cluster, cluster.leader, 1, of=ConsumerId(9))
     assert told == [None]
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_who_waits_for_another_consumer_hears_nothing_of_this_one(cluster, leads):
+def test_wait_ignores_results_of_other_consumers(cluster, leads):
     """An idempotency key may be reused after another consumer has become first in the file."""
     second = msgspec.structs.replace(REST_API, name="second")
     cluster.engines[cluster.leader].propose(Define("a", b"g" * 32, (LEADS,), (REST_API, second)))
@@ -160,7 +160,7 @@ def test_who_waits_for_another_consumer_hears_nothing_of_this_one(cluster, leads
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_a_producer_that_is_gone_gives_its_place_back(cluster, leads):
+def test_disconnected_producer_releases_its_wait_slot(cluster, leads):
     """Slots are freed at once, on its node and the leader. Other waits for the message remain."""
     cluster.fill(1)
     name = cluster.leader if leads else cluster.followers[0]
@@ -224,7 +224,7 @@ def test_stopping_node_still_returns_responses_that_arrive_soon(cluster):
     assert told == [[DONE], [None]]
 
 
-def test_a_node_that_does_not_lead_says_so(cluster):
+def test_follower_responds_unknown_to_a_wait_request(cluster):
     one, two = cluster.followers
     cluster.engines[two].peer_message(one, Await(1, 1, 1000))
     answers = [m for _, to, m in cluster.wires.sent if isinstance(m, AwaitEnded) and to == one]
@@ -241,7 +241,7 @@ def test_i7_waits_are_bounded(cluster):
     assert told[:-1] == [[DONE]] * WAITS_MAX
 
 
-def test_a_node_that_stops_ends_its_waits_and_takes_no_more(cluster):
+def test_closing_ends_all_waits_and_rejects_new_ones(cluster):
     cluster.fill(1)
     told = wait(cluster, cluster.leader, 1)
     cluster.waits[cluster.leader].close()
@@ -249,7 +249,7 @@ def test_a_node_that_stops_ends_its_waits_and_takes_no_more(cluster):
     assert wait(cluster, cluster.leader, 1) == [None]
 
 
-def test_the_first_consumer_of_the_file_that_takes_the_route(cluster):
+def test_responding_consumer_is_the_first_in_the_file_for_the_route(cluster):
     waits = cluster.waits["a"]
     assert waits.consumer_of(1) == FIRST
     waits.first = ["nobody", "rest-api"]

@@ -20,7 +20,7 @@ from crowd.model.definition import RouteDefinition
 from crowd.model.message import ConsumerId, Message, MessageIds, Position, RouteId, decode_message
 from crowd.producers.api import ProducerAPI
 from crowd.producers.door import door as route_door
-from crowd.producers.forms import form_pages
+from crowd.producers.forms import form_redirects
 from crowd.producers.messages import Absence, MessagePages
 from crowd.producers.route_doors import RefusalTally, RouteDoors
 from crowd.producers.router import Router
@@ -247,20 +247,20 @@ class Door:
         through = Through(self.upstreams, b"thisnode")
         self.tally = RefusalTally()
         doors = {
-            policy.path: route_door.Door(policy) for policy in policies if not policy.asks_nothing
+            policy.path: route_door.Door(policy) for policy in policies if not policy.has_no_checks
         }
-        self.route_doors = RouteDoors(doors, self.wall_us, self.clock.seconds, self.tally, proxies)
+        self.admissions = RouteDoors(doors, self.wall_us, self.clock.seconds, self.tally, proxies)
         taken = [RouteDefinition(*route, "refuse", None) for route in routes] or ROUTES
         waits = {policy.path: policy.wait_s for policy in policies if policy.wait_s}
         paths = {route.path for route in taken}
         own = {policy.path for policy in policies if policy.answer == "upstream"}
-        pages = MessagePages(self.standings, paths, self.route_doors, waits.keys() - own, proxies)
+        pages = MessagePages(self.standings, paths, self.admissions, waits.keys() - own, proxies)
         self.producer_api = ProducerAPI(
-            self.message_log, taken, self.wall_us, through, self.route_doors, proxies,
+            self.message_log, taken, self.wall_us, through, self.admissions, proxies,
             Waiting(self.waits, waits, self.clock, own), pages,
         )  # fmt: skip
-        forms = self.producer_api.forms = form_pages(policies)
-        self.router = Router(self.producer_api.app, (), self.route_doors, forms)
+        forms = self.producer_api.forms = form_redirects(policies)
+        self.router = Router(self.producer_api.app, (), self.admissions, forms)
         self.producers = Producers(
             self.clock, self.router, limits, lambda: WALL_S + self.clock.seconds()
         )

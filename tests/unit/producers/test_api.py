@@ -15,7 +15,7 @@ from crowd.model.errors import (
 )
 
 
-def test_bytes_are_kept_as_they_came(door):
+def test_request_is_stored_unchanged(door):
     """I9: method, target, end-to-end headers in their order and case, and body."""
     body = bytes(range(256))
     producer = door.connect()
@@ -62,7 +62,7 @@ def test_bytes_are_kept_as_they_came(door):
         (["1.1 crowded, 1.1 crowd.example, 1.1 crowd:80, 1.1 a.crowd"], 200),  # other proxies
     ],
 )
-def test_a_message_that_comes_round_again_is_refused(door, post, ways, status):
+def test_delivery_loop_is_rejected_with_508(door, post, ways, status):
     """If a consumer's URL leads back to crowd, each message would otherwise create another."""
     producer = door.connect()
     producer.send(post(b"/leads", b"x", *(b"Via: " + way.encode() for way in ways)))
@@ -71,7 +71,7 @@ def test_a_message_that_comes_round_again_is_refused(door, post, ways, status):
     assert answer.status == status
 
 
-def test_what_ends_at_this_proxy_goes_no_further(door, post):
+def test_hop_by_hop_and_crowd_headers_are_not_stored(door, post):
     producer = door.connect()
     producer.send(
         post(
@@ -86,7 +86,7 @@ def test_what_ends_at_this_proxy_goes_no_further(door, post):
     )  # fmt: skip
 
 
-def test_an_absolute_target_becomes_a_path_and_a_host(door):
+def test_absolute_target_is_stored_as_path_and_host(door):
     """RFC 9112, 3.2.2: the target's authority overrides Host."""
     producer = door.connect()
     producer.send(b"POST http://b.test:81/leads?x=1 HTTP/1.1\r\nHost: a.test\r\n\r\n")
@@ -95,7 +95,7 @@ def test_an_absolute_target_becomes_a_path_and_a_host(door):
     assert message.headers == ((b"Host", b"b.test:81"),)
 
 
-def test_a_path_is_matched_decoded_and_kept_encoded(door, post):
+def test_path_is_matched_decoded_and_stored_encoded(door, post):
     producer = door.connect()
     producer.send(post(b"/any/%66oo%2Fbar/../x") + post(b"/l%65ads/") + post(b"/any/%ff"))
     assert [route for route, _, _ in door.message_log.offered] == [2, 1, 2]
@@ -113,7 +113,7 @@ def test_a_path_is_matched_decoded_and_kept_encoded(door, post):
         (OutcomeUnknownError("told", retry_after_s=3), "outcome-unknown"),
     ],
 )
-def test_a_refusal_says_whether_the_message_is_stored(door, post, error, name):
+def test_error_response_states_whether_message_was_stored(door, post, error, name):
     """Only an unknown outcome is reported as unknown; every error has Retry-After."""
     producer = door.connect()
     producer.send(post(b"/leads", b"x"))
@@ -132,7 +132,7 @@ def test_a_refusal_says_whether_the_message_is_stored(door, post, error, name):
     assert not producer.is_ending
 
 
-def test_a_route_that_the_ledger_lacks_is_not_stored(door, post):
+def test_route_missing_from_ledger_gets_no_quorum(door, post):
     """A node that has just started knows its configured routes before the cluster does."""
     door.message_log.routes.clear()
     producer = door.connect()
@@ -141,7 +141,7 @@ def test_a_route_that_the_ledger_lacks_is_not_stored(door, post):
     assert door.message_log.offered == []
 
 
-def test_a_route_for_all_below_takes_the_top_itself(door, post):
+def test_catch_all_route_matches_its_own_root(door, post):
     """``/<path:rest>`` also matches ``/``, because it is used to front a whole API."""
     producer = door.connect()
     producer.send(post(b"/any/"))

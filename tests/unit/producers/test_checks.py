@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 from crowd.config.policy import ContentPolicy, Policy
 from crowd.model.errors import RefusedError
 from crowd.producers.beside import serve
-from crowd.producers.checker import KEPT, BodyToCheck, Checker
+from crowd.producers.checker import CACHED_MAX, BodyToCheck, Checker
 from crowd.producers.checks import CHECK_S, WAIT_S, Checks
 from crowd.producers.door.asked import Asked
 from crowd.producers.door.check import SMALL_BYTES, BodyQuestions, Check, CheckedBody, wanted
@@ -112,10 +112,10 @@ def checks(clock, process):
         asked(b"1", (b"ce-specversion", b"1.0"), (b"ce-source", b"/s"), (b"ce-id", b"7")),
     ],
 )
-def test_the_other_process_finds_the_same(checks, process, one):
-    looked = checks.look(CHECK, one, "shop")
+def test_child_process_result_matches_inline_check(checks, process, one):
+    checked = checks.look(CHECK, one, "shop")
     process.go_on()
-    found, here = looked.result, CHECK.look(one)
+    found, here = checked.result, CHECK.look(one)
     if isinstance(here, CheckedBody):
         assert [tuple(each) for each in found.events] == list(here.events)
         assert (found.elements is None) == (here.elements is None)
@@ -126,18 +126,18 @@ def test_the_other_process_finds_the_same(checks, process, one):
         assert found == here
 
 
-def test_producers_take_turns(checks, process):
+def test_producers_are_served_round_robin(checks, process):
     done = []
     for name, producer in [("a1", "a"), ("a2", "a"), ("a3", "a"), ("b1", "b")]:
-        looked = checks.look(CHECK, asked(b"{}"), producer)
-        looked.addCallback(lambda _, name=name: done.append(name))
+        checked = checks.look(CHECK, asked(b"{}"), producer)
+        checked.addCallback(lambda _, name=name: done.append(name))
     for _ in range(4):
         process.go_on()
     assert done == ["a1", "a2", "b1", "a3"], "b came when a2 was next"
     assert process.started == 1
 
 
-def test_who_waits_too_long_hears_so(checks, process, clock):
+def test_check_queued_too_long_is_rejected(checks, process, clock):
     first, second = (checks.look(CHECK, asked(b"{}"), "a") for _ in range(2))
     clock.advance(WAIT_S + 1)
     process.go_on()
@@ -149,7 +149,7 @@ def test_who_waits_too_long_hears_so(checks, process, clock):
     assert last.result
 
 
-def test_a_check_without_end_ends_its_process(checks, process, clock):
+def test_check_timeout_kills_process(checks, process, clock):
     """Its request is rejected, and a new process checks the next body."""
     first, second = (checks.look(CHECK, asked(b"{}"), name) for name in "ab")
     clock.advance(CHECK_S - 1)
@@ -164,29 +164,29 @@ def test_a_check_without_end_ends_its_process(checks, process, clock):
     assert second.result == CheckedBody(None, ())
 
 
-def test_without_a_process_the_producer_may_come_again(checks, process):
+def test_spawn_failure_rejects_request_and_is_retried(checks, process):
     process.fails = True
-    looked = checks.look(CHECK, asked(b"{}"), "a")
-    assert looked.result.check(RefusedError)
-    looked.addErrback(lambda _: None)
+    checked = checks.look(CHECK, asked(b"{}"), "a")
+    assert checked.result.check(RefusedError)
+    checked.addErrback(lambda _: None)
     process.fails = False
     again = checks.look(CHECK, asked(b"{}"), "a")
     process.go_on()
     assert again.result
 
 
-def test_more_checks_than_are_kept(checks, process):
+def test_check_evicted_from_process_cache_is_sent_again(checks, process):
     kinds = [
         Check(BodyQuestions(None, many=True, by_event=False, decoded_bytes_max=1000 + number))
-        for number in range(KEPT + 1)
+        for number in range(CACHED_MAX + 1)
     ]
     for check in [*kinds, kinds[0], kinds[2], kinds[-1]]:
-        looked = checks.look(check, asked(b"[1]", typed(b"application/json")), "a")
+        checked = checks.look(check, asked(b"[1]", typed(b"application/json")), "a")
         process.go_on()
-        assert len(looked.result.elements.bodies) == 1
+        assert len(checked.result.elements.bodies) == 1
 
 
-def test_what_is_small_is_seen_without_a_check():
+def test_small_bodies_are_validated_inline():
     large = b'"%s"' % bytes(SMALL_BYTES).replace(b"\0", b"a")
     coded = (b"Content-Encoding", b"gzip")
     assert CHECK.is_small(asked(b"{}"))
@@ -211,10 +211,10 @@ class Later:
         return self.asked[-1][0]
 
 
-def test_a_request_goes_on_when_its_body_was_checked(make_door, post):
+def test_request_resumes_after_body_is_validated(make_door, post):
     """Other requests are served meanwhile, and the body is stored unchanged."""
     door = make_door(policies=(Policy("/leads", content=JSON),))
-    door.route_doors._checks = later = Later()
+    door.admissions._checks = later = Later()
     large, small, bad = (door.connect() for _ in range(3))
     body = b"[%s]" % b",".join([b"1"] * SMALL_BYTES)
     large.send(post(b"/leads", body))

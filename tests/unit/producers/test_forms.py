@@ -22,7 +22,7 @@ BROWSER = b"Accept: text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=
 @pytest.fixture
 def door(make_door):
     policy = Policy("/leads", wait_s=30.0, options=(("thanks", json.dumps(PAGE)),))
-    assert policy.asks_nothing
+    assert policy.has_no_checks
     return make_door(policies=[policy])
 
 
@@ -43,7 +43,7 @@ def only(producer):
     return answer.status, dict(answer.headers)
 
 
-def test_a_browser_is_sent_to_the_page(door, ask):
+def test_browser_is_redirected_to_thanks_page(door, ask):
     producer = ask(BROWSER)
     assert producer.answers == [], "not before it is stored"
     door.message_log.answer_all()
@@ -53,20 +53,20 @@ def test_a_browser_is_sent_to_the_page(door, ask):
 
 
 @pytest.mark.parametrize("headers", [(), (b"Accept: */*",), (b"Accept: application/json",)])
-def test_a_program_gets_the_usual_answer(door, ask, headers):
+def test_non_browser_client_gets_usual_response(door, ask, headers):
     producer = ask(*headers)
     door.message_log.answer_all()
     assert only(producer)[0] == 200
 
 
-def test_a_form_that_was_stored_before_leads_there_too(door, ask):
+def test_replayed_form_is_redirected_to_thanks_page(door, ask):
     producer = ask(BROWSER, b"Idempotency-Key: one")
     door.message_log.offered[-1][-1].callback(Replayed(Position(4)))
     status, headers = only(producer)
     assert (status, headers[b"Idempotent-Replayed"]) == (303, b"true")
 
 
-def test_what_is_not_stored_leads_to_the_other_page(make_door, post):
+def test_rejected_form_is_redirected_to_sorry_page(make_door, post):
     """Without a `sorry` page, browsers get the same problem response as other clients."""
     texts = ("thanks", json.dumps(PAGE)), ("sorry", json.dumps(OTHER))
     for options, headers, expected in (
@@ -86,7 +86,7 @@ def test_what_is_not_stored_leads_to_the_other_page(make_door, post):
         assert (status, fields.get(b"Location")) == (expected if expected[1] else (429, None))
 
 
-def test_the_apis_own_answer_comes_first(door, ask):
+def test_consumer_response_takes_precedence_over_redirect(door, ask):
     """The redirect is used only if the wait ends without a response."""
     for ending, expected in ((Ending("delivered", 201, (), b""), 201), (None, 303)):
         producer = ask(BROWSER, b"Prefer: wait=10")
@@ -104,7 +104,7 @@ def test_the_apis_own_answer_comes_first(door, ask):
         ("http://localhost:8080/", "http://localhost:8080/"),
     ],
 )
-def test_where_the_page_may_be(typed, meant):
+def test_valid_page_url_is_accepted(typed, meant):
     assert kinds.PAGE.parse(typed) == meant
 
 
@@ -112,7 +112,7 @@ def test_where_the_page_may_be(typed, meant):
     "typed",
     ["", "thanks", "javascript:alert(1)", "//", "https://", "ftp://a/b", "http://u:p@a/", 5],
 )
-def test_where_it_may_not_be(typed):
+def test_invalid_page_url_is_rejected(typed):
     with pytest.raises((ValueError, TypeError)):
         kinds.PAGE.parse(typed)
 
@@ -127,13 +127,13 @@ def test_where_it_may_not_be(typed):
         ((b"Accept: text/html, image/gif, image/jpeg, */*; q=0.2",), False),
     ],
 )
-def test_who_looks_at_the_answer(door, ask, headers, is_page):
+def test_only_browser_navigation_is_redirected(door, ask, headers, is_page):
     producer = ask(*headers)
     door.message_log.answer_all()
     assert only(producer)[0] == (303 if is_page else 200)
 
 
-def test_what_is_refused_before_it_is_read_leads_to_the_other_page(make_door, post):
+def test_early_rejection_is_redirected_to_sorry_page(make_door, post):
     """Covers an oversized body, and a route that is not in the log yet."""
     policy = Policy("/leads", options=(("sorry", json.dumps(OTHER)),))
     door = make_door(policies=[policy], body_bytes_max=50_000)
@@ -149,7 +149,7 @@ def test_what_is_refused_before_it_is_read_leads_to_the_other_page(make_door, po
         assert only(producer)[0] == expected
 
 
-def test_a_form_that_may_not_pass_is_counted(make_door, post):
+def test_redirected_rejection_is_counted(make_door, post):
     rate = RatePolicy(per_s=0.1, burst=1, by="address")
     policy = Policy("/leads", rate=rate, options=(("sorry", json.dumps(OTHER)),))
     door = make_door(policies=[policy])

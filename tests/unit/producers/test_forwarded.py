@@ -32,7 +32,7 @@ def lines_of(fields):
 
 
 @pytest.mark.parametrize("networks", [None, ("10.0.0.0/8", "unix")])
-def test_where_a_request_was_sent_is_not_for_a_stranger_to_say(make_door, post, networks):
+def test_forwarded_host_and_scheme_from_untrusted_peer_are_dropped(make_door, post, networks):
     """APIs build links and redirects from them. X-Forwarded-For, Via and the rest are kept."""
     proxies = networks and Proxies(networks, "X-Forwarded-For")
     door = make_door(proxies=proxies)
@@ -50,7 +50,7 @@ def test_where_a_request_was_sent_is_not_for_a_stranger_to_say(make_door, post, 
     assert not [line for line in lines if b"other.example" in line]
 
 
-def test_a_trusted_proxy_is_believed(make_door, post):
+def test_forwarding_headers_from_trusted_proxy_are_kept(make_door, post):
     door = make_door(proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"))
     door.connect().send(post(b"/leads", b"x", *CLAIMS, *PLAIN))
     (message,) = door.message_log.messages
@@ -59,7 +59,7 @@ def test_a_trusted_proxy_is_believed(make_door, post):
     assert (message.client, message.scheme) == (b"198.51.100.1", b"https")
 
 
-def test_names_that_servers_take_for_forwarding_ones_do_not_pass(make_door, post):
+def test_lookalike_forwarding_headers_are_dropped(make_door, post):
     """CGI-like servers treat X_Forwarded_For as X-Forwarded-For (RFC 3875, 4.1.18)."""
     door = make_door(proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"))
     door.connect().send(post(b"/leads", b"x", *TWINS, b"X_Forward: a", b"My_X_Forwarded_For: b"))
@@ -69,7 +69,7 @@ def test_names_that_servers_take_for_forwarding_ones_do_not_pass(make_door, post
     ]  # fmt: skip
 
 
-def test_an_ipv4_producer_on_a_port_for_both(door, post):
+def test_ipv4_mapped_client_address_is_stored_as_ipv4(door, post):
     producer = door.connect()
     producer.transport.peerAddr = IPv6Address("TCP", "::ffff:192.0.2.9", 4711)
     producer.transport.unregisterProducer()
@@ -78,7 +78,7 @@ def test_an_ipv4_producer_on_a_port_for_both(door, post):
     assert door.message_log.messages[0].client == b"192.0.2.9"
 
 
-def test_the_version_that_a_request_came_by_is_kept(door):
+def test_http_version_is_preserved_for_via_header(door):
     for version in (b"1.0", b"1.1"):
         door.connect().send(
             b"POST /leads HTTP/%b\r\nHost: a\r\nContent-Length: 1\r\n\r\nx" % version
@@ -97,13 +97,13 @@ def test_the_version_that_a_request_came_by_is_kept(door):
         (b"Content-Type: application/json", False),
     ],
 )
-def test_what_says_to_be_an_event_is_marked(door, post, field, is_event):
+def test_cloudevent_request_is_marked(door, post, field, is_event):
     """The mark lets CloudEvents delivery formats keep the event's identity."""
     door.connect().send(post(b"/leads", b"{}", field))
     assert (EVENT_MARK in door.message_log.messages[0].headers) is is_event
 
 
-def test_a_proxy_that_is_not_named_is_told_of_once(door, post):
+def test_untrusted_proxy_is_logged_once(door, post):
     """This tells an operator whose proxy terminates TLS why the API sees the http scheme."""
     lines = []
     globalLogPublisher.addObserver(lines.append)
@@ -112,6 +112,6 @@ def test_a_proxy_that_is_not_named_is_told_of_once(door, post):
             door.connect().send(post(b"/leads", b"x", CLAIMS[0]))
     finally:
         globalLogPublisher.removeObserver(lines.append)
-    (told,) = [formatEvent(line) for line in lines if "peer" in line]
-    assert "192.0.2.7" in told
-    assert "node.trusted_proxies" in told
+    (message_text,) = [formatEvent(line) for line in lines if "peer" in line]
+    assert "192.0.2.7" in message_text
+    assert "node.trusted_proxies" in message_text

@@ -41,7 +41,7 @@ UUID = b"8e03978e-40d5-43dd-bc93-6894a57f9324"
         (b'""', b""),
     ],
 )
-def test_a_key_in_quotes_or_bare(value, key):
+def test_quoted_or_bare_key_is_parsed(value, key):
     assert read_key((value,)) == key
 
 
@@ -49,18 +49,18 @@ def test_a_key_in_quotes_or_bare(value, key):
     ("values", "key"),
     [((b"a", b"a"), b"a"), ((b"a", b"b"), b"a, b"), ((b"", b"a"), b"a"), ((b"", b""), b"")],
 )
-def test_several_fields_are_one_key(values, key):
+def test_multiple_key_headers_are_combined(values, key):
     assert read_key(values) == key
 
 
 @given(st.text(st.characters(min_codepoint=32, max_codepoint=126), min_size=1, max_size=255))
-def test_any_printable_text_can_be_a_key_in_quotes(text):
+def test_any_printable_text_is_a_valid_quoted_key(text):
     quoted = '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
     assert read_key((quoted.encode(),)) == text.encode()
 
 
 @given(st.binary(min_size=1, max_size=30).filter(lambda value: value not in {b'"', b'""'}))
-def test_any_value_is_a_key(value):
+def test_any_nonempty_value_is_a_key(value):
     assert read_key((value,))
 
 
@@ -71,7 +71,7 @@ PIECES = st.tuples(
 
 
 @given(PIECES, PIECES)
-def test_equal_digests_are_equal_keys_and_equal_requests(one, other):
+def test_digests_are_equal_only_for_equal_keys_and_requests(one, other):
     """Shifting the boundaries between the hashed parts must not cause a collision."""
     ours, theirs = digests_of(*one), digests_of(*other)
     assert len(ours) == DIGESTS_BYTES
@@ -79,7 +79,7 @@ def test_equal_digests_are_equal_keys_and_equal_requests(one, other):
     assert (ours[DIGEST_BYTES:] == theirs[DIGEST_BYTES:]) == (one[3:] == other[3:])
 
 
-def test_a_key_says_whose_it_is_where_the_log_asks():
+def test_key_owner_is_credential_or_client_address():
     """The owner does not change the part of the digest that identifies the key."""
     owners = {
         owner_of("/a", "", b"192.0.2.1"), owner_of("/a", "", b"192.0.2.2"),
@@ -97,12 +97,12 @@ def test_a_key_says_whose_it_is_where_the_log_asks():
 # --- Through the server -------------------------------------------------------------------------
 
 
-def test_a_request_without_a_key_has_no_digests(door, post):
+def test_request_without_key_has_no_digests(door, post):
     door.connect().send(post(b"/leads", b"x"))
     assert door.message_log.digests == [b""]
 
 
-def test_the_key_goes_to_the_log_as_a_digest_and_to_consumers_as_it_came(door, post):
+def test_key_is_logged_as_digest_and_stored_unchanged(door, post):
     """I9: the header keeps its case, quotes and position."""
     door.connect().send(post(b"/leads?a=1", b"x", b'idempotency-KEY: "k"', b"X-A: 1"))
     assert door.message_log.digests == [
@@ -112,7 +112,7 @@ def test_the_key_goes_to_the_log_as_a_digest_and_to_consumers_as_it_came(door, p
     assert message.headers[1:3] == ((b"idempotency-KEY", b'"k"'), (b"X-A", b"1"))
 
 
-def test_keys_have_owners_once_the_log_tells_them_apart(door, post):
+def test_digest_includes_owner_once_log_supports_owners(door, post):
     field = b"Idempotency-Key: k"
     door.connect().send(post(b"/leads", b"x", field))
     door.message_log.keys_have_owners = True
@@ -130,7 +130,7 @@ def test_quoted_and_bare_are_the_same_key(door, post):
     assert len(set(door.message_log.digests)) == 1
 
 
-def test_a_route_has_its_own_keys(door, post):
+def test_keys_are_scoped_to_route(door, post):
     """The scope is the route, not the path: another path is a different request, same key."""
     for target in (b"/leads", b"/any/a", b"/any/b"):
         door.connect().send(post(target, b"x", b"Idempotency-Key: k"))
@@ -139,14 +139,14 @@ def test_a_route_has_its_own_keys(door, post):
     assert one[DIGEST_BYTES:] != other[DIGEST_BYTES:]
 
 
-def test_an_empty_key_is_none(door, post):
+def test_empty_key_is_ignored(door, post):
     """Otherwise a client that forgot to set it would have every request treated as a retry."""
     for field in (b"Idempotency-Key:", b'Idempotency-Key: ""'):
         door.connect().send(post(b"/leads", b"x", field))
     assert door.message_log.digests == [b"", b""]
 
 
-def test_a_replay_is_the_first_answer_and_says_so(door, post):
+def test_replay_repeats_first_response_with_replayed_header(door, post):
     producer = door.connect()
     producer.send(post(b"/leads", b"x", b"Idempotency-Key: k") * 2)
     (_, _, first), (_, _, second) = door.message_log.offered
@@ -160,7 +160,7 @@ def test_a_replay_is_the_first_answer_and_says_so(door, post):
     assert (other.status, other.body, other.fields) == (one.status, one.body, one.fields)
 
 
-def test_a_key_of_another_request_is_422(door, post):
+def test_key_reused_for_different_request_gets_422(door, post):
     producer = door.connect()
     producer.send(post(b"/leads", b"x", b"Idempotency-Key: k"))
     door.message_log.offered[0][2].errback(
@@ -172,7 +172,7 @@ def test_a_key_of_another_request_is_422(door, post):
     assert b"retry-after" not in answer.fields
 
 
-def test_a_key_that_connection_names_counts_and_goes_no_further(door, post):
+def test_key_named_in_connection_is_used_but_not_forwarded(door, post):
     """Connection marks the header as addressed to this hop."""
     fields = (b"Connection: idempotency-key", b"Idempotency-Key: k")
     door.connect().send(post(b"/leads", b"x", *fields))

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.producers.paths import BadPathError, readings
+from crowd.producers.paths import BadPathError, interpretations
 
 
 @pytest.mark.parametrize(
@@ -48,8 +48,8 @@ from crowd.producers.paths import BadPathError, readings
         (b"/%u00fc", ("/\xfc",)),
     ],
 )  # fmt: skip
-def test_what_a_consumer_might_read(path, others):
-    text, *found = readings(path)
+def test_alternative_path_interpretations_are_listed(path, others):
+    text, *found = interpretations(path)
     assert text == unquote_to_bytes(path).decode("utf-8", "replace")
     assert set(others) <= set(found)
     if not others:
@@ -68,9 +68,9 @@ def test_what_a_consumer_might_read(path, others):
         b"/%u002e%u002e",
     ],
 )
-def test_paths_that_are_nobodys(path):
+def test_path_above_root_is_rejected(path):
     with pytest.raises(BadPathError):
-        readings(path)
+        interpretations(path)
 
 
 def overlong(octet, length):
@@ -83,20 +83,20 @@ def overlong(octet, length):
 
 @pytest.mark.parametrize("length", [2, 3, 4, 5, 6])
 @pytest.mark.parametrize("octet", range(1, 128))
-def test_overlong_forms_are_seen_as_what_they_mean(octet, length):
+def test_overlong_utf8_is_interpreted_as_its_ascii_character(octet, length):
     """Old decoders accept overlong forms in any position."""
     plain = b"/a/..%%%02x" % octet + b"b/..%%%02x" % octet
     try:
-        text, *others = readings(plain)
+        text, *others = interpretations(plain)
         meant = set(others or [text])
     except BadPathError:
         meant = None
     found = plain.replace(b"%%%02x" % octet, overlong(octet, length))
     if meant is None:
         with pytest.raises(BadPathError):
-            readings(found)
+            interpretations(found)
     else:
-        assert meant <= set(readings(found))
+        assert meant <= set(interpretations(found))
 
 
 SEGMENTS = st.sampled_from(
@@ -121,11 +121,11 @@ SEGMENTS = st.sampled_from(
 
 
 @given(st.lists(SEGMENTS, max_size=8))
-def test_no_reading_has_dot_segments_left(segments):
+def test_alternative_interpretations_have_no_dot_segments(segments):
     """The normalized path is always among the interpretations."""
     path = ("/" + "/".join(segments)).encode()
     try:
-        text, *others = readings(path)
+        text, *others = interpretations(path)
     except BadPathError:
         return
     for other in others:

@@ -34,19 +34,19 @@ from crowd.producers.prefer import read_wait
         (b"", None, b""),
     ],
 )
-def test_a_wait_is_for_crowd_and_all_else_travels_on(value, wait_s, rest):
+def test_wait_is_consumed_and_other_preferences_are_forwarded(value, wait_s, rest):
     other = (b"X-A", b"wait=9")
     kept = [] if rest is None else [(b"Prefer", rest)]
     assert read_wait([other, (b"Prefer", value), other]) == (wait_s, [other, *kept, other])
 
 
-def test_of_several_fields_the_first_wait_counts():
+def test_first_valid_wait_is_used():
     """RFC 7240, section 2."""
     fields = [(b"Prefer", b"wait=ten"), (b"prefer", b"wait=5"), (b"Prefer", b"wait=6, a")]
     assert read_wait(fields) == (5, [(b"Prefer", b"wait=ten"), (b"Prefer", b"a")])
 
 
 @given(st.lists(st.sampled_from([b"wait", b"=", b"7", b'"', b",", b";", b"\\", b" ", b"a"])))
-def test_whatever_stands_there_is_read_in_one_way(pieces):
+def test_remaining_preferences_contain_no_wait(pieces):
     _, rest = read_wait([(b"Prefer", b"".join(pieces))])
     assert read_wait(rest) == (None, rest)

@@ -48,7 +48,7 @@ def why(door):
     return {kind: count for kind, count in door.upstreams.tally.failures.items() if count}
 
 
-def test_a_read_and_its_answer(door, ask):
+def test_read_and_response_are_proxied(door, ask):
     reader, upstream = ask(b"/api/a%20b?c=%2f", b"Range: bytes=0-1", b"Crowd-Evil: 1")
     lines = upstream.taken().split(b"\r\n")
     assert lines[:3] == [
@@ -69,7 +69,7 @@ def test_a_read_and_its_answer(door, ask):
     assert door.producers.budget.used == 0
 
 
-def test_writes_of_the_route_are_messages_still(door, post):
+def test_writes_on_proxy_route_are_still_stored(door, post):
     reader = door.connect()
     reader.send(post(b"/api/a", b"x"))
     door.message_log.answer_all()
@@ -77,7 +77,7 @@ def test_writes_of_the_route_are_messages_still(door, post):
     assert [message.target for message in door.message_log.messages] == [b"/api/a"]
 
 
-def test_reads_need_no_route_in_the_ledger(door, ask):
+def test_reads_do_not_need_route_in_ledger(door, ask):
     """Reads work without a quorum, a leader or a log."""
     door.message_log.routes.clear()
     reader, upstream = ask()
@@ -85,7 +85,7 @@ def test_reads_need_no_route_in_the_ledger(door, ask):
     assert reader.statuses == [200]
 
 
-def test_only_routes_that_say_so_pass_reads_on(door):
+def test_only_proxy_routes_forward_reads(door):
     reader = door.connect()
     reader.send(get(b"/leads") + get(b"/api/a", method=b"TRACE") + get(b"/none"))
     door.turn()
@@ -94,7 +94,7 @@ def test_only_routes_that_say_so_pass_reads_on(door):
     assert door.endpoint.asked == []
 
 
-def test_a_body_goes_out_as_it_comes(door, ask):
+def test_response_body_is_streamed(door, ask):
     reader, upstream = ask()
     upstream.says(HEAD % 6 + b"abc")
     assert taken(reader)[1] == b"abc"
@@ -103,7 +103,7 @@ def test_a_body_goes_out_as_it_comes(door, ask):
     assert reader.is_ending is False
 
 
-def test_a_body_of_unknown_length_goes_out_in_chunks(door, ask):
+def test_body_of_unknown_length_is_sent_chunked(door, ask):
     """Data from one socket read forms one chunk; the last chunk follows only a complete body."""
     reader, upstream = ask()
     upstream.says(CHUNKED + b"1\r\na\r\n2\r\nbc\r\n")
@@ -121,7 +121,7 @@ def test_a_body_of_unknown_length_goes_out_in_chunks(door, ask):
 @pytest.mark.parametrize(
     "headers", [(), (b"Connection: keep-alive",), (b"Proxy-Connection: keep-alive",)]
 )
-def test_to_http_1_0_the_body_ends_with_the_connection(door, ask, headers):
+def test_http_1_0_client_gets_close_delimited_body(door, ask, headers):
     """HTTP/1.0 has no chunked encoding."""
     reader, upstream = ask(b"/api/a", *headers, version=b"1.0")
     reader.send(get(b"/api/b", *headers, version=b"1.0"))
@@ -136,7 +136,7 @@ def test_to_http_1_0_the_body_ends_with_the_connection(door, ask, headers):
 
 
 @pytest.mark.parametrize("answer", [HEAD % 1000, CHUNKED, b"HTTP/1.1 200 OK\r\n\r\n"])
-def test_head_has_the_head_alone(door, ask, answer):
+def test_head_response_has_no_body(door, ask, answer):
     """Content-Length is preserved and the connection stays open."""
     reader, upstream = ask(method=b"HEAD")
     assert upstream.taken().startswith(b"HEAD /api/a HTTP/1.1\r\n")
@@ -152,7 +152,7 @@ def test_head_has_the_head_alone(door, ask, answer):
     assert taken(reader)[1] == b""
 
 
-def test_not_modified(door, ask):
+def test_304_response_has_no_body_despite_content_length(door, ask):
     reader, upstream = ask(b"/api/a", b'If-None-Match: "1"')
     assert b'\r\nIf-None-Match: "1"\r\n' in upstream.taken()
     upstream.says(b"HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\n\r\n")
@@ -162,7 +162,7 @@ def test_not_modified(door, ask):
     assert taken(reader)[1] == b"ok"
 
 
-def test_a_slow_reader_pauses_the_upstream(door, ask):
+def test_slow_client_pauses_upstream(door, ask):
     reader, upstream = ask()
     upstream.says(HEAD % 12 + b"abcd")
     reader.channel.pauseProducing()  # the transport's buffer is full
@@ -175,7 +175,7 @@ def test_a_slow_reader_pauses_the_upstream(door, ask):
     assert taken(reader)[1] == b"abcdefgh"
 
 
-def test_a_reader_that_takes_nothing_is_let_go(door, ask):
+def test_client_that_stops_reading_is_aborted(door, ask):
     """The write buffer must drain within 30 s, so that no slot is held forever."""
     reader, upstream = ask()
     upstream.says(HEAD % 12 + b"abcd")
@@ -193,7 +193,7 @@ def test_a_reader_that_takes_nothing_is_let_go(door, ask):
     assert (why(door), door.upstreams.tally.in_flight) == ({"gone": 1}, 0)
 
 
-def test_what_a_slow_reader_has_not_taken_is_under_way(door, ask):
+def test_read_stays_in_flight_until_client_drains_response(door, ask):
     reader, upstream = ask()
     upstream.says(HEAD % 12 + b"abcd")
     reader.channel.pauseProducing()
@@ -209,7 +209,7 @@ def test_what_a_slow_reader_has_not_taken_is_under_way(door, ask):
     assert reader.statuses == [200]
 
 
-def test_what_went_out_before_is_taken_before_an_answer_begins(door, ask):
+def test_response_waits_if_client_transport_is_already_full(door, ask):
     """The transport may have signalled the pause only once, during an earlier response."""
     reader, upstream = ask()
     reader.channel.pauseProducing()
@@ -223,7 +223,7 @@ def test_what_went_out_before_is_taken_before_an_answer_begins(door, ask):
     assert door.upstreams.tally.in_flight == 0
 
 
-def test_a_reader_that_takes_nothing_is_let_go_before_its_answer_begins(door, post):
+def test_client_paused_before_response_starts_is_aborted(door, post):
     """The transport filled up before this response was due, when no deadline applied to it."""
     reader = door.connect()
     reader.send(post() + get())
@@ -241,7 +241,7 @@ def test_a_reader_that_takes_nothing_is_let_go_before_its_answer_begins(door, po
     assert (upstream.aborted, door.upstreams.tally.in_flight) == (True, 0)
 
 
-def test_a_long_answer_that_flows_is_not_ended(door, ask):
+def test_streaming_response_has_no_total_deadline(door, ask):
     reader, upstream = ask()
     upstream.says(HEAD % 1_000_000 + b"a")
     for _ in range(20):
@@ -251,7 +251,7 @@ def test_a_long_answer_that_flows_is_not_ended(door, ask):
     assert taken(reader)[1] == b"a" + b"b" * 20
 
 
-def test_an_upstream_that_stops_within_a_body(door, ask):
+def test_upstream_stall_within_body_aborts_client(door, ask):
     """The abort keeps the client from treating the partial body as complete."""
     reader, upstream = ask()
     upstream.says(CHUNKED + b"3\r\nabc\r\n")
@@ -263,7 +263,7 @@ def test_an_upstream_that_stops_within_a_body(door, ask):
 
 
 @pytest.mark.parametrize("answer", [CHUNKED + b"3\r\nabc\r\n", HEAD % 9 + b"abc"])
-def test_an_upstream_that_dies_within_a_body(door, ask, answer):
+def test_upstream_disconnect_within_body_aborts_client(door, ask, answer):
     reader, upstream = ask()
     reader.send(get(b"/api/b"))
     upstream.says(answer)
@@ -276,7 +276,7 @@ def test_an_upstream_that_dies_within_a_body(door, ask, answer):
 
 
 @pytest.mark.parametrize("step", ["connecting", "asked", "answering"])
-def test_a_reader_that_goes_has_its_read_ended(door, step):
+def test_client_disconnect_cancels_upstream_request(door, step):
     reader = door.connect()
     reader.send(get())
     if step != "connecting":
@@ -292,7 +292,7 @@ def test_a_reader_that_goes_has_its_read_ended(door, step):
     assert door.producers.budget.used == 0
 
 
-def test_a_reader_that_sends_no_more_gets_what_comes_soon(door, ask):
+def test_half_closed_client_gets_only_a_prompt_response(door, ask):
     """A half-closed client may still be waiting, but has probably gone."""
     patient, upstream = ask()
     patient.channel.readConnectionLost()
@@ -311,7 +311,7 @@ def test_a_reader_that_sends_no_more_gets_what_comes_soon(door, ask):
     assert second.aborted
 
 
-def test_answers_keep_their_order(door, post):
+def test_pipelined_responses_keep_request_order(door, post):
     """A proxied response stays unread until its turn, and later responses wait for it."""
     reader = door.connect()
     reader.send(post() + get(b"/api/1") + post() + get(b"/api/2") + post(b"/nowhere"))
@@ -337,7 +337,7 @@ def test_answers_keep_their_order(door, post):
     assert not reader.is_ending
 
 
-def test_many_pipelined_reads_pause_the_connection(make_door):
+def test_pipelined_reads_pause_connection_at_limit(make_door):
     """Reading resumes once half of the pending requests have a response."""
     door = make_door(pipeline_max=4)
     reader = door.connect()
@@ -352,7 +352,7 @@ def test_many_pipelined_reads_pause_the_connection(make_door):
     assert not reader.is_paused
 
 
-def test_pipelined_reads_of_one_packet_do_not_take_all_places(make_door):
+def test_pipelined_reads_in_one_packet_do_not_use_all_slots(make_door):
     door = make_door(pipeline_max=2)
     reader = door.connect()
     reader.send(get() * 500)
@@ -360,13 +360,13 @@ def test_pipelined_reads_of_one_packet_do_not_take_all_places(make_door):
     assert why(door) == {}
 
 
-def test_a_small_answer_is_one_write(door, ask):
+def test_small_response_is_sent_in_one_write(door, ask):
     reader, upstream = ask()
     upstream.says(HEAD % 2 + b"ok")
     assert reader.transport.writes == 1
 
 
-def test_too_many_reads(door):
+def test_read_beyond_limit_gets_503(door):
     readers = [door.connect() for _ in range(5)]
     for reader in readers:
         reader.send(get())
@@ -390,7 +390,7 @@ def test_too_many_reads(door):
         (b"a, b", None),
     ],
 )
-def test_a_loop(door, through, status):
+def test_proxy_loop_gets_508(door, through, status):
     reader = door.connect()
     reader.send(get(b"/api/a", b"Crowd-Through: " + through))
     if status is None:
@@ -410,7 +410,7 @@ def test_a_loop(door, through, status):
         (b"HTTP/1.1 200 OK\r\nX: " + b"y" * 70_000, 502, "upstream-head-too-large"),
     ],
 )
-def test_an_upstream_without_an_answer(door, says, status, name):
+def test_upstream_failure_gets_502_with_problem_type(door, says, status, name):
     """The response reveals no upstream address."""
     reader = door.connect()
     reader.send(get())
@@ -431,7 +431,7 @@ def test_an_upstream_without_an_answer(door, says, status, name):
     assert door.upstreams.tally.answers["5xx"] == 1
 
 
-def test_an_upstream_that_is_too_slow(door, ask):
+def test_upstream_timeout_gets_504(door, ask):
     reader, upstream = ask()
     door.wait(61)
     assert reader.statuses == [504]
@@ -439,7 +439,7 @@ def test_an_upstream_that_is_too_slow(door, ask):
     assert not reader.is_ending
 
 
-def test_head_of_a_problem(door):
+def test_problem_response_to_head_has_no_body(door):
     reader = door.connect()
     reader.send(get(method=b"HEAD"))
     door.endpoint.fail()
@@ -447,7 +447,7 @@ def test_head_of_a_problem(door):
     assert (lines[0], body) == (b"HTTP/1.1 502 Bad Gateway", b"")
 
 
-def test_options_that_may_go_no_further_are_answered_here(door, ask):
+def test_options_with_max_forwards_zero_is_answered_locally(door, ask):
     """RFC 9110, 7.6.2."""
     reader = door.connect()
     reader.send(get(b"/api/a", b"Max-Forwards: 0", method=b"OPTIONS"))
@@ -461,7 +461,7 @@ def test_options_that_may_go_no_further_are_answered_here(door, ask):
     assert b"\r\nMax-Forwards: 0\r\n" in upstream.taken()
 
 
-def test_the_hops_of_one_request_are_not_those_of_the_next(door, ask):
+def test_max_forwards_decrement_does_not_affect_next_request(door, ask):
     """Requests with identical headers on one connection share the parsed headers."""
     reader, upstream = ask(b"/api/a", b"Max-Forwards: 2", method=b"OPTIONS")
     for _ in range(2):
@@ -471,14 +471,14 @@ def test_the_hops_of_one_request_are_not_those_of_the_next(door, ask):
     assert reader.statuses == [200, 200]
 
 
-def test_a_fragment_is_passed_on(door):
+def test_fragment_is_forwarded(door):
     """Its interpretation is left to the upstream."""
     reader = door.connect()
     reader.send(get(b"/api/a#b"))
     assert door.endpoint.succeed().written.startswith(b"GET /api/a#b HTTP/1.1\r\n")
 
 
-def test_a_read_with_a_body(door):
+def test_read_body_is_buffered_and_sent_with_content_length(door):
     reader = door.connect()
     reader.send(get(b"/api/a", b"Transfer-Encoding: chunked") + b"3\r\nabc\r\n0\r\n\r\n")
     upstream = door.endpoint.succeed()
@@ -493,7 +493,7 @@ def test_a_read_with_a_body(door):
     assert large.statuses == [413]
 
 
-def test_draining_ends_the_connection_after_the_answer(door, ask):
+def test_drain_closes_connection_after_response(door, ask):
     reader, upstream = ask()
     upstream.says(HEAD % 6 + b"abc")
     door.producers.drain()
@@ -503,7 +503,7 @@ def test_draining_ends_the_connection_after_the_answer(door, ask):
     assert not reader.transport.aborted
 
 
-def test_another_configuration_lets_idle_upstreams_go(door, ask):
+def test_removed_upstream_closes_after_in_flight_read_finishes(door, ask):
     reader, upstream = ask()
     upstream.says(HEAD % 6 + b"abc")
     door.upstreams.keep([])
@@ -513,7 +513,7 @@ def test_another_configuration_lets_idle_upstreams_go(door, ask):
     assert upstream.aborted
 
 
-def test_behind_a_trusted_proxy_the_reader_is_whom_it_names(make_door):
+def test_client_address_from_trusted_proxy_is_appended(make_door):
     """As for a delivery, the last element of the list is the client."""
     door = make_door(proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"))
     reader = door.connect()
@@ -522,7 +522,7 @@ def test_behind_a_trusted_proxy_the_reader_is_whom_it_names(make_door):
     assert b"X-Forwarded-For: 203.0.113.9, 198.51.100.7, 198.51.100.7" in lines
 
 
-def test_an_upstream_with_a_login(tmp_path):
+def test_upstream_auth_replaces_client_credentials(tmp_path):
     """No request is sent while the secret is unreadable."""
     secret = tmp_path / "token"
     known = (("upstream_auth.bearer", f'"file:{secret}"'),)
@@ -541,7 +541,7 @@ def test_an_upstream_with_a_login(tmp_path):
 
 
 @pytest.mark.parametrize("scheme", [b"NTLM", b"negotiate"])
-def test_a_login_of_a_connection_is_for_one_reader(door, ask, scheme):
+def test_ntlm_connection_is_not_shared_between_clients(door, ask, scheme):
     """NTLM authenticates the connection, so its next user would inherit the identity."""
     refused = b"HTTP/1.1 401 No\r\nWWW-Authenticate: %b x\r\nContent-Length: 0\r\n\r\n" % scheme
     first, upstream = ask(b"/api/a", b"Authorization: %b one" % scheme)
@@ -556,7 +556,7 @@ def test_a_login_of_a_connection_is_for_one_reader(door, ask, scheme):
     assert b"GET /api/a " in other.taken()
 
 
-def test_other_logins_share_connections(door, ask):
+def test_basic_auth_requests_share_connections(door, ask):
     """Basic and Bearer authenticate each request separately."""
     _, upstream = ask(b"/api/a", b"Authorization: Basic TlRMTQ==")
     upstream.says(HEAD % 0)

@@ -32,7 +32,7 @@ def keyed(make_door):
     return make_door(policies=[KEYS])
 
 
-def test_who_may_post_is_accepted_and_the_key_is_not_stored(keyed, post):
+def test_valid_key_is_accepted_and_not_stored(keyed, post):
     producer = keyed.connect()
     producer.send(post(b"/leads", b"x", SHOWN, b"X-A: b"))
     keyed.message_log.answer_all()
@@ -43,7 +43,7 @@ def test_who_may_post_is_accepted_and_the_key_is_not_stored(keyed, post):
     assert KEY not in stored
 
 
-def test_strangers_get_401_and_the_connection_stays(keyed, post):
+def test_missing_or_wrong_key_gets_401_and_connection_stays_open(keyed, post):
     producer = keyed.connect()
     producer.send(post(b"/leads", b"x") + post(b"/leads", b"x", b"Authorization: Bearer no"))
     producer.send(post(b"/leads", b"x", SHOWN))
@@ -60,7 +60,7 @@ def test_strangers_get_401_and_the_connection_stays(keyed, post):
     assert keyed.tally.refused[Reason.UNKNOWN_CREDENTIAL] == 1
 
 
-def test_a_connection_is_asked_for_its_key_each_time(keyed, post):
+def test_every_request_on_connection_is_authenticated(keyed, post):
     """A cached verdict applies only to the same credential headers."""
     producer = keyed.connect()
 
@@ -85,7 +85,7 @@ def test_a_connection_is_asked_for_its_key_each_time(keyed, post):
     assert keys == [b"0", b"1", b"2", None, None]
 
 
-def test_a_key_that_a_reload_took_is_asked_for_anew(make_door, post):
+def test_key_removed_by_reload_is_rejected_on_open_connection(make_door, post):
     old, new = make_door(policies=[KEYS]), make_door(
         policies=[msgspec.structs.replace(KEYS, keys=(KeyPolicy("shop-b", ("00" * 32,)),))]
     )  # fmt: skip
@@ -101,7 +101,7 @@ def test_a_key_that_a_reload_took_is_asked_for_anew(make_door, post):
     assert producer.statuses == [200, 401, 200]
 
 
-def test_a_key_may_stand_where_idempotency_keys_do(make_door, post):
+def test_api_key_may_be_read_from_idempotency_key_header(make_door, post):
     """The header cache treats this header specially, which must not bypass authentication."""
     policy = msgspec.structs.replace(KEYS, key_from=("header:idempotency-key",))
     door = make_door(policies=[policy])
@@ -112,7 +112,7 @@ def test_a_key_may_stand_where_idempotency_keys_do(make_door, post):
     assert producer.statuses == [200, 401, 200]
 
 
-def test_a_strangers_large_body_is_not_read(keyed, post):
+def test_unauthenticated_large_body_is_not_read(keyed, post):
     producer = keyed.connect()
     producer.send(post(b"/leads", b"x" * 500_000)[:1000])
     assert producer.statuses == [401]
@@ -124,13 +124,13 @@ def test_a_strangers_large_body_is_not_read(keyed, post):
     assert producer.statuses == [200]
 
 
-def test_a_chunked_body_of_a_stranger_is_not_read(keyed):
+def test_unauthenticated_chunked_body_is_not_read(keyed):
     producer = keyed.connect()
     producer.send(b"POST /leads HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n")
     assert producer.statuses == [401]
 
 
-def test_who_waits_for_100_hears_401_instead(keyed):
+def test_unauthenticated_expect_continue_gets_401(keyed):
     producer = keyed.connect()
     head = b"POST /leads HTTP/1.1\r\nHost: h\r\nContent-Length: 3\r\nExpect: 100-continue\r\n"
     producer.send(head + b"\r\n")
@@ -140,7 +140,7 @@ def test_who_waits_for_100_hears_401_instead(keyed):
     assert producer.taken() == b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
-def test_a_door_is_its_routes_alone(keyed, post):
+def test_policy_applies_only_to_its_route(keyed, post):
     producer = keyed.connect()
     producer.send(post(b"/any/thing", b"x"))
     producer.send(post(b"/leads/", b"x"))
@@ -151,7 +151,7 @@ def test_a_door_is_its_routes_alone(keyed, post):
     assert producer.statuses == [200, 401]
 
 
-def test_a_door_for_all_below_is_the_tops_too(make_door, post):
+def test_catch_all_policy_cannot_be_bypassed_by_path_spelling(make_door, post):
     below = make_door(policies=[msgspec.structs.replace(KEYS, path="/any/<path:rest>")])
     producer = below.connect()
     for path in (b"/any/", b"/any", b"/any/x", b"//any/x", b"/%61ny/x", b"/any/../any/x"):
@@ -179,7 +179,7 @@ def options(target, *headers):
     return b"\r\n".join([b"OPTIONS %s HTTP/1.1" % target, b"Host: crowd.test", *headers, b"", b""])
 
 
-def test_a_preflight_is_answered_without_a_key_and_the_log(paged):
+def test_preflight_needs_no_key_and_is_not_stored(paged):
     producer = paged.connect()
     producer.send(options(b"/leads", ORIGIN, b"Access-Control-Request-Method: POST"))
     (answer,) = producer.answers
@@ -202,7 +202,7 @@ def test_a_preflight_is_answered_without_a_key_and_the_log(paged):
         (b"/none", (ORIGIN, b"Access-Control-Request-Method: POST"), 404),
     ],
 )
-def test_other_questions(paged, target, headers, status):
+def test_invalid_preflight_or_plain_options_grants_no_methods(paged, target, headers, status):
     producer = paged.connect()
     producer.send(options(target, *headers))
     (answer,) = producer.answers
@@ -212,7 +212,7 @@ def test_other_questions(paged, target, headers, status):
         assert answer.fields[b"allow"] == b"OPTIONS, POST, PUT"
 
 
-def test_a_route_of_all_below_does_not_answer_for_another(make_door):
+def test_catch_all_cors_policy_does_not_apply_to_other_route(make_door):
     below = make_door(
         policies=[Policy("/any/<path:rest>", ("POST",), cors=PAGES)],
         routes=[("/any/own", ("POST",)), ("/any/<path:rest>", ("POST",))],
@@ -224,7 +224,7 @@ def test_a_route_of_all_below_does_not_answer_for_another(make_door):
     assert producer.statuses == [405, 204, 204]
 
 
-def test_answers_and_errors_can_be_read_by_the_page(paged, post):
+def test_success_and_error_responses_have_cors_headers(paged, post):
     """Covers responses from the handler, the router and the request parser."""
     paged.message_log.routes["/leads"] = 1
     producer = paged.connect()
@@ -245,7 +245,7 @@ def test_answers_and_errors_can_be_read_by_the_page(paged, post):
     assert late.answers[0].fields[ALLOWED] == SHOP
 
 
-def test_a_refusal_in_a_head_is_shown_for_no_earlier_request(paged, post):
+def test_head_error_does_not_reuse_previous_request_origin(paged, post):
     producer = paged.connect()
     producer.send(post(b"/leads", b"x", ORIGIN))
     producer.send(b"POST /leads HTTP/1.1\r\nX")
@@ -256,7 +256,7 @@ def test_a_refusal_in_a_head_is_shown_for_no_earlier_request(paged, post):
     assert ALLOWED not in second.fields
 
 
-def test_a_foreign_page_is_refused_even_where_the_browser_did_not_ask(make_door, post):
+def test_foreign_origin_is_rejected_without_preflight(make_door, post):
     """Forms and beacons need no preflight, and take effect even if the response is unreadable."""
     pages = make_door(policies=[PAGED])
     producer = pages.connect()
@@ -269,7 +269,7 @@ def test_a_foreign_page_is_refused_even_where_the_browser_did_not_ask(make_door,
     assert pages.tally.refused[Reason.FOREIGN_PAGE] == 1
 
 
-def test_without_a_policy_browsers_hear_nothing(door, post):
+def test_route_without_cors_policy_sends_no_cors_headers(door, post):
     producer = door.connect()
     producer.send(options(b"/leads", ORIGIN, b"Access-Control-Request-Method: POST"))
     producer.send(post(b"/leads", b"x", ORIGIN))
@@ -293,7 +293,7 @@ def checked(make_door):
     return make_door(policies=[Policy("/leads", ("POST",), content=CONTENT)])
 
 
-def test_what_is_checked_is_stored_as_it_came(checked, post):
+def test_validated_body_is_stored_unchanged(checked, post):
     body = gzip.compress(b'{"a": 1}')
     producer = checked.connect()
     producer.send(post(b"/leads", body, JSON, b"Content-Encoding: gzip"))
@@ -302,7 +302,7 @@ def test_what_is_checked_is_stored_as_it_came(checked, post):
     assert (b"Content-Encoding", b"gzip") in message.headers
 
 
-def test_a_mistake_is_told_with_its_place_and_the_connection_stays(checked, post):
+def test_invalid_body_reports_location_and_connection_stays_open(checked, post):
     producer = checked.connect()
     producer.send(
         post(b"/leads", b'{"a": 1,}', JSON) + post(b"/leads", b"{}", b"Content-Type: a/b")
@@ -318,7 +318,7 @@ def test_a_mistake_is_told_with_its_place_and_the_connection_stays(checked, post
     assert not producer.is_ending
 
 
-def test_a_routes_own_bound_of_bodies_is_kept_before_they_are_read(checked, post):
+def test_route_body_limit_is_enforced_before_reading(checked, post):
     producer = checked.connect()
     producer.send(post(b"/leads", b" " * 40_001, JSON)[:500])
     assert producer.statuses == [413]
@@ -337,7 +337,7 @@ def test_a_routes_own_bound_of_bodies_is_kept_before_they_are_read(checked, post
 # --- Rate limits and client addresses -----------------------------------------------------------
 
 
-def test_who_posts_too_often_hears_when_it_may_again(make_door, post):
+def test_rate_limited_producer_gets_429_with_retry_after(make_door, post):
     policy = msgspec.structs.replace(KEYS, rate=RatePolicy(0.5, 1, "credential"))
     limited = make_door(policies=[policy])
     producer = limited.connect()
@@ -353,7 +353,7 @@ def test_who_posts_too_often_hears_when_it_may_again(make_door, post):
     assert len(limited.message_log.offered) == 2
 
 
-def test_guesses_with_long_bodies_count_by_the_address_behind_a_proxy(make_door, post):
+def test_guesses_with_large_bodies_are_limited_by_forwarded_address(make_door, post):
     behind = make_door(
         policies=[msgspec.structs.replace(KEYS, rate=RatePolicy(1.0, 1, "address"))],
         proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"),
@@ -367,7 +367,7 @@ def test_guesses_with_long_bodies_count_by_the_address_behind_a_proxy(make_door,
     assert statuses == [401, 401, 429]
 
 
-def test_a_producer_behind_a_trusted_proxy_is_stored_as_itself(make_door, post):
+def test_address_from_trusted_proxy_is_stored_and_rate_limited(make_door, post):
     behind = make_door(
         policies=[Policy("/leads", rate=RatePolicy(1.0, 1, "address"))],
         proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"),

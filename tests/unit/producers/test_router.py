@@ -7,10 +7,10 @@ from klein import Klein
 from twisted.internet.defer import Deferred, fail
 from twisted.logger import globalLogPublisher
 
-from crowd.http.server.fields import sort_fields
+from crowd.http.server.fields import classify_headers
 from crowd.http.server.reply import make_reply
 from crowd.http.server.request import Request
-from crowd.producers.router import ROUTES_KEPT, Router
+from crowd.producers.router import MATCHES_CACHED, Router
 
 
 class _Connection:
@@ -29,10 +29,10 @@ class _Connection:
 def _request(method: bytes, target: bytes) -> Request:
     headers = [(b"Host", b"a.test:2104")]
     connection = _Connection()
-    return Request(connection, method, target, headers, sort_fields(headers), b"", 0, True)
+    return Request(connection, method, target, headers, classify_headers(headers), b"", 0, True)
 
 
-def _say(request: Request, text: str) -> None:
+def _respond(request: Request, text: str) -> None:
     request.reply(make_reply(200, (), text.encode()))
 
 
@@ -61,16 +61,16 @@ def logged():
     globalLogPublisher.removeObserver(events.append)
 
 
-def test_handlers_answer_now_or_later(app, handle):
+def test_handlers_may_respond_synchronously_or_later(app, handle):
     later: Deferred[str] = Deferred()
 
     @app.route("/now/<name>", methods=["POST"])
     def now(request, name):
-        _say(request, name)
+        _respond(request, name)
 
     @app.route("/later")
     def wait(request):
-        return later.addCallback(lambda text: _say(request, text))
+        return later.addCallback(lambda text: _respond(request, text))
 
     assert handle(b"POST", b"/now/a%20b?q=1").connection.wires == [
         b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\nDate: now\r\nConnection: keep-alive\r\n\r\na b"
@@ -81,7 +81,7 @@ def test_handlers_answer_now_or_later(app, handle):
     assert waiting.connection.wires[0].endswith(b"at last")
 
 
-def test_a_handlers_failure_is_a_500_and_a_log_line(app, handle, logged):
+def test_handler_failure_returns_500_and_is_logged(app, handle, logged):
     """The details go to the log and never to the producer."""
 
     @app.route("/raise")
@@ -100,28 +100,28 @@ def test_a_handlers_failure_is_a_500_and_a_log_line(app, handle, logged):
         assert len(failures) == count
 
 
-def test_matches_are_kept_within_a_bound(app):
+def test_route_match_cache_is_limited(app):
     """Producers control the paths, so the cache needs a limit."""
 
     @app.route("/<path:rest>")
     def page(request, rest):
-        _say(request, rest)
+        _respond(request, rest)
 
     router = Router(app)
-    for number in range(ROUTES_KEPT + 10):
+    for number in range(MATCHES_CACHED + 10):
         router.handle(_request(b"GET", b"/%d" % number))
     for _ in range(5):
         again = _request(b"GET", b"/%d" % number)
         router.handle(again)
         assert again.connection.wires[0].endswith(b"%d" % number)
-    assert router._match.cache_info().currsize == ROUTES_KEPT
+    assert router._match.cache_info().currsize == MATCHES_CACHED
     assert router._match.cache_info().hits == 5
 
 
-def test_a_node_with_names_answers_to_no_other(app):
+def test_unknown_host_gets_421(app):
     """The port, case and a trailing dot are ignored."""
     router = Router(app, [b"a.test", b"[::1]"])
-    app.route("/page")(lambda request: _say(request, "here"))
+    app.route("/page")(lambda request: _respond(request, "here"))
     for host, status in (
         (b"a.test", 200), (b"A.Test:2104", 200), (b"a.test.", 200), (b"[::1]:2104", 200),
         (b"b.test", 421), (b"x.a.test", 421), (b"a.test.b", 421), (b"127.0.0.1", 421), (b"", 421),

@@ -19,7 +19,7 @@ SHOWN = b"Authorization: Bearer crowd_one"
 PAGE = b"Origin: https://shop.example"
 CORS = CorsPolicy(("https://shop.example",), ("Authorization",), ("Location",), False, 600)
 ID = b"0123abcd-%016x"
-MADE = Ending(
+CREATED = Ending(
     "delivered", 201, ((b"Content-Type", b"a/b"), (b"Location", b"/made"), (b"Via", b"1.1 crowd")),
     b"made",
 )  # fmt: skip
@@ -55,12 +55,12 @@ def kind(producer):
 # --- Waits ----------------------------------------------------------------------------------------
 
 
-def test_the_consumers_answer_is_the_producers(waiting, post):
+def test_waiting_producer_gets_consumer_response(waiting, post):
     producer = accepted(waiting, post, b"Prefer: wait=10, respond-async", b"X-A: b")
     assert producer.answers == []
     ((position, consumer, within_s, ended),) = waiting.waits.asked
     assert (position, consumer, within_s) == (1, 7, 10)
-    ended.callback(MADE)
+    ended.callback(CREATED)
     (answer,) = producer.answers
     assert (answer.status, answer.body) == (201, b"made")
     fields = dict(answer.headers)
@@ -76,7 +76,7 @@ def test_the_consumers_answer_is_the_producers(waiting, post):
     )  # fmt: skip
 
 
-def test_a_dead_letters_answer_is_passed_back_as_it_is(waiting, post):
+def test_dead_letter_response_is_returned_unchanged(waiting, post):
     producer = accepted(waiting, post, b"Prefer: wait=10")
     waiting.waits.asked[0][3].callback(Ending("dead", 422, ((b"A", b"b"),), b"no"))
     (answer,) = producer.answers
@@ -85,7 +85,7 @@ def test_a_dead_letters_answer_is_passed_back_as_it_is(waiting, post):
 
 
 @pytest.mark.parametrize("status", [204, 304])
-def test_an_answer_that_has_no_content_says_no_length(waiting, post, status):
+def test_204_and_304_have_no_content_length(waiting, post, status):
     """RFC 9110, 8.6 and 15.4.5: a 204 must not have one, and 0 would be wrong for a 304."""
     producer = accepted(waiting, post, b"Prefer: wait=10")
     waiting.waits.asked[0][3].callback(Ending("delivered", status, ((b"ETag", b'"a"'),), b""))
@@ -95,7 +95,7 @@ def test_an_answer_that_has_no_content_says_no_length(waiting, post, status):
     assert answer.fields[b"etag"] == b'"a"'
 
 
-def test_an_answer_that_resets_has_no_content(waiting, post):
+def test_205_has_empty_body(waiting, post):
     """RFC 9110, 15.3.6: this holds regardless of what the consumer sends."""
     producer = accepted(waiting, post, b"Prefer: wait=10")
     waiting.waits.asked[0][3].callback(Ending("delivered", 205, (), b"made"))
@@ -112,7 +112,7 @@ def test_an_answer_that_resets_has_no_content(waiting, post):
         (Ending("settled"), b"settled"),
     ],
 )
-def test_otherwise_the_usual_answer_with_the_place_to_ask(waiting, post, ending, state):
+def test_wait_without_response_returns_200_with_status_location(waiting, post, ending, state):
     """The wait timed out, the result is unknown, or the response cannot be returned."""
     producer = accepted(waiting, post, b"Prefer: wait=10", b"Accept-Encoding: gzip")
     waiting.waits.asked[0][3].callback(ending)
@@ -124,7 +124,7 @@ def test_otherwise_the_usual_answer_with_the_place_to_ask(waiting, post, ending,
     assert answer.fields[b"crowd-state"] == state
 
 
-def test_a_wait_is_bounded_by_the_routes(waiting, post):
+def test_wait_is_capped_by_route_limit(waiting, post):
     producer = accepted(waiting, post, b"Prefer: wait=3600")
     assert waiting.waits.asked[0][2] == 30
     waiting.waits.asked[0][3].callback(None)
@@ -132,7 +132,7 @@ def test_a_wait_is_bounded_by_the_routes(waiting, post):
 
 
 @pytest.mark.parametrize("nobody", [True, False])
-def test_with_nobody_or_nothing_to_wait_for_the_answer_comes_at_once(waiting, post, nobody):
+def test_response_is_immediate_without_consumer_or_with_zero_wait(waiting, post, nobody):
     if nobody:
         waiting.waits.consumer = None
     producer = accepted(waiting, post, b"Prefer: wait=5" if nobody else b"Prefer: wait=0")
@@ -141,7 +141,7 @@ def test_with_nobody_or_nothing_to_wait_for_the_answer_comes_at_once(waiting, po
     assert not any(name == b"Crowd-Wait" for name, _ in waiting.message_log.messages[0].headers)
 
 
-def test_on_a_route_without_waits_all_travels_on(waiting, post):
+def test_prefer_header_is_forwarded_on_route_without_waits(waiting, post):
     producer = accepted(waiting, post, b"Prefer: wait=10", target=b"/any/x")
     (answer,) = producer.answers
     assert b"preference-applied" not in answer.fields
@@ -149,7 +149,7 @@ def test_on_a_route_without_waits_all_travels_on(waiting, post):
     assert waiting.waits.asked == []
 
 
-def test_who_does_not_ask_hears_the_usual_answer(waiting, post):
+def test_request_without_prefer_gets_usual_response(waiting, post):
     producer = accepted(waiting, post)
     assert dict(producer.answers[0].headers).keys().isdisjoint({b"Location", b"Crowd-State"})
 
@@ -158,7 +158,7 @@ CONDITIONS = (b'If-Match: "v1"', b"if-none-match: *", b"If-Unmodified-Since: the
 
 
 @pytest.mark.parametrize("condition", CONDITIONS)
-def test_a_conditional_write_waits_without_asking(door, post, condition):
+def test_conditional_write_waits_without_prefer(door, post, condition):
     """Only the consumer can evaluate the condition, so the header is forwarded to it."""
     producer = accepted(door, post, condition)
     assert producer.answers == []
@@ -183,7 +183,7 @@ def test_a_conditional_write_waits_without_asking(door, post, condition):
         (Ending("delivered", 0, (), b""), 200, b"delivered"),
     ],
 )
-def test_a_conditional_write_hears_200_only_once_it_is_done(door, post, ending, status, state):
+def test_conditional_write_gets_200_only_if_delivered(door, post, ending, status, state):
     producer = accepted(door, post, CONDITIONS[0])
     door.waits.asked[0][3].callback(ending)
     (answer,) = producer.answers
@@ -192,29 +192,29 @@ def test_a_conditional_write_hears_200_only_once_it_is_done(door, post, ending, 
     assert answer.fields[b"location"] == b"/.crowd/messages/" + answer.fields[b"crowd-message-id"]
 
 
-def test_a_conditional_write_for_nobody(door, post):
+def test_conditional_write_without_consumer_gets_202(door, post):
     door.waits.consumer = None
     assert accepted(door, post, CONDITIONS[0]).statuses == [202]
 
 
-def test_how_long_a_conditional_write_waits(waiting, post):
+def test_conditional_write_waits_for_route_limit_or_preferred_time(waiting, post):
     accepted(waiting, post, CONDITIONS[0])
     accepted(waiting, post, CONDITIONS[0], b"Prefer: wait=3")
     assert [within_s for _, _, within_s, _ in waiting.waits.asked] == [30, 3]
     assert accepted(waiting, post, CONDITIONS[0], b"Prefer: wait=0").statuses == [202]
 
 
-def test_a_part_of_a_second_counts_as_a_whole_one(make_door, post):
+def test_fractional_wait_limit_is_rounded_up(make_door, post):
     """Rounding down to 0 s would silently disable waiting."""
     door = make_door(policies=[Policy("/leads", wait_s=0.5)])
     producer = accepted(door, post, b"Prefer: wait=10")
     ((_, _, within_s, ended),) = door.waits.asked
     assert within_s == 1
-    ended.callback(MADE)
+    ended.callback(CREATED)
     assert producer.answers[0].fields[b"preference-applied"] == b"wait=1"
 
 
-def test_what_is_refused_is_refused_as_ever(waiting, post):
+def test_rejected_message_does_not_start_wait(waiting, post):
     producer = waiting.connect()
     producer.send(post(b"/leads", b"x", b"Prefer: wait=10"))
     waiting.message_log.offered[0][2].errback(NoQuorumError("told"))
@@ -222,33 +222,33 @@ def test_what_is_refused_is_refused_as_ever(waiting, post):
     assert waiting.waits.asked == []
 
 
-def test_a_repeated_key_waits_for_the_first_message(waiting, post):
+def test_repeated_key_waits_for_original_message(waiting, post):
     producer = waiting.connect()
     producer.send(post(b"/leads", b"x", b"Prefer: wait=10", b"Idempotency-Key: k"))
     waiting.message_log.offered[0][2].callback(Replayed(Position(4)))
     assert waiting.waits.asked[0][0] == 4
-    waiting.waits.asked[0][3].callback(MADE)
+    waiting.waits.asked[0][3].callback(CREATED)
     (answer,) = producer.answers
     assert answer.status == 201
     assert answer.fields[b"idempotent-replayed"] == b"true"
     assert answer.fields[b"crowd-message-id"] == ID % 4
 
 
-def test_i7_who_waits_holds_no_body(waiting, post):
+def test_i7_waiting_request_uses_no_memory_budget(waiting, post):
     accepted(waiting, post, b"Prefer: wait=10")
     assert waiting.producers.budget.used == 0
     waiting.waits.asked[0][3].callback(None)
     assert waiting.producers.budget.used == 0
 
 
-def test_an_answer_to_a_producer_that_went_away_is_nobodys(waiting, post):
+def test_response_for_disconnected_producer_is_discarded(waiting, post):
     producer = accepted(waiting, post, b"Prefer: wait=10")
     producer.channel.connectionLost()
-    waiting.waits.asked[0][3].callback(MADE)
+    waiting.waits.asked[0][3].callback(CREATED)
     assert waiting.producers.budget.used == 0
 
 
-def test_a_producer_that_went_away_waits_no_more(waiting, post):
+def test_disconnect_cancels_wait(waiting, post):
     producer = accepted(waiting, post, b"Prefer: wait=10")
     assert waiting.waits.left == []
     producer.channel.connectionLost()
@@ -256,7 +256,7 @@ def test_a_producer_that_went_away_waits_no_more(waiting, post):
     assert waiting.waits.left == [(position, consumer, ended)]
 
 
-def test_a_producer_that_went_away_before_does_not_even_begin(waiting, post):
+def test_disconnect_before_acceptance_starts_no_wait(waiting, post):
     producer = waiting.connect()
     producer.send(post(b"/leads", b"x", b"Prefer: wait=10"))
     producer.channel.connectionLost()
@@ -265,7 +265,7 @@ def test_a_producer_that_went_away_before_does_not_even_begin(waiting, post):
     assert waiting.producers.budget.used == 0
 
 
-def test_a_producer_that_sends_no_more_waits_a_moment_longer(waiting, post):
+def test_half_closed_producer_waits_only_for_grace_period(waiting, post):
     """A close and a half-close look alike; a half-closed producer still gets the status URL."""
     producer = accepted(waiting, post, b"Prefer: wait=10")
     producer.channel.readConnectionLost()
@@ -279,16 +279,16 @@ def test_a_producer_that_sends_no_more_waits_a_moment_longer(waiting, post):
     assert producer.is_ending
 
 
-def test_a_producer_that_sends_no_more_hears_what_comes_within_that(waiting, post):
+def test_half_closed_producer_gets_response_within_grace_period(waiting, post):
     producer = accepted(waiting, post, b"Prefer: wait=10")
     producer.channel.readConnectionLost()
-    waiting.waits.asked[0][3].callback(MADE)
+    waiting.waits.asked[0][3].callback(CREATED)
     waiting.clock.advance(GONE_S + 1)
     assert producer.statuses == [201]
     assert waiting.waits.left == []
 
 
-def test_a_producer_that_sends_no_more_for_long_does_not_begin_to_wait(waiting, post):
+def test_producer_half_closed_past_grace_period_starts_no_wait(waiting, post):
     producer = waiting.connect()
     producer.send(post(b"/leads", b"x", b"Prefer: wait=10"))
     producer.channel.readConnectionLost()
@@ -298,14 +298,14 @@ def test_a_producer_that_sends_no_more_for_long_does_not_begin_to_wait(waiting, 
     assert waiting.waits.asked == []
 
 
-def test_a_producer_that_was_answered_and_goes_leaves_nothing(waiting, post):
+def test_disconnect_after_response_cancels_nothing(waiting, post):
     producer = accepted(waiting, post, b"Prefer: wait=10")
-    waiting.waits.asked[0][3].callback(MADE)
+    waiting.waits.asked[0][3].callback(CREATED)
     producer.channel.connectionLost()
     assert waiting.waits.left == []
 
 
-def test_the_door_speaks_to_browsers_and_the_consumer_does_not(make_door, post):
+def test_route_cors_headers_replace_consumer_cors_headers(make_door, post):
     door = make_door(policies=[Policy("/leads", ("POST",), cors=CORS, wait_s=9.0)])
     producer = accepted(door, post, b"Prefer: wait=5", PAGE)
     headers = ((b"Access-Control-Allow-Origin", b"*"), (b"X-A", b"b"))
@@ -325,8 +325,8 @@ def fronted(make_door):
     return make_door(policies=[Policy("/leads", wait_s=10.0, answer="upstream")])
 
 
-@pytest.mark.parametrize("ending", [MADE, Ending("delivered", 422, ((b"A", b"b"),), b"no")])
-def test_a_producer_that_asks_for_nothing_gets_the_upstreams_answer(fronted, post, ending):
+@pytest.mark.parametrize("ending", [CREATED, Ending("delivered", 422, ((b"A", b"b"),), b"no")])
+def test_upstream_response_is_returned_without_prefer(fronted, post, ending):
     producer = accepted(fronted, post)
     assert producer.answers == []
     ((_, consumer, within_s, ended),) = fronted.waits.asked
@@ -344,7 +344,7 @@ def test_a_producer_that_asks_for_nothing_gets_the_upstreams_answer(fronted, pos
 
 
 @pytest.mark.parametrize("ending", [None, Ending("delivered")])
-def test_crowds_answer_in_its_place_names_no_other_page(fronted, post, ending):
+def test_fallback_response_has_no_location(fronted, post, ending):
     """A client could mistake `Location` for the URL of the resource it created."""
     producer = accepted(fronted, post)
     fronted.waits.asked[0][3].callback(ending)
@@ -355,29 +355,29 @@ def test_crowds_answer_in_its_place_names_no_other_page(fronted, post, ending):
     assert b"location" not in answer.fields
 
 
-def test_who_asks_to_wait_for_the_upstream_waits_as_long_as_he_says(fronted, post):
+def test_prefer_sets_wait_time_on_upstream_response_route(fronted, post):
     producer = accepted(fronted, post, b"Prefer: wait=3")
     assert fronted.waits.asked[0][2] == 3
     fronted.waits.asked[0][3].callback(None)
     assert producer.answers[0].fields[b"location"] == b"/.crowd/messages/" + ID % 1
 
 
-def test_a_conditional_write_that_is_not_known_to_be_done_hears_202_there_too(fronted, post):
+def test_unconfirmed_conditional_write_gets_202_on_upstream_response_route(fronted, post):
     producer = accepted(fronted, post, b'If-Match: "v1"')
     fronted.waits.asked[0][3].callback(None)
     assert producer.statuses == [202]
 
 
-def test_a_repeated_key_gets_the_upstreams_answer_while_it_is_kept(fronted, post):
+def test_repeated_key_gets_retained_upstream_response(fronted, post):
     producer = fronted.connect()
     producer.send(post(b"/leads", b"x", b"Idempotency-Key: k"))
     fronted.message_log.offered[0][2].callback(Replayed(Position(4)))
-    fronted.waits.asked[0][3].callback(MADE)
+    fronted.waits.asked[0][3].callback(CREATED)
     (answer,) = producer.answers
     assert (answer.status, answer.fields[b"idempotent-replayed"]) == (201, b"true")
 
 
-def test_cookies_are_each_passed_on(fronted, post):
+def test_all_set_cookie_headers_are_returned(fronted, post):
     producer = accepted(fronted, post)
     cookies = ((b"Set-Cookie", b"a=b"), (b"Set-Cookie", b"c=d"))
     fronted.waits.asked[0][3].callback(Ending("delivered", 303, cookies, b""))
@@ -385,26 +385,26 @@ def test_cookies_are_each_passed_on(fronted, post):
     assert tuple(field for field in answer.headers if field[0] == b"Set-Cookie") == cookies
 
 
-def test_whose_answer_is_the_upstreams_is_not_told_who_that_is(fronted):
+def test_status_hides_consumers_on_upstream_response_route(fronted):
     assert "consumers" not in json.loads(read(fronted, 3).answers[0].body)
 
 
 # --- Message status -----------------------------------------------------------------------------
 
 
-def test_an_open_route_tells_whoever_knows_the_id_the_state_alone(door):
+def test_status_on_open_route_shows_only_state(door):
     (answer,) = read(door, 3).answers
     assert answer.status == 200
     assert answer.fields[b"cache-control"] == b"no-store"
     assert json.loads(answer.body) == {"id": (ID % 3).decode(), "position": 3, "state": "dead"}
 
 
-def test_head_has_no_body(door):
+def test_status_head_request_has_no_body(door):
     producer = read(door, 3, method=b"HEAD")
     assert producer.taken().endswith(b"\r\n\r\n")
 
 
-def test_with_a_key_the_consumers_are_told(make_door):
+def test_status_on_keyed_route_requires_key_and_lists_consumers(make_door):
     door = make_door(policies=[Policy("/leads", keys=(KEY,), key_from=("bearer",))])
     assert kind(read(door, 3)) == (401, "no-credential")
     assert kind(read(door, 3, b"Authorization: Bearer no")) == (401, "unknown-credential")
@@ -415,43 +415,43 @@ def test_with_a_key_the_consumers_are_told(make_door):
     ]
 
 
-def test_with_waits_the_consumers_are_told(waiting):
+def test_status_on_route_with_waits_lists_consumers(waiting):
     assert len(json.loads(read(waiting, 3).answers[0].body)["consumers"]) == 2
 
 
-def test_a_certificate_is_asked_for_too(make_door):
+def test_status_requires_route_client_certificate(make_door):
     policy = Policy("/leads", certificates=(CertificatePolicy("shop", ("dns:shop",)),))
     assert kind(read(make_door(policies=[policy]), 3)) == (403, "wrong-certificate")
 
 
 @pytest.mark.parametrize("position", [0, 10, 2**64 - 1])
-def test_ids_of_no_message(door, position):
+def test_status_of_unknown_position_is_uncacheable_404(door, position):
     """This node may learn of the message shortly."""
     asked = read(door, position)
     assert kind(asked) == (404, "unknown-message")
     assert (b"Cache-Control", b"no-store") in asked.answers[0].headers
 
 
-def test_an_id_of_another_cluster_or_none(door):
+def test_status_of_foreign_or_invalid_id_is_404(door):
     assert kind(read(door, 3, tag=b"ffffffff")) == (404, "unknown-message")
     assert kind(read(door, 3, tag=b"nonsense")) == (404, "unknown-message")
 
 
-def test_what_was_released_is_gone(door):
+def test_status_of_released_message_is_410(door):
     assert kind(read(door, 2)) == (410, "message-gone")
 
 
-def test_a_message_of_a_route_that_is_not_here(door):
+def test_status_of_message_on_unconfigured_route_is_404(door):
     door.standings.route = "/elsewhere"
     assert kind(read(door, 3)) == (404, "unknown-message")
 
 
-def test_who_asks_counts_as_who_posts(make_door):
+def test_status_queries_count_toward_route_rate_limit(make_door):
     door = make_door(policies=[Policy("/leads", rate=RatePolicy(0.001, 2, "address"))])
     assert [read(door, 3).statuses for _ in range(3)] == [[200], [200], [429]]
 
 
-def test_browsers_may_ask_from_pages_that_may_post(make_door):
+def test_status_uses_route_cors_policy(make_door):
     policy = Policy("/leads", ("POST",), keys=(KEY,), key_from=("bearer",), cors=CORS)
     door = make_door(policies=[policy])
     (answer,) = read(
@@ -483,7 +483,7 @@ def test_browsers_may_ask_from_pages_that_may_post(make_door):
         (b"/x/.crowd", 200),
     ],
 )
-def test_no_route_takes_what_is_crowds_own(make_door, post, target, status):
+def test_catch_all_route_does_not_match_reserved_paths(make_door, post, target, status):
     door = make_door(routes=[("/<path:rest>", ("POST",))])
     door.message_log.routes["/<path:rest>"] = 1
     producer = door.connect()

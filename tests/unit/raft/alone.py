@@ -161,13 +161,13 @@ class Member:
     def has_letters(self):
         return self.letters
 
-    def may_stand(self):
+    def may_campaign(self):
         return self.whole
 
     def waits(self, name, after):
         return name in self.waiting
 
-    def wants_snapshot(self, name):
+    def on_snapshot_needed(self, name):
         self.wanted.append(name)
 
     def forgot(self, name, last_index, had_index):

@@ -22,8 +22,8 @@ from crowd.model.command import (
     Expel,
     Promote,
     Settle,
-    open_entry,
     read_command,
+    split_entry,
 )
 from crowd.model.definition import ConsumerDefinition, Retry, RouteDefinition
 from crowd.raft import guard
@@ -94,7 +94,7 @@ class Wires:
 
     def connect(self):
         """Connect every eligible pair of members."""
-        self._tell()
+        self._report_disconnections()
         names = sorted(self.ends)
         for one in names:
             for two in names:
@@ -133,7 +133,7 @@ class Wires:
             self.queues.pop((two, one), None)
             self.ended += [(one, two, why), (two, one, why)]
 
-    def _tell(self):
+    def _report_disconnections(self):
         while self.ended:
             me, peer, why = self.ended.popleft()
             if me in self.ends:
@@ -150,7 +150,7 @@ class Wires:
                 if two not in names:
                     self.cut.add(frozenset((one, two)))
                     self.disconnect(one, two, "partition")
-        self._tell()
+        self._report_disconnections()
 
     def heal(self):
         self.cut.clear()
@@ -159,11 +159,11 @@ class Wires:
         end = self.ends.pop(name, None)
         for pair in sorted((pair for pair in self.up if name in pair), key=sorted):
             self.disconnect(*sorted(pair), "gone")
-        self._tell()
+        self._report_disconnections()
         return end
 
     def deliver(self):
-        self._tell()
+        self._report_disconnections()
         for (one, two), queue in list(self.queues.items()):
             for _ in range(len(queue)):
                 if self.queues.get((one, two)) is not queue or two not in self.ends:
@@ -172,7 +172,7 @@ class Wires:
         for pair in sorted(self.closing, key=sorted):
             self.disconnect(*sorted(pair), "no member any more")
         self.closing.clear()
-        self._tell()
+        self._report_disconnections()
 
 
 class Cluster:
@@ -309,16 +309,16 @@ class Cluster:
 
     def post(self, name, body=b"x", route=1):
         """Submit a message to a member and return a list that will receive the outcome."""
-        heard = []
-        self.engines[name].proposer.accept(route, body).addBoth(heard.append)
-        return heard
+        outcomes = []
+        self.engines[name].proposer.accept(route, body).addBoth(outcomes.append)
+        return outcomes
 
     def fill(self, count, body=b"y" * 500):
         """Commit `count` messages through the leader, each in its own entry."""
         for _ in range(count):
-            heard = self.post(self.leader, body)
-            self.run_until(lambda heard=heard: heard)
-            assert isinstance(heard[0], int), heard
+            outcomes = self.post(self.leader, body)
+            self.run_until(lambda outcomes=outcomes: outcomes)
+            assert isinstance(outcomes[0], int), outcomes
         return self
 
     def settle(self, *, wait=True):
@@ -333,23 +333,23 @@ class Cluster:
             )
         return self
 
-    def bury(self, *positions):
+    def make_letters(self, *positions):
         """Propose dead-lettering the consumer's messages at `positions`."""
         leader = self.engines[self.leader]
-        burials = []
+        letter_payloads = []
         for position in positions:
             place = leader.ledger.place(position)
             message = leader.message(place.index, place.offset)
-            burials.append(Burial(position, "dead", "answer", 400, "no", 1, 0, 0, message))
-        assert leader.propose(Bury(consumer=1, letters=tuple(burials)))
+            letter_payloads.append(Burial(position, "dead", "answer", 400, "no", 1, 0, 0, message))
+        assert leader.propose(Bury(consumer=1, letters=tuple(letter_payloads)))
         return self
 
-    def bury_new(self, count, body=b"letter" * 50, *, wait=True):
+    def make_new_letters(self, count, body=b"letter" * 50, *, wait=True):
         """Commit and dead-letter `count` messages, and return their letter numbers."""
         leader = self.leader
         ledger = self.engines[leader].ledger
         first, before = ledger.tip + 1, len(ledger.letters)
-        self.fill(count, body).bury(*range(first, first + count))
+        self.fill(count, body).make_letters(*range(first, first + count))
         self.run_until(lambda: len(ledger.letters) == before + count)
         if wait:
             self.run(0.3)
@@ -380,7 +380,7 @@ class Cluster:
         journal = self.journals[name]
         for command, index, _ in journal[:]:
             if command[:1] == REGULAR:
-                value = read_command(open_entry(command, 1)[1])
+                value = read_command(split_entry(command, 1)[1])
                 if isinstance(value, CHANGES):
                     found.append((index, value))
         return found

@@ -14,11 +14,11 @@ from tests.unit.raft.cluster import BRISK, Cluster
 def voters(cluster):
     """Return the voters, asserting that all running members agree; removed nodes are ignored."""
     members = cluster.engines[cluster.leader].membership.roster.names
-    said = {
+    views = {
         name: cluster.engines[name].membership.voters for name in members & set(cluster.engines)
     }
-    assert len(set(said.values())) == 1, said
-    return set(next(iter(said.values())))
+    assert len(set(views.values())) == 1, views
+    return set(next(iter(views.values())))
 
 
 def add(cluster, name, through=None):
@@ -28,11 +28,11 @@ def add(cluster, name, through=None):
 
 def under_load(cluster, seconds):
     """Submit messages to members a, b and c for `seconds`, and return the outcomes."""
-    heard = []
+    outcomes = []
     for _ in range(round(seconds / 0.05)):
-        heard += [cluster.post(name, b"z" * 200) for name in cluster.engines if name in "abc"]
+        outcomes += [cluster.post(name, b"z" * 200) for name in cluster.engines if name in "abc"]
         cluster.run(0.05)
-    return heard
+    return outcomes
 
 
 def all_accepted(heard):
@@ -57,7 +57,7 @@ def test_a_cluster_grows_from_one_to_two_to_three():
     cluster.run(4).fill(3)
 
 
-def test_a_lone_node_that_is_compacted_grows_by_a_snapshot():
+def test_compacted_single_node_adds_member_by_snapshot():
     cluster = Cluster(size=1, pace=BRISK).start().run(2).compact()
     cluster.crash("a")
     cluster.start("a", peers=["a", "b"]).run(2)
@@ -69,14 +69,14 @@ def test_a_lone_node_that_is_compacted_grows_by_a_snapshot():
 
 def test_a_fourth_member_joins_under_load(cluster):
     cluster.add("d").enroll("d", cluster.followers[0])
-    heard = under_load(cluster, 4)
+    outcomes = under_load(cluster, 4)
     cluster.run(1)
-    all_accepted(heard)
+    all_accepted(outcomes)
     assert voters(cluster) == {"a", "b", "c", "d"}
     cluster.converge()
 
 
-def test_who_is_not_enrolled_stays_outside(cluster):
+def test_node_that_was_not_added_is_not_connected(cluster):
     cluster.add("d").run(5)
     assert cluster.engines["d"].role == "unborn"
     assert voters(cluster) == {"a", "b", "c"}
@@ -85,7 +85,7 @@ def test_who_is_not_enrolled_stays_outside(cluster):
     cluster.converge()
 
 
-def test_a_new_member_votes_only_when_it_has_everything(cluster):
+def test_new_member_is_promoted_only_after_catching_up(cluster):
     add(cluster, "d")
     cluster.slow.add("d")  # it acknowledges nothing
     cluster.run(3)
@@ -97,7 +97,7 @@ def test_a_new_member_votes_only_when_it_has_everything(cluster):
     assert voters(cluster) == {"a", "b", "c", "d"}
 
 
-def test_a_member_is_removed_and_knows_it(cluster):
+def test_removed_member_learns_of_removal_and_does_not_disrupt(cluster):
     gone = cluster.followers[0]
     cluster.expel(gone, cluster.followers[1]).run(3)
     assert voters(cluster) == set(cluster.names) - {gone}
@@ -109,17 +109,17 @@ def test_a_member_is_removed_and_knows_it(cluster):
     cluster.fill(3).converge()
 
 
-def test_the_leader_is_removed_after_it_handed_over(cluster):
+def test_leader_transfers_leadership_before_its_removal(cluster):
     leader, before = cluster.leader, len(cluster.wires.sent)
     cluster.expel(leader, cluster.followers[0])
-    heard = under_load(cluster, 3)
+    outcomes = under_load(cluster, 3)
     handed = [one for one, _, m in cluster.wires.sent[before:] if isinstance(m, TimeoutNow)]
     assert handed[0] == leader
     assert voters(cluster) == set(cluster.names) - {leader}
     ((_, expelled),) = cluster.changes(cluster.leader)
     assert (type(expelled), expelled.name) == (Expel, leader)
     cluster.run(3)
-    all_accepted([h for h in heard if h and isinstance(h[0], int)])
+    all_accepted([h for h in outcomes if h and isinstance(h[0], int)])
     cluster.crash(leader)
     cluster.fill(3).converge()
 
@@ -188,7 +188,7 @@ def steps(cluster):
     return found
 
 
-def test_d14_two_operators_changes_at_once_are_made_one_after_the_other(cluster):
+def test_d14_concurrent_changes_are_serialized(cluster):
     one, two = cluster.followers
     cluster.add("d")
     cluster.add("e")
@@ -201,7 +201,7 @@ def test_d14_two_operators_changes_at_once_are_made_one_after_the_other(cluster)
     assert all(len(first ^ second) <= 1 for first, second in itertools.pairwise(found))
 
 
-def test_d14_opposite_orders_end(cluster):
+def test_d14_conflicting_add_and_remove_requests_terminate(cluster):
     one, two = cluster.followers
     cluster.add("d").enroll("d", one)
     cluster.expel("d", two)
@@ -211,7 +211,7 @@ def test_d14_opposite_orders_end(cluster):
     assert len(cluster.changes(cluster.leader)) == count
 
 
-def stall_rosters(cluster, names):
+def stall_config_writes(cluster, names):
     """Block configuration writes on these members; return the calls that resume them."""
     kept = []
     for name in names:
@@ -222,22 +222,22 @@ def stall_rosters(cluster, names):
     return kept
 
 
-def test_d14_the_next_change_waits_until_a_majority_has_the_last_one(cluster):
+def test_d14_next_change_waits_until_majority_has_previous_one(cluster):
     leader, (one, two) = cluster.leader, cluster.followers
-    kept = stall_rosters(cluster, (one, two))
+    kept = stall_config_writes(cluster, (one, two))
     add(cluster, "d").run(4)
     assert {type(change) for _, change in cluster.changes(leader)} == {Enroll}
-    assert not cluster.engines[leader].raft.roster_is_settled
+    assert not cluster.engines[leader].raft.config_is_committed
     kept.pop()()
     cluster.run(4)
     assert "d" in cluster.engines[leader].membership.voters
 
 
-def test_d14_a_roster_holds_when_it_is_on_disk_and_not_before(cluster):
+def test_d14_configuration_takes_effect_only_when_durable(cluster):
     """A member must use the same quorum after a crash as before it."""
     slow = cluster.followers[0]
     engine = cluster.engines[slow]
-    kept = stall_rosters(cluster, [slow])
+    kept = stall_config_writes(cluster, [slow])
     add(cluster, "d").run(3)
     assert engine.ledger.members.keys() == {"a", "b", "c", "d"}
     assert engine.membership.voters == {"a", "b", "c"}
@@ -250,9 +250,9 @@ def test_d14_a_roster_holds_when_it_is_on_disk_and_not_before(cluster):
     assert "d" in engine._links.peers
 
 
-def test_d14_a_restart_counts_by_the_roster_that_was_durable(cluster):
+def test_d14_restart_uses_last_durable_configuration(cluster):
     slow = cluster.followers[0]
-    stall_rosters(cluster, [slow])
+    stall_config_writes(cluster, [slow])
     add(cluster, "d").run(3)
     cluster.crash(slow)
     cluster.start(slow)
@@ -261,7 +261,7 @@ def test_d14_a_restart_counts_by_the_roster_that_was_durable(cluster):
     assert voters(cluster) == {"a", "b", "c", "d"}
 
 
-def test_an_order_is_carried_out_once(cluster):
+def test_completed_removal_is_not_repeated_after_member_is_readded(cluster):
     one, two = cluster.followers
     add(cluster, "d").run(3)
     cluster.expel("d", one)
@@ -273,7 +273,7 @@ def test_an_order_is_carried_out_once(cluster):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_d14_all_restart_in_the_middle_of_a_change(seed):
+def test_d14_cluster_converges_after_power_loss_during_change(seed):
     cluster = Cluster(seed=seed).start().run(4).fill(3)
     cluster.add("d").enroll("d", cluster.leader)
     for _ in range(4):
@@ -287,7 +287,7 @@ def test_d14_all_restart_in_the_middle_of_a_change(seed):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_d14_members_come_and_go_under_faults(seed):
+def test_d14_membership_changes_under_faults_lose_nothing(seed):
     """Checks I1 and I5 under partitions, stalled disks and power loss."""
     cluster = Cluster(seed=seed, pace=BRISK).start().run(4)
     chance, acknowledged = cluster.chance, []
@@ -330,9 +330,9 @@ def test_d14_members_come_and_go_under_faults(seed):
     assert voters(cluster) == {"a", "b", "c", "d"}
     cluster.converge()
     engine = cluster.engines[cluster.leader]
-    for body, heard in acknowledged:
-        if heard and isinstance(heard[0], int):
-            place = engine.ledger.place(heard[0])
+    for body, outcomes in acknowledged:
+        if outcomes and isinstance(outcomes[0], int):
+            place = engine.ledger.place(outcomes[0])
             if place.index >= engine.journal.first_index:
                 assert engine.messages(place.index)[place.offset] == body
 
@@ -340,7 +340,7 @@ def test_d14_members_come_and_go_under_faults(seed):
 # --- Elections, tested on a single member ---
 
 
-def test_d14_a_voter_refuses_a_candidate_with_an_older_roster():
+def test_d14_vote_is_refused_to_candidate_with_older_configuration():
     member = Member()
     member.roster = 9
     member.raft.receive("b", RequestVote(term=3, last_index=20, last_term=2, roster=8))
@@ -351,16 +351,16 @@ def test_d14_a_voter_refuses_a_candidate_with_an_older_roster():
     assert member.take(ResponseVote) == [("b", ResponseVote(term=4))]
 
 
-def test_d14_a_voter_grants_no_pre_vote_to_an_older_roster():
+def test_d14_prevote_is_refused_to_candidate_with_older_configuration():
     member = Member().wait(5)
     member.roster = 9
     for roster, granted in ((8, False), (9, True)):
         member.raft.receive("b", PreVote(term=9, last_index=20, last_term=2, roster=roster))
-        ((_, answer),) = member.take(PreVoteAnswer)
-        assert answer.granted is granted
+        ((_, response),) = member.take(PreVoteAnswer)
+        assert response.granted is granted
 
 
-def test_d14_a_refused_candidate_learns_what_is_committed():
+def test_d14_refused_candidate_learns_commit_index():
     """It can then apply the missing change and campaign with the new configuration."""
     journal = FakeJournal()
     for index in range(2, 6):
@@ -376,17 +376,17 @@ def test_d14_a_refused_candidate_learns_what_is_committed():
 
 
 @pytest.mark.parametrize(("index", "term"), [(4, 1), (9, 2)])
-def test_d14_a_commit_index_of_another_log_is_not_believed(index, term):
+def test_d14_commit_index_from_divergent_log_is_ignored(index, term):
     journal = FakeJournal()
     for place in range(2, 6):
         journal.add(b"\x00change", place, 2)
     member = Member(journal=journal)
-    answer = PreVoteAnswer(term=2, granted=False, commit_index=index, commit_term=term)
-    member.raft.receive("b", answer)
+    response = PreVoteAnswer(term=2, granted=False, commit_index=index, commit_term=term)
+    member.raft.receive("b", response)
     assert member.raft.commit_index == 1
 
 
-def test_d14_a_leader_that_does_not_vote_any_more_follows():
+def test_d14_demoted_leader_steps_down():
     member = Member().lead()
     member.learners = {"a"}
     member.raft.members_changed()
@@ -396,7 +396,7 @@ def test_d14_a_leader_that_does_not_vote_any_more_follows():
 
 
 @pytest.mark.parametrize(("voter", "gone"), [("d", "d"), ("b", "a"), ("b", "c")])
-def test_d14_votes_belong_to_the_roster_that_they_were_asked_for_by(voter, gone):
+def test_d14_configuration_change_discards_collected_votes(voter, gone):
     """Removing any member would otherwise turn two votes of four into a majority of three."""
     member = Member(("b", "c", "d")).stand()
     member.raft.receive(voter, ResponseVote(term=member.raft.term))
@@ -408,33 +408,33 @@ def test_d14_votes_belong_to_the_roster_that_they_were_asked_for_by(voter, gone)
     assert member.sync().raft.role is Role.FOLLOWER
 
 
-def test_d14_a_candidate_asks_anew_by_the_next_roster_at_once():
+def test_d14_candidate_restarts_prevote_after_configuration_change():
     member = Member(("b", "c", "d")).stand()
     term = member.raft.term
     member.expel("d").sync()
-    asked = member.take(PreVote)
-    assert [(name, question.term, question.roster) for name, question in asked] == [
+    requests = member.take(PreVote)
+    assert [(name, request.term, request.roster) for name, request in requests] == [
         ("b", term + 1, 1), ("c", term + 1, 1),
     ]  # fmt: skip
-    for name, question in asked:
-        answer = PreVoteAnswer(question.term, granted=True, commit_index=1, commit_term=0)
-        member.raft.receive(name, answer)
+    for name, request in requests:
+        response = PreVoteAnswer(request.term, granted=True, commit_index=1, commit_term=0)
+        member.raft.receive(name, response)
     member.wait(0.01).sync()
     member.raft.receive("b", ResponseVote(term=term + 1))
     assert member.raft.role is Role.LEADER
 
 
 @pytest.mark.parametrize("gone", ["a", "d"])
-def test_d14_pre_votes_belong_to_a_roster_too(gone):
+def test_d14_configuration_change_discards_collected_prevotes(gone):
     member = Member(("b", "c", "d")).wait(2)
-    ((_, question), *_) = member.take(PreVote)
-    answer = PreVoteAnswer(question.term, granted=True, commit_index=1, commit_term=0)
-    member.raft.receive("d", answer)
+    ((_, request), *_) = member.take(PreVote)
+    response = PreVoteAnswer(request.term, granted=True, commit_index=1, commit_term=0)
+    member.raft.receive("d", response)
     member.expel(gone).wait(0.01)
     assert member.raft.role is Role.FOLLOWER
 
 
-def test_d14_a_leader_counts_a_promoted_member_as_heard():
+def test_d14_leader_treats_promoted_member_as_recently_active():
     """Its last recorded contact as a voter predates its time as a learner."""
     member = Member(("b",)).lead()
     member.learners = {"b"}
@@ -446,7 +446,7 @@ def test_d14_a_leader_counts_a_promoted_member_as_heard():
     assert member.wait(5).raft.role is Role.FOLLOWER  # it then fails to respond as a voter
 
 
-def test_d14_a_transfer_is_over_with_the_roster_that_it_was_made_by():
+def test_d14_configuration_change_cancels_leadership_transfer():
     """A demoted transfer target must not start an election when it is promoted again."""
     member = Member(("b", "c")).append(stamp=1)
     member.raft.receive("b", TimeoutNow(term=5))
@@ -460,18 +460,18 @@ def test_d14_a_transfer_is_over_with_the_roster_that_it_was_made_by():
     assert member.raft.term == 5
 
 
-def test_d14_the_roster_is_settled_when_a_majority_of_voters_has_it():
+def test_d14_configuration_is_settled_when_majority_of_voters_has_it():
     member = Member(("b", "c", "d", "e")).lead()
     member.raft.receive("c", ResponseVote(term=member.raft.term))
     member.sync()
     last = member.journal.last_index
     member.acknowledge("b", last).acknowledge("c", last)
-    assert member.raft.roster_is_settled
+    assert member.raft.config_is_committed
     member.roster = 2
     member.acknowledge("b", last, roster=2).acknowledge("c", last, roster=1)
-    assert not member.raft.roster_is_settled
+    assert not member.raft.config_is_committed
     member.learners = {"d"}
     member.acknowledge("d", last, roster=2)
-    assert not member.raft.roster_is_settled
+    assert not member.raft.config_is_committed
     member.acknowledge("c", last, roster=2)
-    assert member.raft.roster_is_settled
+    assert member.raft.config_is_committed

@@ -3,7 +3,7 @@
 import pytest
 
 from crowd.model.errors import PeerRejectedError
-from crowd.raft.membership import Roster, Seat, encode_roster
+from crowd.raft.membership import Roster, Seat, encode_raft_config
 from tests.unit.raft.test_membership import hello, member
 
 
@@ -14,7 +14,7 @@ def journal(text):
 def roster(index, **seats):
     """Build a roster from name=(journal, joining index); an empty journal is a learner's."""
     made = (Seat(n, "", journal(j) if j else b"", since) for n, (j, since) in sorted(seats.items()))
-    return encode_roster("leads", Roster(index, 1, tuple(made)))
+    return encode_raft_config("leads", Roster(index, 1, tuple(made)))
 
 
 BORN = roster(3, a=("a1", 3), b=("b1", 3), c=("c1", 3))

@@ -9,10 +9,10 @@ from crowd.model.command import Release
 from crowd.raft.checkpoints import Checkpoint
 from crowd.raft.compaction import (
     AGAIN_S,
-    NUDGE_S,
+    IDLE_RELEASE_S,
+    IDLE_S,
     ROUNDS_MAX,
     SIZE_FACTOR,
-    STILL_S,
     Compaction,
     Pace,
 )
@@ -71,7 +71,7 @@ def compaction(*checkpoints, pace=Pace(10, 1000), retention_us=0):  # noqa: B008
 # --- Checkpoint scheduling ---
 
 
-def test_a_checkpoint_is_due_after_so_many_entries():
+def test_checkpoint_is_due_after_entry_threshold():
     made = compaction()
     for _ in range(9):
         made.applied(1)
@@ -80,7 +80,7 @@ def test_a_checkpoint_is_due_after_so_many_entries():
     assert made.is_due
 
 
-def test_a_checkpoint_is_due_after_so_many_bytes():
+def test_checkpoint_is_due_after_byte_threshold():
     made = compaction()
     made.applied(999)
     assert not made.is_due
@@ -88,7 +88,7 @@ def test_a_checkpoint_is_due_after_so_many_bytes():
     assert made.is_due
 
 
-def test_a_large_ledger_is_not_written_more_than_its_log():
+def test_checkpoint_waits_for_log_growth_proportional_to_its_size():
     made = compaction(checkpoint(50, size_bytes=5000))
     for _ in range(SIZE_FACTOR * 5000 // 100 - 1):
         made.applied(100)
@@ -97,7 +97,7 @@ def test_a_large_ledger_is_not_written_more_than_its_log():
     assert made.is_due
 
 
-def test_without_a_floor_checkpoints_are_due_at_once_until_one_can_become_it():
+def test_without_base_checkpoints_are_due_immediately_until_two_exist():
     """A corrupt base is replaced quickly, but a large ledger is not rewritten endlessly."""
     for count, due in ((0, True), (1, True), (2, False), (3, False)):
         made = compaction(*(checkpoint(20 + n, size_bytes=5000) for n in range(count)))
@@ -107,7 +107,7 @@ def test_without_a_floor_checkpoints_are_due_at_once_until_one_can_become_it():
         assert made.is_due is due
 
 
-def test_one_is_taken_at_a_time_and_then_it_is_counted_anew():
+def test_one_checkpoint_is_written_at_a_time_and_counters_reset():
     made = compaction()
     made.applied(1000)
     made._store.busy = True
@@ -126,14 +126,14 @@ def test_one_is_taken_at_a_time_and_then_it_is_counted_anew():
 # --- Release ---
 
 
-def test_i3_nothing_is_released_that_a_consumer_needs():
+def test_i3_messages_needed_by_consumer_are_not_released():
     made = compaction(checkpoint(10, tip=20), checkpoint(30, tip=40), checkpoint(90, tip=95))
     for watermark, floor in ((0, None), (19, None), (20, 10), (39, 10), (40, 30), (95, 30)):
         made._ledger.lowest_watermark = watermark
         assert made.release() == (floor and Release(floor=floor))
 
 
-def test_i3_nothing_is_released_before_its_retention_is_over():
+def test_i3_nothing_is_released_within_retention_period():
     made = compaction(
         checkpoint(10, log_time_us=100), checkpoint(30, log_time_us=200), checkpoint(90),
         retention_us=1000,
@@ -144,13 +144,13 @@ def test_i3_nothing_is_released_before_its_retention_is_over():
         assert made.release() == (floor and Release(floor=floor))
 
 
-def test_what_is_retained_has_a_bound_of_bytes_too():
+def test_retention_is_also_limited_by_bytes():
     """The first limit reached applies, but messages that a consumer needs are always kept."""
     made = compaction(
         checkpoint(10, tip=20), checkpoint(30, tip=40), checkpoint(90, tip=95), retention_us=10**7
     )
     made._retention_bytes = 700
-    made._ledger.bytes_behind = lambda position: 10 * (100 - position)
+    made._ledger.bytes_after = lambda position: 10 * (100 - position)
     made._ledger.lowest_watermark = 100
     assert made.release() == Release(floor=10)
     made._retention_bytes = 600
@@ -159,7 +159,7 @@ def test_what_is_retained_has_a_bound_of_bytes_too():
     assert made.release() is None
 
 
-def test_what_was_released_is_not_proposed_again():
+def test_released_index_is_not_proposed_again():
     made = compaction(checkpoint(10), checkpoint(30), checkpoint(90))
     made._ledger.lowest_watermark = 100
     made._ledger.released_index = 30
@@ -173,7 +173,7 @@ def test_i3_without_a_consumer_everything_is_kept():
     assert made.release() is None
 
 
-def test_the_newest_checkpoint_is_never_the_floor():
+def test_newest_checkpoint_is_not_released():
     """If it is corrupt, an older checkpoint and the log can rebuild the same ledger."""
     made = compaction(checkpoint(10))
     made._ledger.lowest_watermark = 100
@@ -188,7 +188,7 @@ def cluster():
     return Cluster(pace=BRISK).start().run(4)
 
 
-def test_the_log_is_cut_behind_the_floor_on_every_node(cluster):
+def test_log_is_compacted_up_to_base_checkpoint_on_every_node(cluster):
     cluster.compact()
     for engine in cluster.engines.values():
         floor = engine.store.floor.index
@@ -196,7 +196,7 @@ def test_the_log_is_cut_behind_the_floor_on_every_node(cluster):
     cluster.converge()
 
 
-def test_i3_what_is_not_settled_keeps_the_log(cluster):
+def test_i3_unsettled_messages_prevent_compaction(cluster):
     cluster.fill(60).run(3)
     for engine in cluster.engines.values():
         assert engine.store.newest
@@ -204,7 +204,7 @@ def test_i3_what_is_not_settled_keeps_the_log(cluster):
     cluster.compact()
 
 
-def test_i3_the_messages_that_are_needed_are_there_after_a_cut(cluster):
+def test_i3_needed_messages_are_readable_after_compaction(cluster):
     cluster.compact()
     tip = cluster.engines["a"].ledger.tip
     cluster.fill(30, b"needed" * 100).run(3)
@@ -215,7 +215,7 @@ def test_i3_the_messages_that_are_needed_are_there_after_a_cut(cluster):
             assert engine.messages(place.index)[place.offset] == b"needed" * 100
 
 
-def test_retention_keeps_what_is_settled():
+def test_retention_keeps_settled_messages():
     cluster = Cluster(pace=BRISK, retention_us=60_000_000).start().run(4)
     cluster.fill(30).settle().fill(30).settle().run(2)
     assert {journal.first_index for journal in cluster.journals.values()} == {1}
@@ -223,7 +223,7 @@ def test_retention_keeps_what_is_settled():
     cluster.run(60).fill(12).settle().run(60).compact()
 
 
-def test_i7_the_log_and_the_ledger_stay_small_however_many_messages_pass(cluster):
+def test_i7_log_and_ledger_size_are_independent_of_message_count(cluster):
     cluster.compact()
     for _ in range(8):
         cluster.fill(25).settle().run(1.5)
@@ -235,7 +235,7 @@ def test_i7_the_log_and_the_ledger_stay_small_however_many_messages_pass(cluster
         assert sum(file.endswith((".floor", ".checkpoint")) for file in files) <= 3
 
 
-def test_i5_checkpoints_change_no_digest():
+def test_i5_checkpoint_timing_does_not_affect_ledger_digest():
     cluster = Cluster()
     for name, pace in (("a", BRISK), ("b", Pace(17, 1 << 20)), ("c", Pace())):
         cluster.pace = pace
@@ -245,7 +245,7 @@ def test_i5_checkpoints_change_no_digest():
     assert taken[0] != taken[1] != taken[2] != taken[0]
 
 
-def test_a_checkpoint_waits_for_the_log_that_it_covers(cluster):
+def test_checkpoint_waits_until_log_is_durable(cluster):
     """A restart must never find a ledger that is ahead of its log."""
     slow = cluster.followers[0]
     engine = cluster.engines[slow]
@@ -268,23 +268,23 @@ def test_a_checkpoint_waits_for_the_log_that_it_covers(cluster):
 # --- Low disk space ---
 
 
-def test_on_a_short_disk_checkpoints_come_until_every_node_has_one_that_is_released():
+def test_low_disk_forces_checkpoints_until_every_node_can_compact():
     """The leader's first release may precede a follower's checkpoint in index or in time."""
     made = compaction(checkpoint(90, tip=100), checkpoint(95, tip=100))
     ledger, store = made._ledger, made._store
     ledger.lowest_watermark = ledger.tip
 
     def is_owed(now_s, *, short=True):
-        made.mind(now_s, short=short)
-        made._grown_entries, made._nudged_s = 1, now_s - NUDGE_S
+        made.update_disk_pressure(now_s, short=short)
+        made._grown_entries, made._idle_release_s = 1, now_s - IDLE_RELEASE_S
         due = made.is_due
         made._grown_entries = 0
-        assert (made.nudge() is not None) is due
+        assert (made.idle_release() is not None) is due
         return due
 
     assert not is_owed(0.0), "a message has just come"
-    assert is_owed(STILL_S)
-    assert not is_owed(STILL_S, short=False)
+    assert is_owed(IDLE_S)
+    assert not is_owed(IDLE_S, short=False)
     store.floor, ledger.released_index = checkpoint(90, tip=99), 90
     assert is_owed(6.0)
     store.floor = checkpoint(90, tip=100)
@@ -320,7 +320,7 @@ def is_cut(engine):
 
 
 @pytest.mark.long
-def test_i7_on_a_short_disk_the_log_is_cut_once_all_is_settled():
+def test_i7_low_disk_compacts_log_once_all_messages_are_settled():
     """Messages are rejected, so the log does not grow and nothing else would trigger compaction."""
     cluster = short_cluster()
     cluster.run(30)
@@ -336,7 +336,7 @@ def test_i7_on_a_short_disk_the_log_is_cut_once_all_is_settled():
 
 
 @pytest.mark.long
-def test_i7_a_restart_on_a_short_disk_goes_on_with_it():
+def test_i7_low_disk_compaction_resumes_after_restart():
     cluster = short_cluster()
     cluster.settle().crash("a", "b", "c")
     cluster.start().run(40)
@@ -347,7 +347,7 @@ def test_i7_a_restart_on_a_short_disk_goes_on_with_it():
 
 
 @pytest.mark.long
-def test_on_a_short_disk_what_is_retained_stays_until_its_time():
+def test_low_disk_compaction_respects_retention():
     """Log time advances only with entries, so one is appended periodically."""
     cluster = short_cluster(retention_us=60_000_000)
     cluster.settle().run(40)
@@ -357,7 +357,7 @@ def test_on_a_short_disk_what_is_retained_stays_until_its_time():
     assert all(map(is_cut, cluster.engines.values()))
 
 
-def test_a_disk_with_room_is_cut_as_the_log_grows_alone():
+def test_idle_log_is_not_checkpointed_when_disk_has_space():
     cluster = short_cluster()
     cluster.space = Space(100 << 30, 200 << 30)
     last_index = cluster.settle().run(1).journals["a"].last_index
@@ -366,7 +366,7 @@ def test_a_disk_with_room_is_cut_as_the_log_grows_alone():
     assert not any(engine.store.checkpoints for engine in cluster.engines.values())
 
 
-def test_while_messages_come_a_short_disk_is_cut_as_the_log_grows_alone():
+def test_low_disk_forces_no_checkpoints_while_messages_arrive():
     cluster = short_cluster().settle()
     for _ in range(20):
         cluster.space = Space(100 << 30, 200 << 30)
@@ -377,7 +377,7 @@ def test_while_messages_come_a_short_disk_is_cut_as_the_log_grows_alone():
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_i7_a_disk_without_one_free_byte_is_cut_to_the_newest_checkpoint(size):
+def test_i7_completely_full_disk_is_compacted_to_newest_checkpoint(size):
     """No further checkpoint fits, so there is no other way to free space, even after a restart."""
     cluster = Cluster(size=size, pace=BRISK).start().run(4)
     cluster.fill(60).run(1)

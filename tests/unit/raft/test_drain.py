@@ -17,8 +17,8 @@ from crowd.raft.drain import (
     WAIT_MIN_S,
     DrainRate,
     Level,
-    in_turn,
     wait_s,
+    with_jitter,
 )
 
 MIB = 1 << 20
@@ -54,7 +54,7 @@ def steady(rate, seconds, *, since=0):
         ([*steady(100, 30), 0], 0),
     ],
 )
-def test_the_rate_is_that_of_the_last_seconds_or_of_the_last_minute(figures, rate):
+def test_drain_rate_uses_short_window_or_last_minute(figures, rate):
     assert drained(*figures).rate == pytest.approx(rate, rel=0.02)
 
 
@@ -69,14 +69,14 @@ def test_the_rate_is_that_of_the_last_seconds_or_of_the_last_minute(figures, rat
         ([7] * 600, 60, STALLED_S),
     ],
 )
-def test_what_stands_still_is_waited_for_as_long_again_and_a_minute_at_most(figures, still_s, wait):
+def test_retry_after_equals_stall_duration_up_to_60s(figures, still_s, wait):
     drain = drained(*figures)
     assert drain.rate == 0
     assert drain.still_s == still_s
     assert Level(10, 10, drain.rate, 1, drain.still_s).wait_s == wait
 
 
-def test_time_without_anything_to_drain_says_nothing():
+def test_idle_time_does_not_lower_drain_rate():
     drain = drained(*range(60))
     drain.note(200.0, 60, idle=True)
     assert (drain.rate, drain.still_s) == (0, 0)
@@ -84,7 +84,7 @@ def test_time_without_anything_to_drain_says_nothing():
     assert drain.rate == 20
 
 
-def test_a_figure_may_be_told_as_often_as_one_likes():
+def test_frequent_samples_keep_rate_accurate_and_memory_limited():
     """Admission samples twice a second, and more often when urgent."""
     often = drained(*range(6_000), every_s=0.1)
     assert often.rate == pytest.approx(10, rel=0.02)
@@ -109,13 +109,13 @@ def test_a_figure_may_be_told_as_often_as_one_likes():
         (10**15, 10**6, 0.5, 1, WAIT_MAX_S),
     ],
 )
-def test_a_wait_is_what_is_over_and_a_margin_by_the_rate(held, bound, rate, least, wait):
+def test_retry_after_is_excess_plus_margin_divided_by_rate(held, bound, rate, least, wait):
     level = Level(held, bound, rate, least)
     assert level.is_full
     assert level.wait_s == wait
 
 
-def test_what_has_room_is_not_waited_for():
+def test_retry_after_is_longest_wait_among_full_backlogs():
     """A limit of 0 means unlimited."""
     assert wait_s([Level(9, 10, 1.0), Level(10**9, 0, 0.0)]) == 0
     assert wait_s([]) == 0
@@ -128,7 +128,7 @@ def test_what_has_room_is_not_waited_for():
     st.floats(0, 1e12, allow_nan=False),
     st.integers(1, 1 << 24),
 )
-def test_any_wait_is_within_its_bounds_and_long_enough(held, bound, rate, least):
+def test_retry_after_is_within_limits_and_covers_excess(held, bound, rate, least):
     level = Level(held, bound, rate, least)
     wait = level.wait_s
     assert WAIT_MIN_S <= wait <= WAIT_MAX_S
@@ -142,10 +142,10 @@ def test_any_wait_is_within_its_bounds_and_long_enough(held, bound, rate, least)
     ("wait", "heard"),
     [(1, {1, 2}), (2, {2, 3}), (4, {4, 5, 6}), (10, set(range(10, 16))), (60, None)],
 )
-def test_those_who_are_refused_together_do_not_come_back_together(wait, heard):
-    said = [in_turn(wait, turn) for turn in range(7, 7 + SPREAD)]
-    assert min(said) == wait
-    assert max(said) <= wait + max(1, wait // 2)
-    assert len(set(said)) == min(SPREAD, max(1, wait // 2) + 1)
-    assert heard is None or set(said) == heard
-    assert max(map(said.count, said)) - min(map(said.count, said)) <= 1
+def test_retry_after_is_spread_evenly_up_to_half_again(wait, heard):
+    waits = [with_jitter(wait, turn) for turn in range(7, 7 + SPREAD)]
+    assert min(waits) == wait
+    assert max(waits) <= wait + max(1, wait // 2)
+    assert len(set(waits)) == min(SPREAD, max(1, wait // 2) + 1)
+    assert heard is None or set(waits) == heard
+    assert max(map(waits.count, waits)) - min(map(waits.count, waits)) <= 1

@@ -13,7 +13,7 @@ from crowd.model.errors import (
     OutcomeUnknownError,
 )
 from crowd.model.message import ConsumerId
-from crowd.raft.engine import FENCE_S, LEASE_S
+from crowd.raft.engine import DELIVERY_LEASE_S, LEASE_S
 from crowd.raft.ports import Role
 from crowd.raft.proposer import IN_FLIGHT_MAX
 from crowd.raft.seams import Space
@@ -27,21 +27,21 @@ def failure(heard):
     return outcome.value
 
 
-def test_a_cluster_is_born_and_every_node_accepts(cluster):
-    heard = [cluster.post(name) for name in cluster.names]
+def test_cluster_bootstraps_and_every_node_accepts_messages(cluster):
+    replies = [cluster.post(name) for name in cluster.names]
     cluster.run(0.5)
-    assert sorted(outcome for [outcome] in heard) == [1, 2, 3]
+    assert sorted(outcome for [outcome] in replies) == [1, 2, 3]
     cluster.converge()
 
 
-def test_a_node_without_peers_is_born_at_once():
+def test_single_node_cluster_bootstraps_immediately():
     alone = Cluster(size=1).start().run(2)
-    heard = alone.post("a")
+    replies = alone.post("a")
     alone.run(0.2)
-    assert heard == [1]
+    assert replies == [1]
 
 
-def test_a_cluster_is_not_born_before_every_member_is_there():
+def test_bootstrap_waits_for_all_members():
     partial = Cluster().start("a", "b").run(10)
     assert partial.leader is None
     assert {e.role for e in partial.engines.values()} == {"unborn"}
@@ -49,12 +49,12 @@ def test_a_cluster_is_not_born_before_every_member_is_there():
     assert partial.leader
 
 
-def test_messages_that_come_together_share_an_entry(cluster):
+def test_concurrent_messages_share_log_entries(cluster):
     node = cluster.followers[0]
     before = cluster.journals[node].last_index
-    heard = [cluster.post(node) for _ in range(500)]
+    replies = [cluster.post(node) for _ in range(500)]
     cluster.run(0.5)
-    assert sorted(outcome for [outcome] in heard) == list(range(1, 501))
+    assert sorted(outcome for [outcome] in replies) == list(range(1, 501))
     assert cluster.journals[node].last_index - before <= IN_FLIGHT_MAX
 
 
@@ -63,22 +63,22 @@ def test_i1_nothing_is_acknowledged_before_a_majority_has_it_on_disk(cluster, wh
     """I1: no producer is acknowledged while the leader's disk, or both followers', is stalled."""
     slow = [cluster.leader] if where == "leader" else cluster.followers
     cluster.slow.update(slow)
-    heard = {name: cluster.post(name) for name in cluster.names}
+    replies = {name: cluster.post(name) for name in cluster.names}
     cluster.run(1)
-    assert not any(heard.values())
+    assert not any(replies.values())
     cluster.slow.clear()
     cluster.run(0.5)
-    assert all(isinstance(outcome, int) for [outcome] in heard.values())
+    assert all(isinstance(outcome, int) for [outcome] in replies.values())
 
 
-def test_i1_one_slow_follower_delays_nobody(cluster):
+def test_i1_one_slow_follower_does_not_delay_commits(cluster):
     cluster.slow.add(cluster.followers[0])
-    heard = {name: cluster.post(name) for name in cluster.names}
+    replies = {name: cluster.post(name) for name in cluster.names}
     cluster.run(0.3)
-    assert all(heard.values())
+    assert all(replies.values())
 
 
-def test_i1_a_follower_never_claims_more_than_its_disk_holds(cluster):
+def test_i1_follower_acknowledges_only_durable_entries(cluster):
     claims = []
     send = cluster.wires.send
 
@@ -96,7 +96,7 @@ def test_i1_a_follower_never_claims_more_than_its_disk_holds(cluster):
     assert all(claims)
 
 
-def test_votes_leave_only_after_term_and_vote_are_on_disk(cluster):
+def test_votes_are_sent_only_after_term_and_vote_are_durable(cluster):
     """D7, D8: a member with a stalled disk neither campaigns nor votes."""
     send = cluster.wires.send
     early = []
@@ -120,15 +120,15 @@ def test_votes_leave_only_after_term_and_vote_are_on_disk(cluster):
     assert not any(early)
 
 
-def test_i2_a_leaders_death_is_a_pause_and_each_message_is_accepted_once(cluster):
+def test_i2_each_message_is_accepted_once_across_leader_crash(cluster):
     """I2: proposals forwarded to the failed leader are proposed again and get one position."""
     leader = cluster.leader
     living = cluster.followers
-    heard = [cluster.post(name, b"%d" % turn) for turn, name in enumerate(living * 20)]
+    replies = [cluster.post(name, b"%d" % turn) for turn, name in enumerate(living * 20)]
     cluster.run(0.02)
     cluster.crash(leader)
     cluster.run(4)
-    positions = [outcome for [outcome] in heard]
+    positions = [outcome for [outcome] in replies]
     assert all(isinstance(position, int) for position in positions)
     assert len(set(positions)) == len(positions)
     assert {e.ledger.tip for e in cluster.engines.values()} == {len(positions)}
@@ -136,7 +136,7 @@ def test_i2_a_leaders_death_is_a_pause_and_each_message_is_accepted_once(cluster
     cluster.converge()
 
 
-def test_a_repeated_offer_is_accepted_once(cluster):
+def test_duplicate_proposal_is_accepted_once(cluster):
     node = cluster.followers[0]
     send = cluster.wires.send
 
@@ -147,15 +147,15 @@ def test_a_repeated_offer_is_accepted_once(cluster):
         return send(one, two, message)
 
     cluster.wires.send = doubled
-    heard = [cluster.post(node) for _ in range(10)]
+    replies = [cluster.post(node) for _ in range(10)]
     cluster.run(1)
     cluster.wires.deliver()
-    assert sorted(outcome for [outcome] in heard) == list(range(1, 11))
+    assert sorted(outcome for [outcome] in replies) == list(range(1, 11))
     assert cluster.engines[node].ledger.tip == 10
     cluster.converge()
 
 
-def test_others_hear_at_once_that_the_members_changed(cluster):
+def test_commit_of_membership_change_is_sent_to_followers_immediately(cluster):
     """D14: followers need the new configuration even if the leader fails before its next heartbeat."""
     engine = cluster.engines[cluster.leader]
     other = next(name for name in cluster.engines if name != cluster.leader)
@@ -165,35 +165,35 @@ def test_others_hear_at_once_that_the_members_changed(cluster):
     assert not engine.waits(other, changed)
 
 
-def test_a_leader_that_is_cut_off_acknowledges_nothing(cluster):
+def test_partitioned_leader_acknowledges_nothing(cluster):
     """D2: its producers get an unknown outcome, and it stops delivering."""
     leader = cluster.leader
     cluster.wires.partition(leader)
-    heard = cluster.post(leader, b"lost?")
+    replies = cluster.post(leader, b"lost?")
     cluster.run(0.6)
     assert not cluster.engines[leader].may_attempt()
     cluster.run(6)
-    assert isinstance(failure(heard), OutcomeUnknownError)
+    assert isinstance(failure(replies), OutcomeUnknownError)
     assert cluster.leader != leader
     assert cluster.engines[leader].raft.role is not Role.LEADER
     cluster.wires.heal()
     cluster.converge()
 
 
-def test_without_a_leader_the_producer_hears_that_nothing_was_stored(cluster):
+def test_message_without_leader_fails_with_no_quorum(cluster):
     for name in cluster.followers:
         cluster.crash(name)
     (left,) = cluster.engines
     cluster.run(3)
-    heard = cluster.post(left)
+    replies = cluster.post(left)
     cluster.run(6)
-    assert isinstance(failure(heard), NoQuorumError)
+    assert isinstance(failure(replies), NoQuorumError)
 
 
-def test_everything_acknowledged_survives_all_nodes_dying_at_once(cluster):
-    heard = [cluster.post(name) for name in cluster.names * 10]
+def test_acknowledged_messages_survive_crash_of_all_nodes(cluster):
+    replies = [cluster.post(name) for name in cluster.names * 10]
     cluster.run(0.5)
-    positions = [outcome for [outcome] in heard]
+    positions = [outcome for [outcome] in replies]
     for name in cluster.names:
         cluster.crash(name)
     cluster.start().run(4)
@@ -201,7 +201,7 @@ def test_everything_acknowledged_survives_all_nodes_dying_at_once(cluster):
     cluster.converge()
 
 
-def test_a_follower_that_was_away_catches_up(cluster):
+def test_restarted_follower_catches_up(cluster):
     away = cluster.followers[0]
     cluster.crash(away)
     for _ in range(50):
@@ -212,7 +212,7 @@ def test_a_follower_that_was_away_catches_up(cluster):
     assert cluster.engines[away].ledger.tip == 50
 
 
-def test_a_conflicting_tail_is_replaced_and_nothing_else(cluster):
+def test_only_conflicting_log_tail_is_truncated(cluster):
     """D1: the old leader keeps the prefix that it shares with the new one."""
     leader = cluster.leader
     shared = cluster.journals[leader].last_index
@@ -235,7 +235,7 @@ def test_a_conflicting_tail_is_replaced_and_nothing_else(cluster):
     assert min(removed) >= shared
 
 
-def test_a_resend_truncates_nothing(cluster):
+def test_resent_entries_do_not_truncate_log(cluster):
     """Covers D1."""
     node = cluster.followers[0]
     for _ in range(3):
@@ -251,13 +251,13 @@ def test_a_resend_truncates_nothing(cluster):
     assert list(journal[:]) == before
 
 
-def test_an_acknowledgement_of_another_term_does_not_count(cluster):
+def test_acknowledgement_from_earlier_term_is_ignored(cluster):
     """Covers D3."""
     leader = cluster.leader
     raft = cluster.engines[leader].raft
     peer = cluster.followers[0]
     cluster.slow.update(cluster.followers)
-    heard = cluster.post(leader)
+    replies = cluster.post(leader)
     cluster.run(0.1)
     late = NextIndex(
         term=raft.term - 1,
@@ -272,10 +272,10 @@ def test_an_acknowledgement_of_another_term_does_not_count(cluster):
         raft.receive(name, late)
     cluster.run(0.1)
     assert raft.acked(peer) < 10**6
-    assert not heard
+    assert not replies
 
 
-def test_a_wiped_node_is_a_learner_until_it_has_everything(cluster):
+def test_wiped_node_is_learner_until_caught_up(cluster):
     """D8: it lost its vote record, so it does not vote until a committed entry promotes it."""
     wiped, other = cluster.followers
     for _ in range(5):
@@ -306,20 +306,20 @@ def test_two_wiped_nodes_of_three_do_not_elect_each_other(cluster):
     assert {cluster.engines[name].role for name in ("b", "c")} == {"learner"}
 
 
-def test_a_stopping_leader_hands_over_and_loses_no_request(cluster):
+def test_stopping_leader_transfers_leadership_and_loses_no_request(cluster):
     leader = cluster.leader
     stopped = []
-    heard = [cluster.post(name) for name in cluster.names]
+    replies = [cluster.post(name) for name in cluster.names]
     cluster.engines[leader].stopService().addBoth(stopped.append)
     refused = cluster.post(leader)
     assert isinstance(failure(refused), DrainingError)
     cluster.run(1)
     assert stopped == [None]
-    assert all(isinstance(outcome, int) for [outcome] in heard)
+    assert all(isinstance(outcome, int) for [outcome] in replies)
     assert cluster.leader not in {None, leader}
 
 
-def test_d13_a_leader_appends_nothing_that_could_not_be_applied(cluster):
+def test_d13_leader_validates_own_commands_before_appending(cluster):
     """An entry that cannot be applied would stop every node."""
     engine = cluster.engines[cluster.leader]
     before = cluster.journals[cluster.leader].last_index
@@ -330,7 +330,7 @@ def test_d13_a_leader_appends_nothing_that_could_not_be_applied(cluster):
     cluster.converge()
 
 
-def test_a_leader_hands_over_all_that_it_proposed_last(cluster):
+def test_leadership_transfer_waits_for_last_proposals(cluster):
     """The successor needs the stopping leader's final entries in its log to be elected."""
     leader, stopped = cluster.leader, []
     term = cluster.engines[leader].raft.term
@@ -342,23 +342,25 @@ def test_a_leader_hands_over_all_that_it_proposed_last(cluster):
     assert cluster.engines[cluster.leader].raft.term == term + 1  # elected in the first round
 
 
-def test_a_leader_that_hands_over_lets_others_speak_last(cluster):
+def test_leaving_hooks_run_before_leadership_transfer(cluster):
     """Delivery uses the hook to record its progress in the successor's log."""
     leader = cluster.leader
-    engine, said = cluster.engines[leader], []
+    engine, hook_results = cluster.engines[leader], []
     command = Control(ConsumerId(1), "pause")
-    engine.leaving_hooks.append(lambda: said.append(engine.propose(command)))
+    engine.leaving_hooks.append(lambda: hook_results.append(engine.propose(command)))
     follower = next(name for name in cluster.names if name != leader)
-    cluster.engines[follower].leaving_hooks.append(lambda: said.append("who follows has no say"))
+    cluster.engines[follower].leaving_hooks.append(
+        lambda: hook_results.append("who follows has no say")
+    )
     engine.stopService()
     cluster.run(1)
-    assert said == [True]
+    assert hook_results == [True]
     heir = cluster.engines[cluster.leader]
     assert cluster.leader != leader
     assert heir.ledger.consumers[ConsumerId(1)].paused
 
 
-def test_a_node_on_its_own_has_its_last_words_in_the_log_before_it_ends():
+def test_single_node_persists_final_proposals_before_stopping():
     """No peer has them, so losing them would cause redelivery."""
     cluster = Cluster(size=1).start().run(2).fill(3)
     (name,) = cluster.names
@@ -375,32 +377,32 @@ def test_a_node_on_its_own_has_its_last_words_in_the_log_before_it_ends():
     assert cluster.engines[name].ledger.watermark(1) == 3
 
 
-def test_a_leader_that_hands_over_does_not_lead_again(cluster):
+def test_stopping_leader_does_not_campaign_again(cluster):
     leader = cluster.leader
     engine, stopped = cluster.engines[leader], []
     engine.stopService().addBoth(stopped.append)
-    assert not engine.may_stand()
+    assert not engine.may_campaign()
 
 
-def test_a_dead_leaders_followers_elect_within_a_second(cluster):
+def test_followers_elect_within_one_second_of_leader_crash(cluster):
     """The closed connections trigger the election before the full election timeout."""
     cluster.crash(cluster.leader)
     cluster.run(0.9)
     assert cluster.leader
 
 
-def test_i4_an_elected_leader_waits_out_the_lease_of_the_one_before(cluster):
+def test_i4_new_leader_waits_for_previous_lease_to_expire(cluster):
     """A partitioned old leader may keep delivering for half a second."""
     engines = [cluster.engines[name] for name in cluster.followers]
     cluster.wires.partition(cluster.leader)
-    cluster.run_until(lambda: any(engine.raft.leads_fully for engine in engines))
-    (elected,) = (engine for engine in engines if engine.raft.leads_fully)
+    cluster.run_until(lambda: any(engine.raft.is_ready_leader for engine in engines))
+    (elected,) = (engine for engine in engines if engine.raft.is_ready_leader)
     elected_s = elected.raft.led_since_s
     cluster.run_until(elected.may_attempt)
-    assert cluster.clock.seconds() - elected_s >= LEASE_S > FENCE_S
+    assert cluster.clock.seconds() - elected_s >= LEASE_S > DELIVERY_LEASE_S
 
 
-def test_who_was_handed_the_lead_delivers_at_once(cluster):
+def test_leader_by_transfer_delivers_immediately(cluster):
     """The previous leader has already stopped delivering."""
     leader, others = cluster.leader, cluster.followers
     cluster.engines[leader].stopService()
@@ -409,7 +411,7 @@ def test_who_was_handed_the_lead_delivers_at_once(cluster):
     assert cluster.leader in others
 
 
-def test_i4_who_asked_for_an_heir_in_vain_leads_no_more(cluster):
+def test_i4_leader_steps_down_after_failed_transfer(cluster):
     """The target may still be elected late, and would then deliver immediately."""
     leader = cluster.leader
     engine, term = cluster.engines[leader], cluster.engines[leader].raft.term
@@ -435,26 +437,26 @@ def test_a_partitioned_follower_does_not_disturb_the_leader(cluster):
     assert (cluster.leader, cluster.engines[leader].raft.term) == (leader, term)
 
 
-def test_i7_a_full_disk_closes_the_door_and_space_opens_it(cluster):
+def test_i7_messages_are_rejected_while_disk_is_full(cluster):
     cluster.space = Space(free_bytes=100 << 20, total_bytes=200 << 30)
     cluster.run(1)
     assert isinstance(failure(cluster.post("a")), BacklogFullError)
     cluster.space = Space(free_bytes=100 << 30, total_bytes=200 << 30)
     cluster.run(1)
-    heard = cluster.post("a")
+    replies = cluster.post("a")
     cluster.run(0.3)
-    assert heard == [1]
+    assert replies == [1]
 
 
-def test_i7_a_full_consumer_closes_its_routes_on_every_node_until_it_has_room(cluster):
+def test_i7_full_backlog_blocks_consumers_routes_on_every_node(cluster):
     engine, names = cluster.engines[cluster.leader], list(cluster.engines)
     other = msgspec.structs.replace(LEADS, path="/other")
     small = msgspec.structs.replace(REST_API, routes=("/leads",), backlog_bytes=5)
     engine.propose(Define(cluster.leader, bytes(32), (other,), (small,)))
     cluster.run(0.3)
-    heard = cluster.post("a", b"x" * 5)
+    replies = cluster.post("a", b"x" * 5)
     cluster.run(1)
-    assert heard == [1]
+    assert replies == [1]
     for name in names:
         error = failure(cluster.post(name))
         assert isinstance(error, BacklogFullError)
@@ -462,12 +464,12 @@ def test_i7_a_full_consumer_closes_its_routes_on_every_node_until_it_has_room(cl
     open_still = [cluster.post(name, route=2) for name in names]
     engine.propose(Skip(1, 1))
     cluster.run(1)
-    heard = [cluster.post(name) for name in names]
+    replies = [cluster.post(name) for name in names]
     cluster.run(0.3)
-    assert sorted(outcome for [outcome] in open_still + heard) == [2, 3, 4, 5, 6, 7]
+    assert sorted(outcome for [outcome] in open_still + replies) == [2, 3, 4, 5, 6, 7]
 
 
-def test_i7_the_door_closes_with_the_entry_that_fills_a_backlog(cluster):
+def test_i7_rejection_starts_with_entry_that_fills_backlog(cluster):
     """Waiting for the periodic check could admit thousands more messages."""
     leader = cluster.leader
     small = msgspec.structs.replace(REST_API, routes=(), backlog_messages=10)
@@ -485,7 +487,7 @@ def test_i7_the_door_closes_with_the_entry_that_fills_a_backlog(cluster):
     assert waits == {1, 2}, "nothing is known yet of how fast it drains"
 
 
-def test_an_offer_that_is_no_command_never_enters_the_log(cluster):
+def test_malformed_forwarded_proposal_is_not_appended(cluster):
     """D13: the leader disconnects the sender and keeps running."""
     leader, peer = cluster.leader, cluster.followers[0]
     before = cluster.journals[leader].last_index
@@ -529,10 +531,10 @@ def test_kills_partitions_and_slow_disks_lose_nothing(seed):
     cluster.converge(10)
     engine = cluster.engines[cluster.leader]
     seen = set()
-    for body, heard in acknowledged:
-        if heard and isinstance(heard[0], int):
-            place = engine.ledger.place(heard[0])
+    for body, replies in acknowledged:
+        if replies and isinstance(replies[0], int):
+            place = engine.ledger.place(replies[0])
             assert engine.messages(place.index)[place.offset] == body
-            assert heard[0] not in seen
-            seen.add(heard[0])
+            assert replies[0] not in seen
+            seen.add(replies[0])
     assert seen

@@ -16,8 +16,8 @@ from crowd.model.command import (
     Erase,
     RaiseFormat,
     encode_command,
-    open_entry,
     read_command,
+    split_entry,
     stamp,
 )
 from crowd.raft.erasing import DAMAGED_S, _Sweep
@@ -45,7 +45,7 @@ def erase(cluster, *positions, but=()):
     return cluster
 
 
-def disks_with(cluster, text=SECRET):
+def files_containing(cluster, text=SECRET):
     """Return (member, path) for each file that contains `text`."""
     return [
         (name, path)
@@ -59,18 +59,24 @@ def settled(cluster):
     return all(not engine.erasing.entries_left for engine in cluster.engines.values())
 
 
-def test_a_message_is_erased_on_every_disk_and_nobody_waits_for_it():
+def test_erased_message_is_settled_and_removed_from_every_disk():
     """Other messages in the same entry are kept."""
     cluster = begin()
     cluster.fill(3)
-    heard = [cluster.post(cluster.leader, body) for body in (b"\x88before", SECRET, b"\x88after")]
-    cluster.run_until(lambda: all(heard))
-    position = heard[1][0]
-    assert len(disks_with(cluster)) == 3
+    outcomes = [
+        cluster.post(cluster.leader, body) for body in (b"\x88before", SECRET, b"\x88after")
+    ]
+    cluster.run_until(lambda: all(outcomes))
+    position = outcomes[1][0]
+    assert len(files_containing(cluster)) == 3
     erase(cluster, position)
     cluster.run_until(lambda: settled(cluster))
-    assert disks_with(cluster) == []
-    assert len(disks_with(cluster, b"\x88before")) == len(disks_with(cluster, b"\x88after")) == 3
+    assert files_containing(cluster) == []
+    assert (
+        len(files_containing(cluster, b"\x88before"))
+        == len(files_containing(cluster, b"\x88after"))
+        == 3
+    )
     for engine in cluster.engines.values():
         assert engine.ledger.is_settled(1, position)
         assert engine.ledger.is_erased(position)
@@ -78,21 +84,21 @@ def test_a_message_is_erased_on_every_disk_and_nobody_waits_for_it():
     cluster.converge()
 
 
-def test_a_letter_goes_with_it_and_the_entry_that_made_it():
+def test_erasure_removes_letter_and_its_log_copy():
     """The payload is in the letter store and twice in the log."""
     cluster = begin()
-    (number,) = cluster.bury_new(1, SECRET)
+    (number,) = cluster.make_new_letters(1, SECRET)
     leader = cluster.engines[cluster.leader]
     position = leader.ledger.letters[number].position
     erase(cluster, position)
     cluster.run_until(lambda: settled(cluster))
     cluster.run(1)
-    assert disks_with(cluster) == []
+    assert files_containing(cluster) == []
     assert not leader.ledger.letters
     cluster.converge()
 
 
-def test_who_was_away_erases_it_when_it_returns():
+def test_offline_node_erases_message_after_restart():
     cluster = begin()
     cluster.fill(2, SECRET)
     cluster.run(0.5)
@@ -100,21 +106,21 @@ def test_who_was_away_erases_it_when_it_returns():
     cluster.crash(away)
     erase(cluster, 1, 2)
     cluster.run_until(lambda: settled(cluster))
-    assert [name for name, _ in disks_with(cluster)] == [away]
+    assert [name for name, _ in files_containing(cluster)] == [away]
     cluster.start(away).run(2).run_until(lambda: settled(cluster))
-    assert disks_with(cluster) == []
+    assert files_containing(cluster) == []
     cluster.converge()
 
 
 @pytest.mark.parametrize("lacked", [True, False])
-def test_who_gets_the_erased_entries_has_the_same_ledger_in_the_end(lacked):
+def test_node_applying_already_erased_entries_converges(lacked):
     """A node that catches up or restarts applies blanked messages before the Erase command."""
     cluster = begin(pace=BRISK)
     late = cluster.followers[0]
     if lacked:
         cluster.wires.partition(late)
     cluster.fill(3, SECRET)
-    cluster.bury(2)
+    cluster.make_letters(2)
     cluster.run(0.5)
     erase(cluster, 1, 2, but=[late] if lacked else [])
     cluster.run(3)
@@ -127,10 +133,10 @@ def test_who_gets_the_erased_entries_has_the_same_ledger_in_the_end(lacked):
     assert all(engine.ledger.is_whole for engine in cluster.engines.values())
     cluster.fill(30).settle()
     cluster.converge()
-    assert len(disks_with(cluster)) == 3, "the third is there"
+    assert len(files_containing(cluster)) == 3, "the third is there"
 
 
-def test_an_erasure_that_arrives_during_a_rewrite_makes_the_sweep_skip_nothing():
+def test_erasure_during_rewrite_does_not_make_sweep_skip_entries():
     cluster = begin("a", size=1)
     for _ in range(8):
         cluster.fill(1, SECRET)
@@ -146,10 +152,10 @@ def test_an_erasure_that_arrives_during_a_rewrite_makes_the_sweep_skip_nothing()
     for done, is_whole in completions:
         done(is_whole)
     cluster.run_until(lambda: settled(cluster))
-    assert disks_with(cluster) == []
+    assert files_containing(cluster) == []
 
 
-def test_no_checkpoint_covers_an_erasure_before_it_is_done():
+def test_checkpoint_does_not_cover_unfinished_erasure():
     """A node that crashes during the erasure therefore repeats it."""
     cluster = begin("a", size=1, pace=BRISK)
     cluster.fill(3, SECRET)
@@ -157,9 +163,9 @@ def test_no_checkpoint_covers_an_erasure_before_it_is_done():
     engine.journal.replace = lambda entry, done: None  # a stalled disk
     engine.propose(Erase((2,)))
     cluster.run(0.2)
-    asked = engine.ledger.applied_index
+    erase_index = engine.ledger.applied_index
     cluster.fill(40).run(2)
-    assert max(checkpoint.index for checkpoint in engine.store.checkpoints) < asked
+    assert max(checkpoint.index for checkpoint in engine.store.checkpoints) < erase_index
     cluster.crash("a")
     cluster.start("a", peers=["a"]).run(3)
     cluster.run_until(lambda: settled(cluster))
@@ -168,10 +174,12 @@ def test_no_checkpoint_covers_an_erasure_before_it_is_done():
     found = [cluster.engines["a"].message(index, 0) for index in entries]
     assert found == [SECRET, bytes(len(SECRET)), SECRET]
     cluster.fill(40).run(2)
-    assert max(checkpoint.index for checkpoint in cluster.engines["a"].store.checkpoints) > asked
+    assert (
+        max(checkpoint.index for checkpoint in cluster.engines["a"].store.checkpoints) > erase_index
+    )
 
 
-def test_a_batch_that_was_proposed_again_is_erased_wherever_it_stands():
+def test_duplicate_proposals_are_erased_too():
     """A duplicate gets no position, but its bytes are still in the log."""
     cluster = begin()
     cluster.fill(1, SECRET)
@@ -190,16 +198,16 @@ def test_a_batch_that_was_proposed_again_is_erased_wherever_it_stands():
     leader.raft.propose(b"\x82\x1b" + bytes(8), encode_command(again))
     leader.wake()
     cluster.run(1).run_until(lambda: settled(cluster))
-    assert disks_with(cluster) == []
+    assert files_containing(cluster) == []
     cluster.converge()
 
 
 def command_at(engine, index):
     command = engine.journal.entry(index)[0]
-    return read_command(open_entry(command, 1)[1]) if command[:1] == b"\0" else None
+    return read_command(split_entry(command, 1)[1]) if command[:1] == b"\0" else None
 
 
-def test_what_was_released_is_erased_with_all_that_is_released():
+def test_erasing_released_message_erases_all_released_entries():
     """The message's entry is no longer known, and released entries are no longer needed."""
     cluster = begin(pace=BRISK, segment_bytes=1 << 20)
     for engine in cluster.engines.values():
@@ -211,21 +219,21 @@ def test_what_was_released_is_erased_with_all_that_is_released():
             break
     else:
         raise AssertionError("no rows were forgotten")
-    assert len(disks_with(cluster)) == 3
+    assert len(files_containing(cluster)) == 3
     cluster.engines[cluster.leader].propose(Erase((1,)))
     cluster.run(0.2).run_until(lambda: settled(cluster))
-    assert disks_with(cluster) == []
+    assert files_containing(cluster) == []
     cluster.converge()
 
 
-def test_a_damaged_entry_does_not_hold_it_up_for_ever():
+def test_corrupt_entry_is_skipped_by_erasure_after_timeout():
     """A single-node cluster has no peer to repair the entry from."""
     cluster = begin("a", size=1)
     cluster.fill(60, SECRET)
     engine = cluster.engines["a"]
     cluster.run(1.5)
     index = engine.ledger.place(2).index
-    segment, start, _ = engine.journal._holdings._reader.place(index)
+    segment, start, _ = engine.journal._entry_store._reader.place(index)
     cluster.disks["a"].damage(f"/a/{segment.name}", start + 30, b"????")
     engine.propose(Erase((1, 2, 3)))
     cluster.run(5)
@@ -236,7 +244,7 @@ def test_a_damaged_entry_does_not_hold_it_up_for_ever():
     assert engine.message(engine.ledger.place(3).index, 0) == bytes(len(SECRET))
 
 
-def test_what_was_posted_again_goes_after_its_first_entry_left_the_log():
+def test_duplicates_are_erased_when_original_entry_was_compacted():
     """Their original is unknown and they are never read. Messages with a position are kept."""
     batch = Accept(1, 1, 1, (1, 1, 1), (SECRET,) * 3, b"")
     entry = REGULAR + stamp(1) + encode_command(batch), 9, 1
@@ -244,7 +252,7 @@ def test_what_was_posted_again_goes_after_its_first_entry_left_the_log():
         position_from=lambda index, _: index - 1, is_stored=lambda _, place: place == 2
     )
     blank = _Sweep([Erasure(2, 9, frozenset({7}), {}, 5)], 5).blank(entry, ledger)
-    kept = read_command(open_entry(blank[0], len(REGULAR))[1]).messages
+    kept = read_command(split_entry(blank[0], len(REGULAR))[1]).messages
     assert [is_blank(message) for message in kept] == [True, True, False]
 
 
@@ -275,7 +283,7 @@ class Disk:
         ledger = Ledger(chunk_rows=3)
         for index in range(1, until + 1):
             if index in self.entries:
-                log_time_us, body = open_entry(self.entries[index][0], len(REGULAR))
+                log_time_us, body = split_entry(self.entries[index][0], len(REGULAR))
                 ledger.apply(index, 1, log_time_us, read_command(body))
             else:
                 ledger.skip(index, 0 if index == 1 else 1)
@@ -284,7 +292,7 @@ class Disk:
 
 @settings(deadline=None, max_examples=300)
 @given(st.lists(STEP, min_size=1, max_size=40), st.data())
-def test_i5_who_applies_what_was_erased_since_comes_to_the_same_ledger(steps, data):
+def test_i5_replaying_erased_log_yields_same_ledger(steps, data):
     """Digests may differ only while the ledger reports that it is incomplete."""
     disk, digests, gone, index = Disk(), {}, set(), 2
     for history, _ in play(steps):
@@ -306,7 +314,7 @@ def test_i5_who_applies_what_was_erased_since_comes_to_the_same_ledger(steps, da
     assert again.is_whole
     for position in range(ledger._rows.first, ledger.tip + 1):
         place = ledger.place(position)
-        (message,) = read_command(open_entry(disk.entries[place.index][0], 1)[1]).messages[
+        (message,) = read_command(split_entry(disk.entries[place.index][0], 1)[1]).messages[
             place.offset : place.offset + 1
         ]
         assert is_blank(message) == (position in gone)

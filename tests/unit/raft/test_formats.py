@@ -17,8 +17,8 @@ from crowd.model.command import (
     Settle,
     decode_command,
     encode_command,
-    open_entry,
     read_command,
+    split_entry,
 )
 from crowd.model.definition import ROUTES_MAX, RouteDefinition
 from crowd.raft.formats import Formats, needs
@@ -53,7 +53,7 @@ def formats(ledger):
     return formats
 
 
-def test_what_an_older_member_lacks_waits_and_names_it(formats):
+def test_command_unsupported_by_member_waits_and_names_member(formats):
     """Other commands are not blocked."""
     settle = Settle(1, ((1, 1),))
     assert formats.fit([using("keep_host"), settle]) == [settle, RaiseFormat(2)]
@@ -76,7 +76,7 @@ def test_what_an_older_member_lacks_waits_and_names_it(formats):
     assert formats.waiting == ""
 
 
-def test_what_is_as_before_needs_nobody(formats):
+def test_command_in_current_format_needs_no_upgrade(formats):
     formats.heard("b", 1)
     assert formats.objection(using()) == ""
     assert formats.fit([using()]) == [using()]
@@ -91,7 +91,7 @@ def paths(first, last):
     )
 
 
-def test_more_routes_than_older_members_know_take_the_next_format(formats, ledger):
+def test_exceeding_old_route_limit_requires_next_format(formats, ledger):
     """The count includes the cluster's existing routes from all configuration files."""
     ledger.apply(3, 1, 6, paths(0, 1_000))
     more = paths(990, 1_030)
@@ -108,7 +108,7 @@ def test_more_routes_than_older_members_know_take_the_next_format(formats, ledge
     assert formats.admits(more)
 
 
-def test_a_file_for_which_no_format_has_room_is_told_of_and_not_offered(formats, ledger):
+def test_definition_exceeding_every_route_limit_is_reported_and_not_proposed(formats, ledger):
     ledger.apply(3, 1, 6, RaiseFormat(2))
     ledger.apply(4, 1, 6, paths(0, ROUTES_MAX))
     more = paths(ROUTES_MAX, ROUTES_MAX + 1)
@@ -118,7 +118,7 @@ def test_a_file_for_which_no_format_has_room_is_told_of_and_not_offered(formats,
     assert not formats.admits(more)
 
 
-def test_many_routes_in_one_file_are_of_a_kind_that_older_nodes_refuse_as_a_whole():
+def test_definition_with_many_routes_uses_tag_unknown_to_older_nodes():
     for count, kind in ((1_024, 5), (1_025, 21)):
         encoded = encode_command(paths(0, count))
         assert encoded[1] == kind
@@ -126,7 +126,7 @@ def test_many_routes_in_one_file_are_of_a_kind_that_older_nodes_refuse_as_a_whol
         assert needs(paths(0, count))[0] == (0 if kind == 5 else 2)
 
 
-def test_a_leader_looks_again(formats, ledger):
+def test_leader_rechecks_member_versions(formats, ledger):
     """The proposer may not know that a member was downgraded."""
     assert formats.admits(RaiseFormat(FORMAT))
     assert not formats.admits(using("keep_host")), "the log's format comes first"
@@ -137,18 +137,18 @@ def test_a_leader_looks_again(formats, ledger):
     assert formats.fit([using("keep_host")]) == [using("keep_host")]
 
 
-def test_an_option_that_the_leader_does_not_know_is_let_in_by_the_format_alone(formats, ledger):
+def test_option_unknown_to_leader_is_admitted_by_format(formats, ledger):
     """The proposer is newer; a leader that lacks the option suspends the consumer and reports it."""
     assert not formats.admits(using("later"))
     ledger.apply(3, 1, 6, RaiseFormat(FORMAT))
     assert formats.admits(using("later"))
 
 
-def test_a_format_of_a_version_to_come_is_beyond_this_one(formats):
+def test_future_format_is_rejected(formats):
     assert "a runs an older crowd" in formats.objection(RaiseFormat(LATER))
 
 
-def test_a_connected_member_that_the_ledger_does_not_know_yet_counts(formats):
+def test_connected_member_not_yet_in_ledger_blocks_upgrade(formats):
     """It may already be the leader, and an unknown command would stop it."""
     formats.heard("d", 1)
     assert "d runs an older crowd" in formats.obstacle(FORMAT)
@@ -160,7 +160,7 @@ def test_a_connected_member_that_the_ledger_does_not_know_yet_counts(formats):
 def known(cluster, name):
     """Return the distinct commands in a member's log that need a format above 1."""
     commands = [
-        read_command(open_entry(command, 1)[1])
+        read_command(split_entry(command, 1)[1])
         for command, _, _ in cluster.journals[name][:]
         if command[:1] == REGULAR
     ]
@@ -169,17 +169,19 @@ def known(cluster, name):
 
 def ask(cluster, name):
     once = using("keep_host")
-    cluster.engines[name].want("x", lambda ledger: ledger.has_heard(once.order), lambda: once)
+    cluster.engines[name].want(
+        "x", lambda ledger: ledger.has_applied_request(once.order), lambda: once
+    )
 
 
-def become(cluster, name, newest):
+def restart_as_version(cluster, name, newest):
     """Restart a member as a version whose newest supported format is `newest`."""
     cluster.crash(name)
     cluster.start(name)
     cluster.engines[name].formats.newest = newest
 
 
-def test_the_format_is_raised_when_any_member_uses_an_option(cluster):
+def test_format_is_raised_when_any_member_uses_new_option(cluster):
     assert {engine.ledger.format for engine in cluster.engines.values()} == {1}
     assert not known(cluster, "a")
     ask(cluster, cluster.followers[0])
@@ -191,20 +193,20 @@ def test_the_format_is_raised_when_any_member_uses_an_option(cluster):
     assert known(cluster, "a") == [RaiseFormat(2), using("keep_host")]
 
 
-def test_an_old_member_meets_nothing_that_it_does_not_know(cluster):
-    old, asked = cluster.followers
-    become(cluster, old, 1)
+def test_old_member_receives_no_unsupported_command_until_upgraded(cluster):
+    old, requester = cluster.followers
+    restart_as_version(cluster, old, 1)
     cluster.run(3)
-    ask(cluster, asked)
+    ask(cluster, requester)
     leader = cluster.engines[cluster.leader]
-    leader.peer_message(asked, Offer(b"\x82\x08\x02"))
+    leader.peer_message(requester, Offer(b"\x82\x08\x02"))
     cluster.converge()
     assert not known(cluster, old)
-    assert f"{old} runs an older crowd" in cluster.engines[asked].formats.waiting
+    assert f"{old} runs an older crowd" in cluster.engines[requester].formats.waiting
     cluster.crash(old)
     cluster.run(3)
-    assert f"{old} is not connected" in cluster.engines[asked].formats.waiting
+    assert f"{old} is not connected" in cluster.engines[requester].formats.waiting
     cluster.start(old)
     cluster.converge(6)
     assert known(cluster, old) == [RaiseFormat(2), using("keep_host")]
-    assert cluster.engines[asked].formats.waiting == ""
+    assert cluster.engines[requester].formats.waiting == ""

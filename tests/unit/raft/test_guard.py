@@ -37,13 +37,13 @@ def test_d1_truncating_what_is_committed_is_fatal():
         member.append(entry(2), entry(3, 6), term=6)
 
 
-def test_d2_a_heartbeat_commits_only_what_it_proved_to_match():
+def test_d2_heartbeat_commits_only_matched_prefix():
     member = Member().append(entry(2), entry(3), entry(4)).sync()
     member.append(term=6, prev=(2, 5), commit=4)
     assert member.raft.commit_index == 2
 
 
-def test_d3_a_late_acknowledgement_counts_in_no_other_term():
+def test_d3_acknowledgement_from_earlier_term_is_ignored():
     member = Member().lead()
     last = member.journal.last_index
     member.acknowledge("b", last, term=member.raft.term - 1)
@@ -66,14 +66,14 @@ def test_d7_an_acknowledgement_waits_for_the_followers_disk():
     member = Member().append(entry(2), entry(3))
     assert member.take(NextIndex) == []  # not even the term is on disk
     member.sync()
-    assert {answer.next_index for _, answer in member.take(NextIndex)} == {2, 4}
+    assert {response.next_index for _, response in member.take(NextIndex)} == {2, 4}
     member.append(entry(4), prev=(3, 5))
-    assert [answer.next_index for _, answer in member.take(NextIndex)] == [4]
+    assert [response.next_index for _, response in member.take(NextIndex)] == [4]
     member.sync()
-    assert [answer.next_index for _, answer in member.take(NextIndex)] == [5]
+    assert [response.next_index for _, response in member.take(NextIndex)] == [5]
 
 
-def test_d8_a_vote_leaves_after_it_is_on_disk():
+def test_d8_vote_is_sent_only_when_durable():
     member = Member()
     member.raft.receive("b", RequestVote(term=3, last_index=1, last_term=0, roster=0))
     assert member.take(ResponseVote) == []
@@ -81,7 +81,7 @@ def test_d8_a_vote_leaves_after_it_is_on_disk():
     assert member.take(ResponseVote) == [("b", ResponseVote(term=3))]
 
 
-def test_d8_a_learner_neither_votes_nor_stands_nor_counts():
+def test_d8_learner_does_not_vote_campaign_or_count_for_quorum():
     member = Member()
     member.learners = {"a"}
     member.raft.receive("b", RequestVote(term=3, last_index=1, last_term=0, roster=0))
@@ -93,7 +93,7 @@ def test_d8_a_learner_neither_votes_nor_stands_nor_counts():
     assert leader.raft.commit_index < leader.journal.last_index
 
 
-def test_d10_a_reset_below_what_was_acknowledged_is_ignored():
+def test_d10_reset_below_match_index_is_ignored():
     member = Member().lead()
     last = member.journal.last_index
     member.acknowledge("b", last)
@@ -101,7 +101,7 @@ def test_d10_a_reset_below_what_was_acknowledged_is_ignored():
     assert member.raft.acked("b") == last
 
 
-def test_d13_what_cannot_be_applied_ends_the_node_at_its_index():
+def test_d13_apply_failure_is_fatal_and_does_not_advance_applied_index():
     member = Member().append(entry(2), entry(3), commit=3)
 
     def broken(index, term, command):
@@ -114,14 +114,14 @@ def test_d13_what_cannot_be_applied_ends_the_node_at_its_index():
 
 
 @pytest.mark.parametrize(("term", "committed"), [(5, 3), (4, 1), (0, 1)])
-def test_d14_a_change_of_members_in_force_is_committed_at_a_start(term, committed):
+def test_d14_active_configuration_entry_is_committed_at_startup(term, committed):
     """A voter that rejects an older configuration must be able to report this commit index."""
     member = Member().append(entry(2), entry(3), entry(4)).sync()
     again = Member(journal=member.journal, roster=(3, term))
     assert again.raft.commit_index == committed
 
 
-def test_d15_one_voter_has_one_vote():
+def test_d15_duplicate_votes_count_once():
     member = Member(("b", "c", "d", "e")).stand()
     for _ in range(5):
         member.raft.receive("b", ResponseVote(term=member.raft.term))
@@ -130,7 +130,7 @@ def test_d15_one_voter_has_one_vote():
     assert member.raft.role is Role.LEADER
 
 
-def test_d17_who_lacks_what_is_committed_neither_stands_nor_is_voted_for():
+def test_d17_node_missing_committed_entries_cannot_campaign_or_get_vote():
     """Otherwise a member restored from an older copy of its disk could elect it."""
     member = Member().append(entry(2)).sync()
     member.append(prev=(9, 5), commit=8)
@@ -143,7 +143,7 @@ def test_d17_who_lacks_what_is_committed_neither_stands_nor_is_voted_for():
         assert len(member.take(ResponseVote)) == votes
 
 
-def test_l1_while_probing_no_entries_are_sent_and_the_index_only_falls():
+def test_l1_probing_sends_no_entries_and_next_index_only_decreases():
     member = Member().lead()
     member.propose(10).take(AppendEntries)
     places = []
@@ -159,11 +159,11 @@ def test_l2_a_mismatch_names_the_first_index_of_the_conflicting_term():
     member = Member().append(entry(2, 3), *(entry(n, 4) for n in range(3, 50)), term=4).sync()
     member.take(NextIndex)
     member.append(term=6, prev=(49, 5)).sync()
-    ((_, answer),) = member.take(NextIndex)
-    assert (answer.success, answer.next_index) == (False, 3)
+    ((_, response),) = member.take(NextIndex)
+    assert (response.success, response.next_index) == (False, 3)
 
 
-def test_l3_only_a_window_of_entries_is_under_way():
+def test_l3_entries_in_flight_are_limited_by_window():
     member = Member().lead()
     member.acknowledge("b", 1)
     member.take(AppendEntries)
@@ -176,7 +176,7 @@ def test_l3_only_a_window_of_entries_is_under_way():
 
 def leading():
     """Return a leader with one committed entry of its term and one in flight to b."""
-    member = Member(gather_s=guard.GATHER_S).lead()
+    member = Member(gather_s=guard.BATCH_DELAY_S).lead()
     member.acknowledge("b", member.journal.last_index)
     member.raft.propose(b"first")
     member.raft.tick()
@@ -189,7 +189,7 @@ def appended(member):
     return [len(m.entries) for _, m in member.take(AppendEntries, "b")]
 
 
-def test_what_is_proposed_gathers_while_entries_are_under_way():
+def test_proposals_are_batched_while_entries_are_in_flight():
     member = leading()
     last = member.journal.last_index
     for _ in range(3):
@@ -204,19 +204,19 @@ def test_what_is_proposed_gathers_while_entries_are_under_way():
     assert (len(message.entries), message.commit_index) == (3, last)
 
 
-def test_what_gathers_waits_for_no_slow_disk():
+def test_batch_is_appended_after_timeout_despite_slow_disk():
     member = leading()
     member.raft.propose(b"more")
-    member.wait(guard.GATHER_S / 2)
+    member.wait(guard.BATCH_DELAY_S / 2)
     assert appended(member) == []
     member.raft.propose(b"and more")
-    member.wait(guard.GATHER_S)
+    member.wait(guard.BATCH_DELAY_S)
     assert appended(member) == [2]
 
 
-def test_much_that_gathered_goes_at_once():
+def test_batch_is_appended_at_size_threshold():
     member = leading()
-    member.raft.propose(bytes(guard.GATHER_BYTES - 2))
+    member.raft.propose(bytes(guard.BATCH_FLUSH_BYTES - 2))
     member.raft.tick()
     assert appended(member) == []
     member.raft.propose(b"m")
@@ -224,7 +224,7 @@ def test_much_that_gathered_goes_at_once():
     assert sum(appended(member)) == 2
 
 
-def test_what_gathered_is_appended_by_no_later_leadership():
+def test_batched_proposals_are_dropped_on_step_down():
     member = leading()
     last = member.journal.last_index
     member.raft.propose(b"more")
@@ -233,7 +233,7 @@ def test_what_gathered_is_appended_by_no_later_leadership():
     assert (member.journal.last_index, member.raft.gathered) == (last, 0)
 
 
-def test_l5_nobody_stands_before_a_majority_said_yes():
+def test_l5_campaign_requires_prevote_majority():
     member = Member().wait(5)
     assert member.raft.term == 0
     assert member.take(RequestVote) == []
@@ -241,19 +241,19 @@ def test_l5_nobody_stands_before_a_majority_said_yes():
     assert member.raft.role is Role.CANDIDATE
 
 
-def test_l5_a_leader_of_the_past_is_told_so():
+def test_l5_stale_leader_is_rejected_with_current_term():
     member = Member().append(term=5).sync()
     member.take(NextIndex)
     member.append(term=3, leader="c")
-    ((name, answer),) = member.take(NextIndex)
-    assert (name, answer.term, answer.success) == ("c", 5, False)
+    ((name, response),) = member.take(NextIndex)
+    assert (name, response.term, response.success) == ("c", 5, False)
 
 
 def test_l5_a_follower_with_a_live_leader_grants_no_pre_vote():
     member = Member().append(term=5).sync()
     member.raft.receive("c", PreVote(term=6, last_index=9, last_term=5, roster=0))
-    ((_, answer),) = member.take(PreVoteAnswer)
-    assert not answer.granted
+    ((_, response),) = member.take(PreVoteAnswer)
+    assert not response.granted
     member.wait(guard.ELECTION_MIN_S + 0.01)
     member.raft.receive("c", PreVote(term=6, last_index=9, last_term=5, roster=0))
     assert member.take(PreVoteAnswer)[-1][1].granted
@@ -267,7 +267,7 @@ def test_l5_a_leader_without_a_majority_steps_down():
 
 
 @pytest.mark.parametrize(("late_s", "role"), [(-0.01, Role.LEADER), (0.01, Role.CANDIDATE)])
-def test_a_vote_counts_for_as_long_as_a_leader_waits_for_a_majority(late_s, role):
+def test_votes_expire_after_leader_quorum_timeout(late_s, role):
     """A suspended candidate reads old votes when it resumes, before its next tick."""
     member = Member().stand()
     member.clock.advance(guard.LEADER_FALLBACK_S + late_s)
@@ -275,7 +275,7 @@ def test_a_vote_counts_for_as_long_as_a_leader_waits_for_a_majority(late_s, role
     assert member.raft.role is role
 
 
-def test_l7_a_commit_index_that_moved_is_sent_at_once():
+def test_l7_new_commit_index_is_sent_immediately():
     member = Member().lead()
     last = member.journal.last_index
     member.acknowledge("c", 1).take(AppendEntries)
@@ -283,7 +283,7 @@ def test_l7_a_commit_index_that_moved_is_sent_at_once():
     assert ("b", last) in [(n, m.commit_index) for n, m in member.take(AppendEntries)]
 
 
-def test_a_commit_index_that_nobody_waits_for_comes_with_the_heartbeat():
+def test_commit_index_is_deferred_to_heartbeat_if_no_follower_waits():
     member = Member().lead()
     member.waiting = set()
     last = member.journal.last_index
@@ -295,7 +295,7 @@ def test_a_commit_index_that_nobody_waits_for_comes_with_the_heartbeat():
     assert {m.commit_index for _, m in member.take(AppendEntries)} == {last}
 
 
-def test_a_hand_over_skips_the_pre_vote():
+def test_leadership_transfer_skips_prevote():
     member = Member().append(term=5).sync()
     member.raft.receive("b", TimeoutNow(term=5))
     member.wait(0.01).sync()
@@ -309,7 +309,7 @@ def two_leaders():
 
 
 @pytest.mark.parametrize("place", [0, 1], ids=["leader", "follower"])
-def test_a_second_leader_of_a_term_is_refused(place):
+def test_second_leader_in_same_term_is_rejected_without_state_change(place):
     member, term = two_leaders()[place]
     before = member.state
     with pytest.raises(PeerRejectedError, match=f"it leads in term {term}"):
@@ -343,7 +343,7 @@ def impossible(term):
 
 @pytest.mark.parametrize("what", impossible(5))
 @pytest.mark.parametrize("leads", [True, False])
-def test_terms_that_cannot_be_end_the_link_and_change_nothing(what, leads):
+def test_impossible_terms_are_rejected_without_state_change(what, leads):
     member = Member().lead() if leads else Member().append(entry(2)).sync()
     before = member.state
     for message in impossible(member.raft.term)[what]:
@@ -352,16 +352,16 @@ def test_terms_that_cannot_be_end_the_link_and_change_nothing(what, leads):
         assert member.state == before
 
 
-def test_what_a_leader_heard_is_timed_by_when_it_asked():
+def test_quorum_contact_time_is_heartbeat_send_time():
     """The lease must not depend on when the response was read."""
     member = Member().lead()
     member.take(AppendEntries)
-    asked_s = member.clock.seconds() + 0.2
+    sent_s = member.clock.seconds() + 0.2
     member.wait(0.2)
     stamp = max(m.stamp for name, m in member.take(AppendEntries) if name == "b")
     member.clock.advance(60)  # the process was suspended
     member.acknowledge("b", 1, stamp=stamp)
-    assert member.raft.quorum_heard_s() == pytest.approx(asked_s, abs=0.001)
+    assert member.raft.quorum_contact_s() == pytest.approx(sent_s, abs=0.001)
 
 
 def test_i6_stock_paths_that_unpickle_are_closed():
@@ -383,7 +383,7 @@ def test_another_version_of_pysyncobj_is_refused(monkeypatch):
 # --- Messages that take longer to send than the election timeout ---
 
 
-def test_a_leader_whose_large_message_arrives_is_not_deposed():
+def test_follower_receiving_large_message_does_not_campaign():
     """Heartbeats are queued behind the message. The follower also keeps responding."""
     member = Member()
     member.append().sync()
@@ -392,14 +392,14 @@ def test_a_leader_whose_large_message_arrives_is_not_deposed():
         member.wait(0.1)
         member.raft.hears("b")
     assert not member.take(PreVote)
-    answers = [answer for _, answer in member.take(NextIndex, "b")]
-    assert 10 <= len(answers) <= 30, "one for each heartbeat's time at most"
-    assert {(a.success, a.next_index, a.stamp) for a in answers} == {(True, 2, 0)}
+    responses = [response for _, response in member.take(NextIndex, "b")]
+    assert 10 <= len(responses) <= 30, "one for each heartbeat's time at most"
+    assert {(a.success, a.next_index, a.stamp) for a in responses} == {(True, 2, 0)}
     member.wait(1.3)
     assert member.take(PreVote), "and then it has come to an end"
 
 
-def test_bytes_of_another_one_are_no_sign_of_the_leader():
+def test_bytes_from_non_leader_do_not_reset_election_timer():
     member = Member()
     member.append(leader="b").sync()
     for _ in range(15):
@@ -408,16 +408,16 @@ def test_bytes_of_another_one_are_no_sign_of_the_leader():
     assert member.take(PreVote)
 
 
-def test_a_leader_to_whom_large_messages_come_goes_on_and_delivers_nothing():
+def test_incoming_bytes_keep_leadership_but_do_not_extend_lease():
     """Responses are queued behind large messages, and only a response proves a quorum (I4)."""
     member = Member()
     member.lead()
     member.acknowledge("b", member.journal.last_index, stamp=int(member.clock.seconds() * 1e6))
-    heard_s = member.raft.quorum_heard_s()
+    contact_s = member.raft.quorum_contact_s()
     for _ in range(30):
         member.wait(0.1)
         member.raft.hears("b")
     assert member.raft.is_leader
-    assert member.raft.quorum_heard_s() == heard_s
+    assert member.raft.quorum_contact_s() == contact_s
     member.wait(1.6)
     assert not member.raft.is_leader

@@ -43,7 +43,7 @@ def leave_behind(cluster, *, wiped=False, letters=3):
     cluster.crash(away)
     if wiped:
         cluster.wipe(away)
-    numbers = cluster.bury_new(letters)
+    numbers = cluster.make_new_letters(letters)
     while cluster.journals[cluster.leader].first_index <= has + 2 * letters:
         cluster.fill(12).settle().run(1.5)
     return away, numbers
@@ -52,16 +52,16 @@ def leave_behind(cluster, *, wiped=False, letters=3):
 # --- Storing ---
 
 
-def test_every_member_keeps_the_bytes_of_a_letter(cluster):
-    numbers = cluster.bury_new(3)
+def test_every_member_stores_letter_payload(cluster):
+    numbers = cluster.make_new_letters(3)
     for name in cluster.names:
         assert sorted(cluster.disks[name].letters) == numbers
         assert cluster.engines[name].letters.whole
         assert BODY in cluster.read(name, numbers[1])
 
 
-def test_the_bytes_are_there_when_the_log_has_lost_them(cluster):
-    numbers = cluster.bury_new(3)
+def test_payload_survives_compaction_and_restart(cluster):
+    numbers = cluster.make_new_letters(3)
     cluster.settle().compact()
     cluster.crash(*cluster.names)
     cluster.start().run(4)
@@ -69,18 +69,18 @@ def test_the_bytes_are_there_when_the_log_has_lost_them(cluster):
     assert all(engine.letters.whole for engine in cluster.engines.values())
 
 
-def test_a_letter_that_is_gone_leaves_the_disk(cluster):
-    first, second = cluster.bury_new(2)
+def test_purged_letter_is_removed_from_disk(cluster):
+    first, second = cluster.make_new_letters(2)
     cluster.engines[cluster.leader].propose(Purge(reason="operator", letters=(first,)))
     cluster.run(1)
     assert {tuple(disk.letters) for disk in cluster.disks.values()} == {(second,)}
     assert cluster.engines[cluster.leader].letter(first) is None
 
 
-def test_what_was_not_durable_when_the_power_went_is_applied_again(cluster):
+def test_letters_lost_in_power_failure_are_restored_from_log(cluster):
     slow = cluster.followers[0]
     cluster.slow_letters.add(slow)
-    numbers = cluster.bury_new(3)
+    numbers = cluster.make_new_letters(3)
     cluster.fill(30).run(1)
     cluster.crash(slow)
     assert cluster.disks[slow].letters == {}
@@ -91,12 +91,12 @@ def test_what_was_not_durable_when_the_power_went_is_applied_again(cluster):
     assert lost == []  # restored from its own log, not from a peer
 
 
-def test_a_checkpoint_waits_for_the_letters_of_the_entries_that_it_covers(cluster):
+def test_checkpoint_waits_until_its_letters_are_durable(cluster):
     slow = cluster.followers[0]
     cluster.slow_letters.add(slow)
     before = cluster.engines[slow].store.newest
     index = cluster.engines[slow].ledger.applied_index
-    cluster.bury_new(1)
+    cluster.make_new_letters(1)
     cluster.fill(40).run(1)
     engine = cluster.engines[slow]
     assert engine.raft.applied_index > index + 40
@@ -110,7 +110,7 @@ def test_a_checkpoint_waits_for_the_letters_of_the_entries_that_it_covers(cluste
 
 
 @pytest.mark.parametrize("wiped", [False, True], ids=["with a log", "empty"])
-def test_who_gets_a_snapshot_fetches_the_letters_that_its_log_skips(cluster, wiped):
+def test_follower_fetches_letters_after_snapshot_install(cluster, wiped):
     away, numbers = leave_behind(cluster, wiped=wiped)
     assert cluster.disks[away].letters == {}
     cluster.start(away).converge()
@@ -122,7 +122,7 @@ def test_who_gets_a_snapshot_fetches_the_letters_that_its_log_skips(cluster, wip
     assert BODY in cluster.read(away, numbers[0])
 
 
-def test_i3_a_learner_that_lacks_letters_is_not_promoted(cluster):
+def test_i3_learner_missing_letters_is_not_promoted(cluster):
     """Otherwise the missing copies would go unnoticed, and one more disk failure could lose them."""
     away, numbers = leave_behind(cluster, wiped=True)
     lost = hold(cluster)
@@ -156,7 +156,7 @@ def test_i3_nothing_is_released_while_only_a_minority_has_the_letters(cluster):
     assert cluster.engines[leader].ledger.released_index > released
 
 
-def test_a_crash_between_snapshot_and_letters_costs_nothing(cluster):
+def test_letters_are_fetched_after_crash_following_snapshot_install(cluster):
     away, numbers = leave_behind(cluster)
     hold(cluster)
     cluster.start(away).run(2)
@@ -167,7 +167,7 @@ def test_a_crash_between_snapshot_and_letters_costs_nothing(cluster):
     assert sorted(cluster.disks[away].letters) == numbers
 
 
-def test_the_one_that_is_asked_may_die(cluster):
+def test_fetch_completes_when_one_peer_crashes(cluster):
     away, numbers = leave_behind(cluster)
     hold(cluster)
     cluster.start(away).run(2)
@@ -177,7 +177,7 @@ def test_the_one_that_is_asked_may_die(cluster):
     assert sorted(cluster.disks[away].letters) == numbers
 
 
-def test_a_letter_that_is_gone_meanwhile_is_not_waited_for(cluster):
+def test_letter_purged_after_snapshot_is_not_awaited(cluster):
     """The snapshot lists it and no node has its payload, but a later entry purges it."""
     away, numbers = leave_behind(cluster)
     floor = cluster.engines[cluster.leader].store.floor.index
@@ -189,8 +189,8 @@ def test_a_letter_that_is_gone_meanwhile_is_not_waited_for(cluster):
     assert cluster.disks[away].letters == {}
 
 
-def test_a_leader_fetches_what_it_lacks_itself(cluster):
-    numbers = cluster.bury_new(3)
+def test_leader_fetches_its_own_corrupt_letter(cluster):
+    numbers = cluster.make_new_letters(3)
     leader = cluster.leader
     sha256, message = cluster.disks[leader].letters[numbers[0]]
     cluster.disks[leader].letters[numbers[0]] = Row(sha256, message[:-1] + b"!")
@@ -202,8 +202,8 @@ def test_a_leader_fetches_what_it_lacks_itself(cluster):
     assert cluster.disks[leader].letters[numbers[0]] == Row(sha256, message)
 
 
-def test_a_damaged_table_is_fetched_as_a_whole(cluster):
-    numbers = cluster.bury_new(3)
+def test_corrupt_table_is_refetched_entirely(cluster):
+    numbers = cluster.make_new_letters(3)
     damaged = cluster.followers[0]
     cluster.disks[damaged].letters_damaged = True
     cluster.engines[damaged].letter(numbers[0])
@@ -213,9 +213,9 @@ def test_a_damaged_table_is_fetched_as_a_whole(cluster):
     cluster.converge()
 
 
-def test_a_single_node_serves_no_bad_letter_and_still_cuts_its_log():
+def test_single_node_withholds_corrupt_letter_and_still_compacts():
     cluster = Cluster(1, pace=BRISK).start("a", peers=["a"]).run(2)
-    (number,) = cluster.bury_new(1)
+    (number,) = cluster.make_new_letters(1)
     sha256, message = cluster.disks["a"].letters[number]
     cluster.disks["a"].letters[number] = Row(sha256, message[:-1] + b"!")
     cluster.engines["a"].letter(number)
@@ -228,12 +228,12 @@ def test_a_single_node_serves_no_bad_letter_and_still_cuts_its_log():
 # --- Backpressure and disk failures ---
 
 
-def test_i7_nothing_more_is_applied_while_too_much_waits_for_the_disk(cluster):
+def test_i7_applying_pauses_while_letter_write_backlog_is_full(cluster):
     slow = cluster.followers[0]
     engine = cluster.engines[slow]
     engine._letter_store._pending_bytes_max = 1000
     cluster.slow_letters.add(slow)
-    cluster.bury_new(9, bytes(300))
+    cluster.make_new_letters(9, bytes(300))
     assert engine.letters.holds
     held = engine.raft.applied_index
     cluster.fill(20).run(1)
@@ -242,13 +242,13 @@ def test_i7_nothing_more_is_applied_while_too_much_waits_for_the_disk(cluster):
     cluster.converge()
 
 
-def test_a_leader_whose_letters_find_no_space_makes_way_and_loses_none(cluster):
+def test_leader_without_space_for_letters_steps_down_and_loses_none(cluster):
     leader = cluster.leader
     engine = cluster.engines[leader]
     engine._letter_store._pending_bytes_max = 1000
     cluster.disks[leader].full = True
     first = cluster.engines[leader].ledger.tip + 1
-    cluster.fill(5, bytes(300)).bury(*range(first, first + 5))
+    cluster.fill(5, bytes(300)).make_letters(*range(first, first + 5))
     cluster.run(4)
     assert engine.letters.stuck
     assert cluster.leader not in {None, leader}
@@ -258,10 +258,10 @@ def test_a_leader_whose_letters_find_no_space_makes_way_and_loses_none(cluster):
     assert len(cluster.disks[leader].letters) == 5
 
 
-def test_i8_a_disk_that_fails_under_the_letters_ends_the_node(cluster):
+def test_i8_letter_write_error_is_fatal(cluster):
     broken = cluster.followers[0]
     cluster.disks[broken].fail("letters", 5)
-    cluster.bury_new(1)
+    cluster.make_new_letters(1)
     assert [type(error) for error in cluster.fatal] == [StorageFailedError]
 
 
@@ -272,7 +272,7 @@ def entry(index):
     return b"\x00e%d" % index, index, 5
 
 
-def test_a_host_that_cannot_take_more_is_given_none():
+def test_entries_are_not_applied_while_host_signals_backpressure():
     member = Member()
     member.applies = False
     member.append(entry(2), entry(3), commit=3)
@@ -284,7 +284,7 @@ def test_a_host_that_cannot_take_more_is_given_none():
 
 
 @pytest.mark.parametrize("has", [False, True])
-def test_an_answer_says_whether_the_sender_has_all_letters(has):
+def test_append_response_reports_whether_all_letters_are_stored(has):
     member = Member()
     member.letters = has
     member.append(entry(2)).sync()

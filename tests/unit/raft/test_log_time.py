@@ -28,11 +28,11 @@ def cluster():
 
 
 def post(cluster):
-    heard = []
+    outcomes = []
     leader = cluster.engines[cluster.leader]
-    leader.proposer.accept(1, b"order 4711", KEY).addBoth(heard.append)
+    leader.proposer.accept(1, b"order 4711", KEY).addBoth(outcomes.append)
     cluster.run(0.1)
-    return heard[0]
+    return outcomes[0]
 
 
 def is_remembered_for_its_window(cluster):
@@ -45,7 +45,7 @@ def is_remembered_for_its_window(cluster):
     return again == Replayed(first) and not isinstance(post(cluster), Replayed)
 
 
-def test_after_all_nodes_were_down_for_days(cluster):
+def test_key_window_is_correct_after_days_of_downtime(cluster):
     post(cluster)
     cluster.crash("a", "b", "c")
     cluster.clock.advance(3 * 86_400)
@@ -55,7 +55,7 @@ def test_after_all_nodes_were_down_for_days(cluster):
     assert is_remembered_for_its_window(cluster)
 
 
-def test_after_an_hour_in_which_nobody_posted_and_another_node_leads(cluster):
+def test_key_window_is_correct_after_idle_hour_and_failover(cluster):
     cluster.run(3_600, 0.1)
     leader = cluster.leader
     cluster.crash(leader)
@@ -64,7 +64,7 @@ def test_after_an_hour_in_which_nobody_posted_and_another_node_leads(cluster):
     assert is_remembered_for_its_window(cluster)
 
 
-def test_a_vote_that_comes_late_brings_no_clock_of_the_past(cluster):
+def test_late_vote_does_not_leave_log_time_behind(cluster):
     """Two of three nodes restart after an outage, and the candidate is suspended for a minute."""
     cluster.crash("a", "b", "c")
     cluster.clock.advance(3_600)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.raft.logclock import BELIEVED_US, SLEW, LogClock
+from crowd.raft.logclock import SLEW, TRUSTED_JUMP_US, LogClock
 
 WALL = 1_700_000_000_000_000
 S = 1_000_000
@@ -18,7 +18,7 @@ def test_the_first_stamp_is_the_wall_clock():
     assert clock.stamp(WALL, 0.0) == WALL
 
 
-def test_the_first_stamp_is_what_a_majoritys_clocks_say():
+def test_first_stamp_follows_majority_of_clocks():
     """It may be preceded by another leader's entries that are not known to be committed."""
     clock = LogClock()
     clock.heard("b", WALL, 0.0)
@@ -28,7 +28,7 @@ def test_the_first_stamp_is_what_a_majoritys_clocks_say():
 
 
 @pytest.mark.parametrize("wrong", [-YEAR, -HOUR, HOUR, YEAR])
-def test_a_wrong_clock_of_who_leads_moves_log_time_by_a_thousandth(wrong):
+def test_wrong_leader_clock_slews_log_time_by_one_thousandth(wrong):
     clock = LogClock()
     clock.stamp(WALL, 10.0)
     for step in range(1, 1_001):
@@ -37,14 +37,14 @@ def test_a_wrong_clock_of_who_leads_moves_log_time_by_a_thousandth(wrong):
     assert clock.read(WALL + wrong, 1_010.0) == WALL + 1_000 * S + slew
 
 
-def test_reading_it_moves_nothing():
+def test_read_does_not_advance_log_time():
     clock = LogClock()
     clock.stamp(WALL, 10.0)
     assert [clock.read(WALL + YEAR, 11.0) for _ in range(5)] == [WALL + S + S // SLEW] * 5
     assert clock.stamp(WALL + S, 11.0) == WALL + S
 
 
-def test_who_saw_the_last_entry_knows_how_long_ago_that_was():
+def test_new_leader_continues_from_last_entry_by_monotonic_clock():
     clock = LogClock()
     clock.follow(WALL, 100.0)
     assert clock.stamp(WALL + HOUR, 3_700.0) == WALL + HOUR
@@ -67,7 +67,7 @@ def test_who_saw_the_last_entry_knows_how_long_ago_that_was():
         (YEAR, (YEAR + HOUR, 2 * YEAR), -YEAR - HOUR),
     ],
 )
-def test_after_all_were_down_a_majority_of_clocks_says_for_how_long(own, others, expected):
+def test_majority_of_clocks_determines_downtime(own, others, expected):
     """One wrong clock of three has no effect; two that agree can advance log time by any amount."""
     clock = LogClock()
     clock.follow(WALL, 5.0)
@@ -77,7 +77,7 @@ def test_after_all_were_down_a_majority_of_clocks_says_for_how_long(own, others,
     assert clock.stamp(WALL + own, 5.0) == WALL + max(0, expected)
 
 
-def test_a_voters_clock_goes_on_and_is_forgotten_with_it():
+def test_peer_clock_is_extrapolated_and_dropped_on_disconnection():
     clock = LogClock()
     clock.follow(WALL, 0.0)
     clock.heard("b", WALL + HOUR, 1.0)
@@ -86,20 +86,20 @@ def test_a_voters_clock_goes_on_and_is_forgotten_with_it():
     assert clock.lead(WALL + YEAR, 12.0, 3) == 0
 
 
-def test_a_node_alone_believes_its_clock_for_a_week():
+def test_single_node_trusts_clock_jump_of_up_to_one_week():
     """A larger jump may be a wrong clock; ignoring it only keeps data longer."""
     clock = LogClock()
     clock.follow(WALL, 0.0)
-    assert clock.lead(WALL + BELIEVED_US + 1, 0.0, 1) == -BELIEVED_US - 1
-    assert clock.stamp(WALL + BELIEVED_US + 1, 0.0) == WALL
-    assert clock.lead(WALL + BELIEVED_US, 0.0, 1) == BELIEVED_US
-    assert clock.stamp(WALL + BELIEVED_US, 0.0) == WALL + BELIEVED_US
+    assert clock.lead(WALL + TRUSTED_JUMP_US + 1, 0.0, 1) == -TRUSTED_JUMP_US - 1
+    assert clock.stamp(WALL + TRUSTED_JUMP_US + 1, 0.0) == WALL
+    assert clock.lead(WALL + TRUSTED_JUMP_US, 0.0, 1) == TRUSTED_JUMP_US
+    assert clock.stamp(WALL + TRUSTED_JUMP_US, 0.0) == WALL + TRUSTED_JUMP_US
 
 
 @given(
     st.lists(st.tuples(st.integers(0, 2**62), st.floats(0, 100)), min_size=1, max_size=50),
 )
-def test_stamps_never_go_back_and_pass_as_time_does(steps):
+def test_stamps_are_monotonic_and_track_elapsed_time(steps):
     clock, now = LogClock(), 0.0
     last = clock.stamp(WALL, now)
     for wall, passed in steps:

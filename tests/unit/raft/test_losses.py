@@ -30,21 +30,21 @@ def check(log, losses):
     missing = [
         position for position in before.pending(1, 0, 10_000) if log.messages[position] not in waits
     ]
-    told = {each.position for each in losses.missed}
+    reported = {each.position for each in losses.missed}
     if losses.uncounted:
-        entries = {before.place(position).index for position in missing if position not in told}
+        entries = {before.place(position).index for position in missing if position not in reported}
         # At the end of the log, the number of lost entries is unknown.
         assert len(entries) <= losses.uncounted or before.applied_index - max(entries) < 30
         return
     assert after.tip == before.tip
-    assert told.issuperset(missing)
+    assert reported.issuperset(missing)
     if not losses.others:  # otherwise more messages may already have been settled
-        assert told == set(missing)
+        assert reported == set(missing)
 
 
 @pytest.mark.parametrize("size_bytes", [1, 16, 300, 4096])
 @pytest.mark.parametrize("seed", range(8))
-def test_whatever_is_damaged_all_else_is_delivered(seed, size_bytes):
+def test_salvage_keeps_all_intact_messages(seed, size_bytes):
     log = Log(seed).live(150)
     log.damage(size_bytes)
     salvage = log.salvage()
@@ -55,7 +55,7 @@ def test_whatever_is_damaged_all_else_is_delivered(seed, size_bytes):
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_a_crash_while_it_is_mended_changes_nothing(seed):
+def test_salvage_interrupted_by_crash_can_be_repeated(seed):
     """A partly salvaged log is refused at startup."""
     log = Log(seed).live(150)
     log.damage(log.chance.choice((16, 3000)))
@@ -78,7 +78,7 @@ def test_a_crash_while_it_is_mended_changes_nothing(seed):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_below_a_checkpoint_nothing_but_the_damaged_messages_is_lost(seed):
+def test_below_checkpoint_only_corrupt_messages_are_lost(seed):
     """The checkpoint has the counts and consumer progress, so IDs stay and nothing is redelivered."""
     log = Log(seed).live(400)
     before = log.ledger
@@ -97,7 +97,7 @@ def test_below_a_checkpoint_nothing_but_the_damaged_messages_is_lost(seed):
 
 @pytest.mark.parametrize("is_restored", [False, True])
 @pytest.mark.parametrize("seed", [*range(12), 559])
-def test_a_log_without_its_beginning_goes_on(seed, is_restored):
+def test_compacted_log_is_salvaged(seed, is_restored):
     """Startup works from the newest checkpoint and, as on a joining node, from the oldest."""
     log = Log(seed)
     log.start()
@@ -127,13 +127,13 @@ def test_a_log_without_its_beginning_goes_on(seed, is_restored):
     for checkpoint in log.checkpoints:
         _, waits = log.started(checkpoint)
         pending = {log.messages[each] for each in before.pending(1, 0, 10_000)}
-        lacks = pending - missed - set(waits.values())
+        missing_bodies = pending - missed - set(waits.values())
         # At the end of the log, the number of lost entries is unknown.
-        assert len(lacks) <= 2 * losses.uncounted or not losses.again
+        assert len(missing_bodies) <= 2 * losses.uncounted or not losses.again
     assert log.salvage().examine() == Losses([])
 
 
-def test_all_messages_behind_an_entry_that_nobody_can_count_come_again():
+def test_messages_after_entry_of_unknown_count_are_redelivered():
     log = Log(1)
     log.start()
     for _ in range(30):
@@ -155,7 +155,7 @@ def test_all_messages_behind_an_entry_that_nobody_can_count_come_again():
     assert tags == [True] * 10 + [False] * 28
 
 
-def test_a_segment_that_is_gone_is_refused():
+def test_salvage_refuses_log_with_missing_segment():
     log = Log(1).live(400)
     log.disk.remove(f"{log.directory}/{log.segments()[1]}")
     with pytest.raises(DamagedError, match="a segment is missing"):

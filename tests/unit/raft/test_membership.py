@@ -11,8 +11,8 @@ from crowd.raft.membership import (
     MembershipState,
     Roster,
     Seat,
-    decode_roster,
-    encode_roster,
+    decode_raft_config,
+    encode_raft_config,
 )
 from crowd.raft.wire import PROTOCOL, Hello
 
@@ -41,7 +41,7 @@ def hello(name, founding=b"", *, empty=True, journal_id=None):
 
 def born(name, roster=ROSTER, *, present="abc", journal_id=None):
     """Return a member with the stored configuration `roster`, connected to `present`."""
-    made = member(name, encode_roster("leads", roster), journal_id=journal_id)
+    made = member(name, encode_raft_config("leads", roster), journal_id=journal_id)
     for other in present:
         if other != name:
             made.arrived(other, hello(other, empty=False))
@@ -51,7 +51,7 @@ def born(name, roster=ROSTER, *, present="abc", journal_id=None):
 # --- Bootstrap ---
 
 
-def test_only_the_first_name_founds_and_only_with_everyone_empty():
+def test_only_lowest_name_bootstraps_and_only_when_all_are_empty():
     a, b = member("a"), member("b")
     for one, others in ((a, "bc"), (b, "ac")):
         for name in others:
@@ -59,10 +59,10 @@ def test_only_the_first_name_founds_and_only_with_everyone_empty():
             assert not one.arrived(name, hello(name))
     assert not b.found()
     assert a.found()
-    assert a.memory == encode_roster("leads", ROSTER)
+    assert a.memory == encode_raft_config("leads", ROSTER)
 
 
-def test_who_founds_counts_by_the_roster_only_when_it_is_durable():
+def test_bootstrap_configuration_takes_effect_only_when_durable():
     a = member("a")
     a.arrived("b", hello("b"))
     a.arrived("c", hello("c"))
@@ -73,14 +73,14 @@ def test_who_founds_counts_by_the_roster_only_when_it_is_durable():
     assert (a.roster, a.standing) == (ROSTER, MembershipState.VOTER)
 
 
-def test_nobody_founds_while_one_holds_entries():
+def test_no_bootstrap_while_peer_has_entries():
     a = member("a")
     a.arrived("b", hello("b"))
     a.arrived("c", hello("c", empty=False))
     assert not a.found()
 
 
-def test_nobody_founds_once_one_has_left():
+def test_no_bootstrap_after_peer_disconnects():
     a = member("a")
     a.arrived("b", hello("b"))
     a.arrived("c", hello("c"))
@@ -88,7 +88,7 @@ def test_nobody_founds_once_one_has_left():
     assert not a.found()
 
 
-def test_a_node_without_peers_founds_at_once():
+def test_single_node_bootstraps_immediately():
     alone = Membership("leads", "a", ID["a"], {}, b"")
     assert alone.found()
     alone.remembered()
@@ -96,9 +96,9 @@ def test_a_node_without_peers_founds_at_once():
     assert alone.followers == frozenset()
 
 
-def test_the_others_take_the_roster_from_the_hello():
+def test_empty_node_adopts_configuration_from_hello():
     b = member("b")
-    assert b.arrived("a", hello("a", encode_roster("leads", ROSTER)))
+    assert b.arrived("a", hello("a", encode_raft_config("leads", ROSTER)))
     assert b.standing is MembershipState.UNBORN
     b.remembered()
     assert b.standing is MembershipState.VOTER
@@ -106,16 +106,16 @@ def test_the_others_take_the_roster_from_the_hello():
     assert not b.is_voter("c")  # not connected, so its journal ID is unverified
 
 
-def test_a_hello_with_a_roster_of_another_cluster_is_refused():
+def test_hello_with_configuration_of_other_cluster_is_rejected():
     with pytest.raises(MalformedError, match="cluster 'other', expected 'leads'"):
-        member("b").arrived("a", hello("a", encode_roster("other", ROSTER)))
+        member("b").arrived("a", hello("a", encode_raft_config("other", ROSTER)))
 
 
-def test_who_has_a_roster_takes_none_from_a_hello():
+def test_bootstrapped_node_ignores_configuration_in_hello():
     """Newer configurations arrive through the log, once committed."""
     b = born("b")
     newer = Roster(9, 0, ROSTER.seats[1:])
-    assert not b.arrived("a", hello("a", encode_roster("leads", newer)))
+    assert not b.arrived("a", hello("a", encode_raft_config("leads", newer)))
     b.remembered()
     assert b.roster == ROSTER
 
@@ -125,7 +125,7 @@ def test_who_has_a_roster_takes_none_from_a_hello():
 
 def test_d8_a_new_journal_under_an_old_name_is_a_learner_until_promoted():
     wiped = member("b", journal_id=ID["d"])
-    wiped.arrived("a", hello("a", encode_roster("leads", ROSTER), empty=False))
+    wiped.arrived("a", hello("a", encode_raft_config("leads", ROSTER), empty=False))
     wiped.remembered()
     assert wiped.standing is MembershipState.LEARNER
     a = born("a", present="c")
@@ -140,7 +140,7 @@ def test_d8_a_new_journal_under_an_old_name_is_a_learner_until_promoted():
     assert wiped.standing is MembershipState.VOTER
 
 
-def test_who_is_not_connected_does_not_count():
+def test_disconnected_member_does_not_count_as_voter():
     a = born("a")
     assert a.is_voter("b")
     a.left("b")
@@ -149,9 +149,9 @@ def test_who_is_not_connected_does_not_count():
     assert a.is_present("a")
 
 
-def test_who_is_not_in_the_roster_is_an_outsider():
+def test_node_absent_from_configuration_is_outsider():
     d = Membership("leads", "d", ID["d"], {**FILE, "d": "d.example:2107"}, b"")
-    d.arrived("a", hello("a", encode_roster("leads", ROSTER), empty=False))
+    d.arrived("a", hello("a", encode_raft_config("leads", ROSTER), empty=False))
     d.remembered()
     assert d.standing is MembershipState.OUTSIDER
     assert not d.is_voter("d")
@@ -159,7 +159,7 @@ def test_who_is_not_in_the_roster_is_an_outsider():
     assert d.addresses == FILE
 
 
-def test_who_was_expelled_is_an_outsider():
+def test_removed_member_is_outsider():
     c = born("c")
     assert c.follow(Roster(9, 0, (seat("a"), seat("b"))))
     c.remembered()
@@ -167,7 +167,7 @@ def test_who_was_expelled_is_an_outsider():
     assert not c.is_voter("c")
 
 
-def test_a_roster_that_is_no_news_changes_nothing():
+def test_configuration_that_is_not_newer_is_ignored():
     a = born("a", Roster(9, 0, ROSTER.seats))
     assert not a.follow(Roster(9, 0, ROSTER.seats[:1]))
     assert not a.follow(Roster(8, 0, ROSTER.seats[:1]))
@@ -175,7 +175,7 @@ def test_a_roster_that_is_no_news_changes_nothing():
     assert a.voters == {"a", "b", "c"}
 
 
-def test_a_nodes_own_file_says_where_a_member_is_before_the_roster_does():
+def test_address_in_config_file_overrides_replicated_address():
     moved = Roster(
         9, 0, (seat("a"), Seat("b", "elsewhere:1", ID["b"], 0), Seat("d", "d:1", b"", 9))
     )
@@ -183,14 +183,14 @@ def test_a_nodes_own_file_says_where_a_member_is_before_the_roster_does():
     assert a.addresses == {"b": FILE["b"], "d": "d:1"}
 
 
-def test_what_a_node_remembers_survives_a_restart():
-    a = member("a", encode_roster("leads", ROSTER))
+def test_stored_configuration_survives_restart():
+    a = member("a", encode_raft_config("leads", ROSTER))
     assert a.standing is MembershipState.VOTER
-    assert a.memory == encode_roster("leads", ROSTER)
+    assert a.memory == encode_raft_config("leads", ROSTER)
     assert not a.found()
 
 
-def test_a_damaged_memory_is_said_to_be():
+def test_corrupt_stored_configuration_raises_error():
     with pytest.raises(DamagedError, match="record of members"):
         member("a", b"\xff")
 
@@ -198,12 +198,12 @@ def test_a_damaged_memory_is_said_to_be():
 # --- Dialing direction ---
 
 
-def test_who_has_nothing_yet_calls_everybody_in_its_file():
+def test_empty_node_dials_all_peers_in_config_file():
     """Existing members might not dial a node that returns with an empty disk."""
     assert [member(name).dialled for name in "abc"] == [{"b", "c"}, {"a", "c"}, {"a", "b"}]
 
 
-def test_of_any_two_voters_one_calls_the_other():
+def test_exactly_one_of_two_voters_dials_the_other():
     seats = (seat("a", since=9), seat("b"), seat("c"), Seat("d", "d:1", ID["d"], 12))
     roster = Roster(12, 0, seats)
     calls = {one: born(one, roster).dialled for one in "abcd"}
@@ -213,21 +213,21 @@ def test_of_any_two_voters_one_calls_the_other():
                 assert (two in calls[one]) != (one in calls[two])
 
 
-def test_who_joined_later_calls_those_that_were_there():
+def test_newer_member_dials_older_members():
     """They may not know about it yet."""
     roster = Roster(12, 0, (seat("a", since=9), seat("b"), seat("c")))
     assert born("a", roster).dialled == {"b", "c"}
     assert born("b", roster).dialled == {"c"}
 
 
-def test_a_learner_is_called_by_all():
+def test_learner_is_dialed_by_all_members():
     """It may not know that it was added."""
     roster = Roster(12, 0, (seat("a"), seat("b"), Seat("d", "d:1", b"", 12)))
     assert "d" in born("a", roster).dialled
     assert "d" in born("b", roster).dialled
 
 
-def test_who_was_expelled_calls_everybody():
+def test_removed_member_dials_all_members():
     """This lets it inform members that missed the removal."""
     assert born("c", Roster(9, 0, (seat("a"), seat("b")))).dialled == {"a", "b"}
 
@@ -239,7 +239,7 @@ def caught_up(*names):
     return lambda name: name in names
 
 
-def test_nothing_changes_while_all_have_their_journals():
+def test_no_change_while_all_journal_ids_match():
     assert born("a").next_change(caught_up("a", "b", "c")) is None
 
 
@@ -255,26 +255,26 @@ def test_a_voter_with_another_journal_is_demoted_and_then_promoted():
     assert a.next_change(caught_up("b")) is None
 
 
-def test_who_has_not_everything_stays_what_it_is():
+def test_learner_is_promoted_only_when_caught_up():
     a = born("a", Roster(9, 0, (seat("a"), seat("b"), seat("c"), seat("d", votes=False))))
     a.arrived("d", hello("d"))
     assert a.next_change(caught_up("b", "c")) is None
     assert a.next_change(caught_up("d")) == Promote(name="d", journal_id=ID["d"], after=9)
 
 
-def test_a_learner_that_is_not_there_is_not_promoted():
+def test_disconnected_learner_is_not_promoted():
     a = born("a", Roster(9, 0, (seat("a"), seat("b"), seat("d", votes=False))))
     assert a.next_change(lambda _: True) is None
 
 
-def test_of_two_changes_one_is_next():
+def test_only_one_of_two_pending_changes_is_chosen():
     a = born("a", Roster(9, 0, (seat("a"), seat("b"), seat("c", votes=False))), present="")
     a.arrived("b", hello("b", journal_id=ID["d"]))
     a.arrived("c", hello("c"))
     assert a.next_change(lambda _: True) == Demote(name="b", after=9)
 
 
-def test_nobody_is_demoted_before_the_birth_is_applied():
+def test_no_demotion_before_bootstrap_entry_is_applied():
     """A change must name the previous one; an entry that names none would stop every node."""
     a = born("a", ROSTER, present="")
     a.arrived("b", hello("b", journal_id=ID["d"]))
@@ -302,43 +302,43 @@ rosters = st.builds(
 
 
 @given(rosters)
-def test_a_roster_reads_back_as_it_was(roster):
-    assert decode_roster("leads", encode_roster("leads", roster)) == roster
+def test_configuration_round_trips(roster):
+    assert decode_raft_config("leads", encode_raft_config("leads", roster)) == roster
 
 
 def decodes_or_is_malformed(data):
     try:
-        found = decode_roster("leads", data)
+        found = decode_raft_config("leads", data)
     except MalformedError:
         return
-    assert decode_roster("leads", encode_roster("leads", found)) == found
+    assert decode_raft_config("leads", encode_raft_config("leads", found)) == found
 
 
 @given(st.binary(max_size=200))
-def test_bytes_are_a_roster_or_malformed(data):
+def test_arbitrary_bytes_decode_as_configuration_or_are_malformed(data):
     decodes_or_is_malformed(data)
 
 
 @given(rosters, st.data())
-def test_a_roster_with_other_bytes_in_it_is_one_or_malformed(roster, data):
-    encoded = bytearray(encode_roster("leads", roster))
+def test_mutated_configuration_decodes_or_is_malformed(roster, data):
+    encoded = bytearray(encode_raft_config("leads", roster))
     for _ in range(data.draw(st.integers(1, 4))):
         start = data.draw(st.integers(0, len(encoded)))
         encoded[start : start + data.draw(st.integers(0, 4))] = data.draw(st.binary(max_size=4))
     decodes_or_is_malformed(bytes(encoded))
 
 
-def test_a_roster_of_another_cluster_is_refused():
+def test_configuration_of_other_cluster_is_rejected():
     with pytest.raises(MalformedError, match="cluster 'other', expected 'leads'"):
-        decode_roster("leads", encode_roster("other", ROSTER))
+        decode_raft_config("leads", encode_raft_config("other", ROSTER))
 
 
-def test_who_founded_a_cluster_anew_knows_where_before_it_has_read_its_log():
+def test_rebootstrap_index_is_known_before_log_is_read():
     """Other nodes' old data must not be mistaken for entries missing from this log."""
     learners = [seat(name, votes=False, since=7) for name in "bc"]
-    anew = Roster(7, 1, (seat("a", since=7), *learners))
-    assert born("a", anew).founded_alone == 7
-    assert born("b", anew, journal_id=b"").founded_alone == 0
+    restored = Roster(7, 1, (seat("a", since=7), *learners))
+    assert born("a", restored).solo_bootstrap_index == 7
+    assert born("b", restored, journal_id=b"").solo_bootstrap_index == 0
     grown = Roster(7, 1, (seat("a", since=2), *learners))
     for other in (ROSTER, Roster(2, 1, (seat("a", since=2),)), grown):
-        assert born("a", other).founded_alone == 0
+        assert born("a", other).solo_bootstrap_index == 0

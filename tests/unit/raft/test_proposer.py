@@ -12,16 +12,16 @@ from crowd.model.errors import (
     OutcomeUnknownError,
     RefusedError,
 )
-from crowd.model.idempotency import Grouped, Replayed, keyed, keyed_messages, pack_left_out
+from crowd.model.idempotency import Grouped, Replayed, key_records, keyed, pack_left_out
 from crowd.raft.proposer import (
     BATCH_BYTES_MAX,
+    BATCH_DELAY_S,
     BATCH_MESSAGES_MAX,
-    GATHER_S,
     GROUPS_BYTES_MAX,
     IN_FLIGHT_MAX,
-    OFFER_AGAIN_S,
-    SECOND_BYTES,
-    SECOND_MIN,
+    PIPELINE_BYTES_MIN,
+    PIPELINE_MESSAGES_MIN,
+    RESEND_S,
     Proposer,
 )
 
@@ -47,7 +47,7 @@ class FakeLedger:
 
     def known(self, keys, messages):
         spans = []
-        for place, count, key, request in keyed_messages(keys):
+        for place, count, key, request in key_records(keys):
             first, position = self.known_keys.get(key, (None, 0))
             if first is None:
                 return b""
@@ -65,7 +65,7 @@ class FakeLedger:
             self.accepted[command.session, command.number] = self.tip + 1
             without = self.without[command.session, command.number] = []
             gone = 0
-            for place, count, key, request in keyed_messages(command.keys):
+            for place, count, key, request in key_records(command.keys):
                 if key not in self.known_keys:
                     self.known_keys[key] = request, self.tip + 1 + place - gone
                     continue
@@ -96,19 +96,19 @@ class Node:
         return self.reachable
 
     def accept(self, body=b"x", key=None, request="r"):
-        heard = []
+        outcomes = []
         digests = b"" if key is None else key.ljust(16, b".") + request.encode() * 16
         self.proposer.accept(1, body, digests).addBoth(
-            lambda result: heard.append(getattr(result, "value", result))
+            lambda result: outcomes.append(getattr(result, "value", result))
         )
-        return heard
+        return outcomes
 
     def accept_group(self, *bodies, keys=b"", route=1):
-        heard = []
+        outcomes = []
         self.proposer.accept_group(route, bodies, keys).addBoth(
-            lambda result: heard.append(getattr(result, "value", result))
+            lambda result: outcomes.append(getattr(result, "value", result))
         )
-        return heard
+        return outcomes
 
     def pump(self, seconds=0.0):
         for _ in range(max(1, round(seconds / 0.05))):
@@ -124,17 +124,17 @@ class Node:
         return taken
 
 
-def test_messages_of_one_turn_are_one_proposal():
+def test_messages_in_one_turn_share_one_proposal():
     node = Node()
-    heard = [node.accept(b"%d" % place) for place in range(10)]
+    outcomes = [node.accept(b"%d" % place) for place in range(10)]
     node.pump()
     (accept,) = node.offered
     assert accept.messages == tuple(b"%d" % place for place in range(10))
     node.commit()
-    assert heard == [[place] for place in range(1, 11)]
+    assert outcomes == [[place] for place in range(1, 11)]
 
 
-def in_waves(count=SECOND_MIN):
+def in_waves(count=PIPELINE_MESSAGES_MIN):
     """Return a node whose last batch had `count` messages."""
     node = Node()
     for _ in range(count):
@@ -144,7 +144,7 @@ def in_waves(count=SECOND_MIN):
     return node
 
 
-def test_producers_that_post_again_become_one_wave():
+def test_closed_loop_producers_converge_on_one_batch():
     node = in_waves(40)
 
     def post(count):
@@ -164,32 +164,32 @@ def test_producers_that_post_again_become_one_wave():
     assert sizes == [40, 64, 64]
 
 
-def test_a_wave_that_does_not_come_is_not_waited_for():
+def test_batch_is_proposed_after_timeout_if_expected_messages_do_not_arrive():
     node = in_waves(50)
-    heard = node.accept()
+    outcomes = node.accept()
     node.pump()
     assert node.offered == []
-    node.clock.advance(GATHER_S)
+    node.clock.advance(BATCH_DELAY_S)
     node.commit()
-    assert heard == [51]
+    assert outcomes == [51]
 
 
-def test_one_who_is_alone_does_not_wait_for_others():
+def test_single_producer_has_no_batching_delay():
     node = Node()
     for turn in range(5):
-        heard = node.accept()
+        outcomes = node.accept()
         node.pump()
         node.commit()
-        assert heard == [turn + 1]
+        assert outcomes == [turn + 1]
 
 
-def test_beside_one_that_is_under_way_messages_gather_for_a_moment():
+def test_messages_are_batched_briefly_while_proposal_is_in_flight():
     node = Node()
     for _ in range(4):
         node.accept()
-        node.pump(GATHER_S / 4)
+        node.pump(BATCH_DELAY_S / 4)
     assert [len(accept.messages) for accept in node.offered] == [1]
-    node.pump(GATHER_S)
+    node.pump(BATCH_DELAY_S)
     assert [len(accept.messages) for accept in node.offered] == [1, 3]
     node.accept()
     node.commit()  # batching ends once no proposal is in flight
@@ -197,11 +197,11 @@ def test_beside_one_that_is_under_way_messages_gather_for_a_moment():
     assert [len(accept.messages) for accept in node.offered] == [1]
 
 
-def test_what_comes_while_proposals_are_under_way_gathers():
+def test_messages_are_batched_while_in_flight_limit_is_reached():
     node = Node()
     for turn in range(IN_FLIGHT_MAX + 5):
         node.accept(b"%d" % turn)
-        node.pump(GATHER_S)
+        node.pump(BATCH_DELAY_S)
     assert len(node.offered) == IN_FLIGHT_MAX
     node.commit()
     node.pump()
@@ -209,20 +209,20 @@ def test_what_comes_while_proposals_are_under_way_gathers():
     assert len(gathered.messages) == 5
 
 
-def test_beside_a_wave_only_a_large_batch_is_under_way():
+def test_after_large_batch_second_proposal_needs_minimum_count():
     node = in_waves()
-    for _ in range(SECOND_MIN + 100):
+    for _ in range(PIPELINE_MESSAGES_MIN + 100):
         node.accept()
     node.pump(0.01)
-    assert [len(accept.messages) for accept in node.offered] == [SECOND_MIN]
+    assert [len(accept.messages) for accept in node.offered] == [PIPELINE_MESSAGES_MIN]
     for _ in range(28):
         node.accept()
-    assert [len(accept.messages) for accept in node.offered] == [SECOND_MIN] * 2
+    assert [len(accept.messages) for accept in node.offered] == [PIPELINE_MESSAGES_MIN] * 2
 
 
-def test_beside_a_wave_groups_of_many_bytes_are_under_way():
+def test_after_large_batch_byte_threshold_starts_second_proposal():
     node = in_waves()
-    group = [bytes(SECOND_BYTES // 20)] * 10
+    group = [bytes(PIPELINE_BYTES_MIN // 20)] * 10
     node.accept()
     node.pump(0.01)
     node.accept_group(*group)
@@ -231,7 +231,7 @@ def test_beside_a_wave_groups_of_many_bytes_are_under_way():
     assert [len(accept.messages) for accept in node.offered] == [1, 20]
 
 
-def test_an_entry_stays_within_its_bound_unless_one_message_is_larger():
+def test_entry_size_is_limited_unless_one_message_exceeds_it():
     node = Node()
     for size in (600_000, 600_000, 3_000_000, 10):
         node.accept(b"x" * size)
@@ -244,17 +244,17 @@ def test_an_entry_stays_within_its_bound_unless_one_message_is_larger():
     assert all(len(sizes) == 1 or sum(sizes) <= BATCH_BYTES_MAX for sizes in seen)
 
 
-def test_silence_offers_the_same_number_again():
+def test_proposal_is_resent_with_same_number_after_timeout():
     node = Node()
-    heard = node.accept()
-    node.pump(OFFER_AGAIN_S + 0.2)
+    outcomes = node.accept()
+    node.pump(RESEND_S + 0.2)
     assert [accept.number for accept in node.offered] == [1, 1]
     node.commit()
-    assert heard == [1]
+    assert outcomes == [1]
     assert node.ledger.tip == 1
 
 
-def test_a_new_leader_is_offered_everything_at_once():
+def test_proposals_are_resent_immediately_to_new_leader():
     node = Node()
     node.accept()
     node.pump()
@@ -263,27 +263,27 @@ def test_a_new_leader_is_offered_everything_at_once():
     assert [accept.number for accept in node.offered] == [1]
 
 
-def test_what_was_offered_and_not_seen_is_unknown():
+def test_forwarded_proposal_times_out_with_unknown_outcome():
     node = Node()
-    heard = node.accept()
+    outcomes = node.accept()
     node.pump(5.2)
-    assert isinstance(heard[0], OutcomeUnknownError)
+    assert isinstance(outcomes[0], OutcomeUnknownError)
     assert not node.proposer.waiting
 
 
-def test_what_was_never_offered_is_not_stored():
+def test_unforwarded_proposal_times_out_with_no_quorum():
     node = Node()
     node.reachable = False
-    heard = node.accept()
+    outcomes = node.accept()
     node.pump(5.2)
-    assert isinstance(heard[0], NoQuorumError)
+    assert isinstance(outcomes[0], NoQuorumError)
 
 
 def test_each_message_has_its_own_deadline():
     node = Node()
     for _ in range(IN_FLIGHT_MAX):
         node.accept()
-        node.pump(GATHER_S)
+        node.pump(BATCH_DELAY_S)
     old = node.accept()
     node.pump(3)
     young = node.accept()
@@ -292,64 +292,64 @@ def test_each_message_has_its_own_deadline():
     assert young == []
 
 
-def test_a_number_that_was_given_up_is_never_used_again():
+def test_abandoned_proposal_number_is_not_reused():
     node = Node()
     node.accept()
     node.pump(5.2)
     node.offered.clear()
-    heard = node.accept()
+    outcomes = node.accept()
     node.pump()
     (accept,) = node.offered
     assert (accept.number, accept.low) == (2, 2)
     node.commit()
-    assert heard == [1]
+    assert outcomes == [1]
 
 
-def test_low_is_the_oldest_that_is_still_wanted():
+def test_low_is_oldest_pending_proposal_number():
     node = Node()
     for _ in range(IN_FLIGHT_MAX):
         node.accept()
-        node.pump(GATHER_S)
+        node.pump(BATCH_DELAY_S)
     assert [(a.number, a.low) for a in node.offered if isinstance(a, Accept)] == [
         (number + 1, 1) for number in range(IN_FLIGHT_MAX)
     ]
 
 
-def test_a_closed_session_is_opened_anew_and_its_proposals_are_unknown():
+def test_closed_session_is_reopened_and_its_proposals_have_unknown_outcome():
     node = Node()
-    heard = node.accept()
+    outcomes = node.accept()
     node.pump()
     node.ledger.open = set()
     node.proposer.applied()
-    assert isinstance(heard[0], OutcomeUnknownError)
+    assert isinstance(outcomes[0], OutcomeUnknownError)
     node.offered.clear()
     node.pump(0.1)
     node.commit()
-    heard = node.accept()
+    outcomes = node.accept()
     node.pump()
     node.commit()
-    assert heard == [1]
+    assert outcomes == [1]
 
 
-def test_draining_refuses_the_new_and_waits_for_the_old():
+def test_drain_rejects_new_messages_and_waits_for_pending_ones():
     node = Node()
-    heard, drained = node.accept(), []
+    outcomes, drained = node.accept(), []
     node.proposer.drain().addCallback(drained.append)
     assert isinstance(node.accept()[0], DrainingError)
     assert not drained
     node.pump()
     node.commit()
-    assert heard == [1]
+    assert outcomes == [1]
     assert drained == [None]
 
 
 @pytest.mark.parametrize("session", [True, False])
-def test_a_producer_always_hears_something(session):
+def test_stop_gives_every_producer_an_outcome(session):
     node = Node(session=session)
-    heard = [node.accept() for _ in range(5)]
+    outcomes = [node.accept() for _ in range(5)]
     node.pump()
     node.proposer.stop()
-    assert all(len(one) == 1 for one in heard)
+    assert all(len(one) == 1 for one in outcomes)
 
 
 # --- Idempotency keys -----------------------------------------------------------------------------
@@ -360,13 +360,13 @@ def kinds_of(heard):
     return [one if isinstance(one, int | Replayed | Grouped) else type(one) for (one,) in heard]
 
 
-def test_each_message_of_a_batch_hears_its_own_result():
+def test_each_message_in_batch_gets_its_own_outcome():
     """A new message gets a position; a known key gets the original position or an error."""
     node = Node()
     known = node.accept(b"one", b"k1")
     node.pump().commit()
     assert known == [1]
-    heard = [
+    outcomes = [
         node.accept(b"two"),
         node.accept(b"one", b"k1"),
         node.accept(b"three", b"k2"),
@@ -374,44 +374,44 @@ def test_each_message_of_a_batch_hears_its_own_result():
         node.accept(b"four"),
     ]
     node.pump().commit()
-    assert kinds_of(heard) == [2, Replayed(1), 3, KeyReusedError, 4]
+    assert kinds_of(outcomes) == [2, Replayed(1), 3, KeyReusedError, 4]
     assert node.proposer.waiting_count == 0
 
 
 def test_the_same_key_twice_in_one_batch_is_stored_once():
     node = Node()
-    heard = [node.accept(b"x", b"k") for _ in range(3)]
+    outcomes = [node.accept(b"x", b"k") for _ in range(3)]
     node.pump()
     (accept,) = node.offered
-    assert [place for place, *_ in keyed_messages(accept.keys)] == [0, 1, 2]
+    assert [place for place, *_ in key_records(accept.keys)] == [0, 1, 2]
     node.commit()
-    assert kinds_of(heard) == [1, Replayed(1), Replayed(1)]
+    assert kinds_of(outcomes) == [1, Replayed(1), Replayed(1)]
 
 
 def test_a_batch_of_known_keys_alone_stores_nothing():
     node = Node()
     node.accept(b"x", b"k")
     node.pump().commit()
-    heard = [node.accept(b"x", b"k"), node.accept(b"x", b"k", "s")]
+    outcomes = [node.accept(b"x", b"k"), node.accept(b"x", b"k", "s")]
     node.pump().commit()
-    assert kinds_of(heard) == [Replayed(1), KeyReusedError]
+    assert kinds_of(outcomes) == [Replayed(1), KeyReusedError]
     assert node.ledger.tip == 1
 
 
-def test_a_proposal_that_is_offered_again_has_the_same_results():
+def test_resent_proposal_has_same_outcomes():
     """The old leader may already have stored it; the duplicate has no effect."""
     node = Node()
-    heard = [node.accept(b"x", b"k"), node.accept(b"x", b"k"), node.accept(b"y")]
+    outcomes = [node.accept(b"x", b"k"), node.accept(b"x", b"k"), node.accept(b"y")]
     node.pump()
     node.proposer.leader_changed()
     first, second = node.offered
     assert first == second
     node.commit()
-    assert kinds_of(heard) == [1, Replayed(1), 2]
+    assert kinds_of(outcomes) == [1, Replayed(1), 2]
     assert node.ledger.tip == 2
 
 
-def test_keys_stay_with_their_messages_when_older_ones_were_given_up():
+def test_keys_stay_with_their_messages_after_older_messages_expire():
     node = Node()
     node.reachable = False
     early = [node.accept(b"1", b"k1"), node.accept(b"2")]
@@ -423,16 +423,16 @@ def test_keys_stay_with_their_messages_when_older_ones_were_given_up():
     node.reachable = True
     node.pump(1.0)
     (accept,) = node.offered
-    assert [place for place, *_ in keyed_messages(accept.keys)] == [0, 2]
+    assert [place for place, *_ in key_records(accept.keys)] == [0, 2]
     node.commit()
     assert kinds_of(late) == [1, 2, Replayed(1)]
 
 
-def test_who_gave_up_does_not_hear_again_and_the_others_hear_their_own():
+def test_expired_message_gets_one_outcome_and_rest_of_batch_succeeds():
     node = Node()
     for _ in range(IN_FLIGHT_MAX):
         node.accept()
-        node.pump(GATHER_S)
+        node.pump(BATCH_DELAY_S)
     node.pump(3.0)
     old = node.accept(b"x", b"k")
     node.pump(1.0)
@@ -451,85 +451,85 @@ REFUSALS = [BacklogFullError("full", retry_after_s=9), DrainingError("stopping")
 
 
 @pytest.mark.parametrize("refusal", REFUSALS)
-def test_i2_what_is_stored_already_is_not_refused(refusal):
+def test_i2_already_stored_message_is_not_rejected(refusal):
     """The producer gets the original response or a 422; reporting "not stored" would be false."""
     node = Node()
     node.accept(b"x", b"k")
     node.pump().commit()
     node.proposer.refusal = refusal
-    heard = [
+    outcomes = [
         node.accept(b"x", b"k"), node.accept(b"y", b"k", "s"), node.accept(b"z", b"new"),
         node.accept(b"x"),
     ]  # fmt: skip
-    assert kinds_of(heard) == [Replayed(1), KeyReusedError, type(refusal), type(refusal)]
+    assert kinds_of(outcomes) == [Replayed(1), KeyReusedError, type(refusal), type(refusal)]
     assert node.proposer.refused == 2
     node.pump()
     assert (node.offered, node.proposer.waiting) == ([], False)
 
 
-def test_i2_a_route_that_is_refused_answers_what_is_stored_already():
+def test_i2_blocked_route_replays_already_stored_message():
     node = Node()
     node.accept(b"x", b"k")
     node.pump().commit()
     node.proposer.refusals = {1: BacklogFullError("full")}
-    heard = [node.accept(b"x", b"k"), node.accept(b"x", b"new")]
-    assert kinds_of(heard) == [Replayed(1), BacklogFullError]
+    outcomes = [node.accept(b"x", b"k"), node.accept(b"x", b"new")]
+    assert kinds_of(outcomes) == [Replayed(1), BacklogFullError]
 
 
-def test_before_there_is_a_ledger_every_key_is_refused():
+def test_keyed_message_is_rejected_before_ledger_is_available():
     proposer = Proposer("a", Clock(), None, None, acknowledge_within_s=5.0)
     proposer.refusal = DrainingError("stopping")
-    heard = []
-    proposer.accept(1, b"x", b"k" * 32).addErrback(lambda failure: heard.append(failure.type))
-    assert heard == [DrainingError]
+    outcomes = []
+    proposer.accept(1, b"x", b"k" * 32).addErrback(lambda failure: outcomes.append(failure.type))
+    assert outcomes == [DrainingError]
 
 
 # --- Groups ---------------------------------------------------------------------------------------
 
 
-def test_a_group_is_in_one_entry_and_heard_of_once():
+def test_group_is_contiguous_in_one_entry_and_gets_one_outcome():
     node = Node()
-    heard = [node.accept(b"a"), node.accept_group(b"b", b"c", b"d"), node.accept(b"e")]
+    outcomes = [node.accept(b"a"), node.accept_group(b"b", b"c", b"d"), node.accept(b"e")]
     assert node.proposer.waiting_count == 3
     node.pump()
     (accept,) = node.offered
     assert accept.messages == (b"a", b"b", b"c", b"d", b"e")
     assert accept.routes == (1,) * 5
     node.commit()
-    assert heard == [[1], [Grouped(2, 3)], [5]]
+    assert outcomes == [[1], [Grouped(2, 3)], [5]]
     assert node.proposer.waiting_count == 0
 
 
 def test_a_group_is_never_split():
     node = Node()
-    heard = [node.accept_group(*[b"x"] * 3_000), node.accept_group(*[b"x"] * 3_000)]
+    outcomes = [node.accept_group(*[b"x"] * 3_000), node.accept_group(*[b"x"] * 3_000)]
     half = b"x" * (BATCH_BYTES_MAX // 2 - 20)
-    heard += [node.accept_group(half, b"1"), node.accept(half), node.accept_group(half, half)]
+    outcomes += [node.accept_group(half, b"1"), node.accept(half), node.accept_group(half, half)]
     node.pump()
     assert [len(command.messages) for command in node.offered] == [3_000, 3_002, 1, 2]
     while node.offered:
         assert all(len(command.messages) <= BATCH_MESSAGES_MAX for command in node.offered)
         node.commit()
         node.pump()
-    firsts = [getattr(one[0], "first", one[0]) for one in heard]
+    firsts = [getattr(one[0], "first", one[0]) for one in outcomes]
     assert firsts == [1, 3_001, 6_001, 6_003, 6_004]
 
 
-def test_keys_of_groups_move_with_them():
+def test_group_keys_are_offset_by_position_in_batch():
     """Covers one key for a whole group, and one key per message."""
     node = Node()
     whole = keyed(0, b"w" * 32, 3)
     each = keyed(0, b"x" * 32) + keyed(1, b"y" * 32)
-    heard = [node.accept(b"1"), node.accept_group(b"2", b"3", b"4", keys=whole)]
-    heard.append(node.accept_group(b"5", b"6", keys=each))
+    outcomes = [node.accept(b"1"), node.accept_group(b"2", b"3", b"4", keys=whole)]
+    outcomes.append(node.accept_group(b"5", b"6", keys=each))
     node.pump()
     (accept,) = node.offered
-    assert [(place, count) for place, count, *_ in keyed_messages(accept.keys)] == [
+    assert [(place, count) for place, count, *_ in key_records(accept.keys)] == [
         (1, 3), (4, 1), (5, 1),
     ]  # fmt: skip
     node.commit()
-    assert heard == [[1], [Grouped(2, 3)], [Grouped(5, 2)]]
-    heard = [
+    assert outcomes == [[1], [Grouped(2, 3)], [Grouped(5, 2)]]
+    outcomes = [
         node.accept(b"7"),
         node.accept_group(b"2", b"3", b"4", keys=whole),
         node.accept_group(b"8", b"6", b"9", keys=keyed(1, b"y" * 32)),
@@ -537,13 +537,13 @@ def test_keys_of_groups_move_with_them():
         node.accept(b"10"),
     ]
     node.pump().commit()
-    assert kinds_of(heard) == [
+    assert kinds_of(outcomes) == [
         7, Grouped(8, 3, ((0, 3, 2),)), Grouped(8, 3, ((1, 1, 6),)), KeyReusedError, 10,
     ]  # fmt: skip
-    assert heard[2][0].positions() == [8, 6, 9]
+    assert outcomes[2][0].positions() == [8, 6, 9]
 
 
-def test_a_group_that_was_never_offered_is_not_stored_and_one_that_was_is_unknown():
+def test_group_times_out_with_no_quorum_or_unknown_if_forwarded():
     node = Node()
     node.reachable = False
     early = [node.accept(b"0"), node.accept_group(b"1", b"2", keys=keyed(0, b"k" * 32, 2))]
@@ -554,13 +554,13 @@ def test_a_group_that_was_never_offered_is_not_stored_and_one_that_was_is_unknow
     node.pump(1.0)
     (accept,) = node.offered
     assert accept.messages == (b"3", b"4", b"5")
-    assert [(place, count) for place, count, *_ in keyed_messages(accept.keys)] == [(1, 2)]
+    assert [(place, count) for place, count, *_ in key_records(accept.keys)] == [(1, 2)]
     node.pump(5.1)
     assert kinds_of(late) == [OutcomeUnknownError, OutcomeUnknownError]
     assert node.proposer.waiting_count == 0
 
 
-def test_a_group_is_refused_as_a_message_is():
+def test_group_is_rejected_like_single_message():
     node = Node()
     node.proposer.refusals = {2: DrainingError("full")}
     assert kinds_of([node.accept_group(b"1", route=2)]) == [DrainingError]
@@ -568,7 +568,7 @@ def test_a_group_is_refused_as_a_message_is():
     assert kinds_of([node.accept_group(b"1")]) == [DrainingError]
 
 
-def test_i2_a_group_that_is_stored_already_is_not_refused():
+def test_i2_already_stored_group_is_not_rejected():
     """Every message of the group must be stored, under one key or one key each."""
     node = Node()
     whole, each = keyed(0, b"w" * 32, 2), keyed(0, b"x" * 32) + keyed(1, b"y" * 32)
@@ -579,23 +579,23 @@ def test_i2_a_group_that_is_stored_already_is_not_refused():
     known = [node.accept_group(b"1", b"2", keys=whole), node.accept_group(b"4", b"3", keys=each)]
     assert [one.positions() for (one,) in known] == [[1, 2], [3, 4]]
     assert [sum(count for _, count, _ in one.replayed) for (one,) in known] == [2, 2]
-    heard = [
+    outcomes = [
         node.accept_group(b"1", b"0", keys=keyed(0, b"w" * 16 + b"z" * 16, 2)),
         node.accept_group(b"3", b"4", b"5", keys=each),
         node.accept_group(b"3", b"5", keys=keyed(0, b"x" * 32) + keyed(1, b"z" * 32)),
         node.accept_group(b"1", b"2"),
     ]
-    assert kinds_of(heard) == [KeyReusedError, *[BacklogFullError] * 3]
+    assert kinds_of(outcomes) == [KeyReusedError, *[BacklogFullError] * 3]
     assert node.proposer.refused == 3
 
 
-def test_i7_groups_that_wait_have_a_bound():
+def test_i7_bytes_of_pending_groups_are_limited():
     node = Node(session=False)
     million = b"x" * (BATCH_BYTES_MAX - 100)
-    heard = [node.accept_group(million) for _ in range(GROUPS_BYTES_MAX // len(million) + 2)]
-    assert [kinds_of([one]) for one in heard if one] == [[RefusedError]] * 2
+    outcomes = [node.accept_group(million) for _ in range(GROUPS_BYTES_MAX // len(million) + 2)]
+    assert [kinds_of([one]) for one in outcomes if one] == [[RefusedError]] * 2
     node.proposer.stop()
-    assert all(heard)
+    assert all(outcomes)
     assert node.proposer._groups_bytes == 0
 
 
@@ -624,19 +624,19 @@ def wanted(node, places, waited_s=0.0, route=1):
     return [waiter.heard for waiter in waiters]
 
 
-def test_many_messages_at_once_are_like_each_of_them():
+def test_accept_many_behaves_like_repeated_accept():
     node = Node()
-    heard = [node.accept(), *many(node, 3), node.accept()]
+    outcomes = [node.accept(), *many(node, 3), node.accept()]
     assert node.proposer.waiting_count == 5
     node.pump()
     (accept,) = node.offered
     assert accept.messages == (b"x", b"0", b"1", b"2", b"x")
     node.commit()
-    assert heard == [[place] for place in range(1, 6)]
+    assert outcomes == [[place] for place in range(1, 6)]
     assert not node.proposer.waiting
 
 
-def test_many_messages_are_refused_at_once_where_one_is():
+def test_accept_many_rejects_like_accept():
     node = Node()
     node.proposer.refusals = {2: BacklogFullError("full")}
     assert isinstance(many(node, 2, route=2)[1][0], BacklogFullError)
@@ -646,7 +646,7 @@ def test_many_messages_are_refused_at_once_where_one_is():
     assert node.proposer.waiting_count == 1
 
 
-def test_i2_among_many_too_what_is_stored_already_is_not_refused():
+def test_i2_accept_many_does_not_reject_already_stored_messages():
     node = Node()
     group = ((b"b", b"c"), keyed(0, b"k" * 32, 2))
     places = [(b"a", b"j" * 32), group, (b"d", b"n" * 32)]
@@ -660,18 +660,18 @@ def test_i2_among_many_too_what_is_stored_already_is_not_refused():
     assert not node.proposer.waiting
 
 
-def test_what_messages_waited_before_they_came_counts():
+def test_earlier_waiting_time_counts_towards_deadline():
     node = Node()
     node.reachable = False
-    heard = many(node, 2, waited_s=3.0)
+    outcomes = many(node, 2, waited_s=3.0)
     node.pump(1.9)
-    assert heard == [[], []]
+    assert outcomes == [[], []]
     node.pump(0.2)
-    assert all(isinstance(one, NoQuorumError) for (one,) in heard)
+    assert all(isinstance(one, NoQuorumError) for (one,) in outcomes)
     assert node.proposer.waiting_count == 0
 
 
-def test_a_deadline_is_not_before_those_of_the_messages_before_it():
+def test_deadlines_are_non_decreasing():
     """Checking the oldest message is then enough to detect a timeout."""
     node = Node(session=False)
     first = node.accept()
@@ -683,38 +683,38 @@ def test_a_deadline_is_not_before_those_of_the_messages_before_it():
     assert isinstance(late[0], NoQuorumError)
 
 
-def test_keys_and_groups_come_among_many_as_they_do_alone():
+def test_accept_many_supports_keys_and_groups():
     node = Node()
     group = ((b"b", b"c"), keyed(0, b"k" * 32, 2))
-    heard = wanted(node, [(b"a", b"j" * 32), group, (b"d", b"")])
+    outcomes = wanted(node, [(b"a", b"j" * 32), group, (b"d", b"")])
     assert node.proposer.waiting_count == 3
     node.pump()
     (accept,) = node.offered
     assert accept.messages == (b"a", b"b", b"c", b"d")
-    assert [(place, count) for place, count, *_ in keyed_messages(accept.keys)] == [(0, 1), (1, 2)]
+    assert [(place, count) for place, count, *_ in key_records(accept.keys)] == [(0, 1), (1, 2)]
     node.commit()
-    assert heard == [[1], [Grouped(2, 2)], [4]]
+    assert outcomes == [[1], [Grouped(2, 2)], [4]]
     again = wanted(node, [(b"a", b"j" * 32), group, (b"a", b"j" * 16 + b"x" * 16)])
     node.pump().commit()
     assert kinds_of(again) == [Replayed(1), Grouped(5, 2, ((0, 2, 2),)), KeyReusedError]
     assert node.proposer.waiting_count == 0
 
 
-def test_i7_groups_among_many_have_the_bound_of_all():
+def test_i7_accept_many_enforces_group_byte_limit():
     node = Node(session=False)
     million = b"x" * (BATCH_BYTES_MAX - 100)
     places = [((million,), b"")] * (GROUPS_BYTES_MAX // len(million) + 2)
-    heard = wanted(node, places)
-    assert [kinds_of([one]) for one in heard if one] == [[RefusedError]] * 2
+    outcomes = wanted(node, places)
+    assert [kinds_of([one]) for one in outcomes if one] == [[RefusedError]] * 2
     node.proposer.stop()
     assert node.proposer._groups_bytes == 0
 
 
-def test_a_group_larger_than_the_bound_gets_in_alone():
+def test_oversized_group_is_accepted_when_no_other_is_pending():
     """Otherwise its producer would be asked to retry forever."""
     huge = b"x" * (GROUPS_BYTES_MAX + 1)
     assert not Node(session=False).accept_group(huge)
     node = Node(session=False)
-    heard = wanted(node, [((huge,), b""), ((b"small",), b"")])
-    assert [kinds_of([one]) for one in heard if one] == [[RefusedError]]
+    outcomes = wanted(node, [((huge,), b""), ((b"small",), b"")])
+    assert [kinds_of([one]) for one in outcomes if one] == [[RefusedError]]
     assert node.proposer.refused == 1

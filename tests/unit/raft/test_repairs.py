@@ -4,7 +4,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from crowd.model.errors import DamagedEntryError, PeerRejectedError
-from crowd.raft.repairs import ASK_AGAIN_S, ASKED_AT_ONCE, READ_AGAIN_S, Repairs
+from crowd.raft.repairs import ASKED_AT_ONCE, READ_AGAIN_S, REQUEST_TIMEOUT_S, Repairs
 from crowd.raft.status import describe
 from crowd.raft.wire import AppendEntries, Fetch, Fetched, PreVote
 from tests.unit.raft.alone import FakeJournal, Member
@@ -24,7 +24,7 @@ def needle(number):
     return b"needle-%02d-" % number + b"x" * 500
 
 
-def hit(disk, number):
+def corrupt_message(disk, number):
     """Corrupt one byte of message `number` on a disk."""
     for path, inode in disk.inodes.items():
         place = inode.seen.find(needle(number)[:10])
@@ -36,7 +36,7 @@ def hit(disk, number):
 
 def damage(cluster, name, number):
     """Corrupt one byte of a message on a member's disk and return its entry's index."""
-    hit(cluster.disks[name], number)
+    corrupt_message(cluster.disks[name], number)
     return cluster.engines[name].ledger.place(number + 1).index
 
 
@@ -50,13 +50,13 @@ def whole(cluster, name):
 
 
 def repaired(cluster, name):
-    return cluster.engines[name].repairs.mended_entries
+    return cluster.engines[name].repairs.repaired_entries
 
 
 # --- In a cluster ---------------------------------------------------------------------------------
 
 
-def test_d9_a_message_that_cannot_be_delivered_is_mended_from_a_follower(cluster):
+def test_d9_corrupt_entry_found_by_delivery_is_repaired_from_follower(cluster):
     leader = cluster.engines[cluster.leader]
     index = damage(cluster, cluster.leader, 3)
     with pytest.raises(DamagedEntryError) as caught:
@@ -70,7 +70,7 @@ def test_d9_a_message_that_cannot_be_delivered_is_mended_from_a_follower(cluster
     cluster.converge()
 
 
-def test_d9_an_entry_for_a_follower_is_mended_before_it_is_sent(cluster):
+def test_d9_corrupt_entry_is_repaired_before_replication(cluster):
     away = cluster.followers[0]
     cluster.crash(away)
     cluster.wipe(away)
@@ -86,13 +86,13 @@ def test_d9_an_entry_for_a_follower_is_mended_before_it_is_sent(cluster):
     assert whole(cluster, away)
 
 
-def test_d9_an_entry_that_cannot_be_applied_is_mended_first(cluster):
+def test_d9_corrupt_entry_is_repaired_before_it_is_applied(cluster):
     """The corruption occurs after startup has verified the entry."""
     name = cluster.followers[0]
     index = cluster.engines[name].ledger.place(11).index
     cluster.crash(name)
     cluster.start(name)
-    hit(cluster.disks[name], 10)
+    corrupt_message(cluster.disks[name], 10)
     engine = cluster.engines[name]
     cluster.run_until(lambda: engine.repairs.holes)
     assert engine.raft.applied_index == index - 1
@@ -101,7 +101,7 @@ def test_d9_an_entry_that_cannot_be_applied_is_mended_first(cluster):
 
 
 @pytest.mark.parametrize("place", [0, 1], ids=["leader", "follower"])
-def test_d9_the_scrub_finds_what_nobody_reads_and_has_it_mended(cluster, place):
+def test_d9_scrub_detects_and_repairs_unread_entries(cluster, place):
     name = [cluster.leader, cluster.followers[0]][place]
     for number in (2, 3, 5):
         damage(cluster, name, number)
@@ -112,7 +112,7 @@ def test_d9_the_scrub_finds_what_nobody_reads_and_has_it_mended(cluster, place):
     cluster.converge()
 
 
-def test_d9_mending_is_durable(cluster):
+def test_d9_repair_is_durable(cluster):
     name = cluster.followers[0]
     damage(cluster, name, 2)
     cluster.run(5)
@@ -124,7 +124,7 @@ def test_d9_mending_is_durable(cluster):
     assert repaired(cluster, name) == 0
 
 
-def test_d9_a_copy_that_is_damaged_too_is_mended_from_the_third(cluster):
+def test_d9_entry_corrupt_on_two_nodes_is_repaired_from_third(cluster):
     one, two = cluster.followers
     damage(cluster, one, 2)
     damage(cluster, two, 2)
@@ -134,7 +134,7 @@ def test_d9_a_copy_that_is_damaged_too_is_mended_from_the_third(cluster):
     cluster.converge()
 
 
-def test_d9_without_a_peer_it_waits_and_says_so():
+def test_d9_single_node_reports_corruption_and_keeps_accepting():
     alone = Cluster(size=1).start().run(2)
     for number in range(40):
         alone.fill(1, needle(number))
@@ -142,13 +142,13 @@ def test_d9_without_a_peer_it_waits_and_says_so():
     damage(alone, "a", 2)
     alone.run(10)
     assert describe(alone.engines["a"])["damaged_entries"] == 1
-    heard = alone.post("a")  # work that does not need the entry continues
+    outcomes = alone.post("a")  # work that does not need the entry continues
     alone.run(1)
-    assert isinstance(heard[0], int)
+    assert isinstance(outcomes[0], int)
     assert not alone.fatal
 
 
-def test_d9_a_member_that_was_away_mends_when_its_peers_are_back(cluster):
+def test_d9_partitioned_member_repairs_after_reconnecting(cluster):
     leader, (one, two) = cluster.leader, cluster.followers
     cluster.wires.partition(one)
     damage(cluster, one, 2)
@@ -161,7 +161,7 @@ def test_d9_a_member_that_was_away_mends_when_its_peers_are_back(cluster):
     assert {leader, two} < set(cluster.engines)
 
 
-def test_d9_a_node_with_a_hole_does_not_lead(cluster):
+def test_d9_node_with_corrupt_entry_does_not_become_leader(cluster):
     """Its followers would wait for an entry that it cannot send."""
     one, two = cluster.followers
     send = cluster.wires.send
@@ -175,20 +175,20 @@ def test_d9_a_node_with_a_hole_does_not_lead(cluster):
     assert not [m for a, _, m in cluster.wires.sent if a == one and isinstance(m, PreVote)]
 
 
-def test_d9_an_entry_that_no_other_has_yet_does_not_hold_the_cluster_up(cluster):
+def test_d9_leader_with_corrupt_unreplicated_entry_is_replaced(cluster):
     leader, send = cluster.leader, cluster.wires.send
     cluster.wires.send = lambda a, b, m: (
         (isinstance(m, AppendEntries) and bool(m.entries)) or send(a, b, m)
     )
-    heard = []
+    outcomes = []
     for number in range(40, 44):  # more than the journal caches
-        heard.append(cluster.post(leader, needle(number) * 10))
+        outcomes.append(cluster.post(leader, needle(number) * 10))
         cluster.run(0.05)
-    assert not any(heard)
+    assert not any(outcomes)
     index = next(
         index for command, index, _ in cluster.journals[leader][:] if needle(41) in command
     )
-    hit(cluster.disks[leader], 41)
+    corrupt_message(cluster.disks[leader], 41)
     with pytest.raises(DamagedEntryError):
         cluster.journals[leader].entry(index)
     cluster.wires.send = send
@@ -201,7 +201,7 @@ def test_d9_an_entry_that_no_other_has_yet_does_not_hold_the_cluster_up(cluster)
     assert cluster.engines[leader].repairs.holes == 0
 
 
-def test_d9_damage_below_the_floor_goes_with_the_log():
+def test_d9_compaction_clears_pending_repair():
     cluster = Cluster(pace=BRISK).start().run(4)
     for number in range(40):
         cluster.fill(1, needle(number))
@@ -217,7 +217,7 @@ def test_d9_damage_below_the_floor_goes_with_the_log():
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_d9_damage_anywhere_is_mended_under_load(seed):
+def test_d9_random_corruption_is_repaired_under_load(seed):
     cluster = Cluster(seed=seed).start().run(4)
     for number in range(60):
         cluster.fill(1, needle(number))
@@ -235,7 +235,7 @@ def test_d9_damage_anywhere_is_mended_under_load(seed):
 # --- Single member ---
 
 
-def test_nothing_is_applied_past_a_hole():
+def test_applying_stops_at_corrupt_entry_until_repaired():
     member = Member().append(*((b"\x00", n, 5) for n in range(2, 7))).sync()
     member.journal.damaged = {4}
     member.append(prev=(6, 5), commit=6).wait(0.01)
@@ -248,7 +248,7 @@ def test_nothing_is_applied_past_a_hole():
     assert member.applied == [2, 3, 4, 5, 6]
 
 
-def test_a_member_with_a_hole_asks_for_no_vote():
+def test_member_with_corrupt_entry_sends_no_prevote():
     member = Member()
     member.whole = False
     for _ in range(20):
@@ -277,14 +277,14 @@ class Node:
             self.send,
             lambda: list(self.peers),
             self.came.append,
-            self.all_mended,
+            self.all_repaired,
         )
 
     def send(self, name, message):
         self.sent.append((name, message))
         return True
 
-    def all_mended(self):
+    def all_repaired(self):
         self.mended += 1
 
     def damage(self, *indices):
@@ -297,32 +297,32 @@ class Node:
         return asked
 
     def wait(self):
-        self.clock.advance(ASK_AGAIN_S)
+        self.clock.advance(REQUEST_TIMEOUT_S)
         self.repairs.look()
         return self
 
 
-def test_each_peer_is_asked_in_its_turn():
+def test_fetches_rotate_among_peers():
     node = Node("b", "c").damage(9)
     asked = node.asked() + node.wait().asked() + node.wait().asked()
     assert [index for _, index in asked] == [9, 9, 9]
     assert {name for name, _ in asked} == {"b", "c"}
 
 
-def test_an_entry_is_asked_for_once_until_the_answer_is_late():
+def test_fetch_is_not_repeated_before_timeout():
     node = Node("b").damage(9, 9)
     node.repairs.look()
     assert node.asked() == [("b", 9)]
 
 
-def test_few_entries_are_asked_for_at_once_and_the_lowest_first():
+def test_fetches_are_limited_and_start_with_lowest_index():
     node = Node("b").damage(*range(59, 9, -1))
     node.sent.clear()
     asked = node.wait().asked()
     assert [index for _, index in asked] == list(range(10, 10 + ASKED_AT_ONCE))
 
 
-def test_all_is_said_to_be_mended_when_the_last_hole_is_closed():
+def test_completion_is_reported_after_last_repair():
     node = Node("b").damage(9, 10)
     for index in (9, 10):
         node.repairs.fetched(Fetched(b"entry %d" % index, index, 3))
@@ -335,7 +335,7 @@ def test_all_is_said_to_be_mended_when_the_last_hole_is_closed():
     assert node.repairs.holes == 0
 
 
-def test_a_copy_that_does_not_fit_is_asked_for_again():
+def test_mismatched_copy_is_fetched_again():
     node = Node("b").damage(9)
     node.repairs.fetched(Fetched(b"another", 9, 3))
     node.written.pop()[1](False)
@@ -344,7 +344,7 @@ def test_a_copy_that_does_not_fit_is_asked_for_again():
     assert node.wait().asked() == [("b", 9)]
 
 
-def test_a_copy_of_another_term_ends_the_link():
+def test_copy_with_other_term_rejects_peer():
     node = Node("b").damage(9)
     with pytest.raises(PeerRejectedError, match="has term 4, the committed one here has 3"):
         node.repairs.fetched(Fetched(b"entry 9", 9, 4))
@@ -352,34 +352,34 @@ def test_a_copy_of_another_term_ends_the_link():
 
 
 @pytest.mark.parametrize("index", [1, 10, 61, 2**53])
-def test_a_copy_that_nobody_asked_for_is_ignored(index):
+def test_unsolicited_copy_is_ignored(index):
     node = Node("b").damage(9)
     node.repairs.fetched(Fetched(b"surprise", index, 3))
     assert node.written == []
 
 
-def test_a_peers_question_is_answered_with_what_the_log_has():
+def test_fetch_is_served_from_log():
     node = Node("b")
     node.repairs.asked("b", 9, 60)
     assert node.sent == [("b", Fetched(b"entry 9", 9, 3))]
 
 
 @pytest.mark.parametrize("index", [0, 4])
-def test_what_was_compacted_is_not_answered(index):
+def test_fetch_of_compacted_entry_is_ignored(index):
     node = Node("b")
     node.repairs.asked("b", index, 60)
     assert node.sent == []
 
 
 @pytest.mark.parametrize("index", [51, 61, 2**53])
-def test_what_is_not_known_to_be_committed_is_not_answered(index):
+def test_fetch_above_commit_index_is_ignored(index):
     """The peer may know a higher commit index, so this is no reason to disconnect."""
     node = Node("b")
     node.repairs.asked("b", index, 50)
     assert node.sent == []
 
 
-def test_a_peers_question_may_find_damage():
+def test_serving_corrupt_entry_triggers_repair():
     node = Node("b", "c")
     node.journal.damaged = {9}
     node.repairs.asked("b", 9, 60)
@@ -387,7 +387,7 @@ def test_a_peers_question_may_find_damage():
     assert {type(m) for _, m in node.sent} == {Fetch}
 
 
-def test_a_hole_that_was_compacted_or_cut_off_is_forgotten():
+def test_repair_is_dropped_when_entry_is_compacted_or_truncated():
     node = Node("b").damage(9, 59)
     node.journal.cut_below(20)
     node.wait()
@@ -411,7 +411,7 @@ def spoil(disk, number):
 
 
 @pytest.mark.parametrize("place", [0, 1], ids=["leader", "follower"])
-def test_a_bad_sector_is_mended_from_a_peer_and_ends_nobody(cluster, place):
+def test_bad_sector_is_repaired_from_peer_and_is_not_fatal(cluster, place):
     name = [cluster.leader, cluster.followers[0]][place]
     spoil(cluster.disks[name], 3)
     cluster.run(15)
@@ -421,7 +421,7 @@ def test_a_bad_sector_is_mended_from_a_peer_and_ends_nobody(cluster, place):
     cluster.converge()
 
 
-def test_a_bad_sector_in_the_newest_checkpoint_has_a_start_use_the_one_before():
+def test_bad_sector_in_newest_checkpoint_falls_back_to_previous():
     cluster = Cluster(pace=BRISK).start().run(4).fill(40).run(1)
     name = cluster.followers[0]
     store = cluster.engines[name].store
@@ -432,7 +432,7 @@ def test_a_bad_sector_in_the_newest_checkpoint_has_a_start_use_the_one_before():
     assert cluster.engines[name].store.damaged
 
 
-def test_a_node_without_peers_reads_again_what_it_could_not_read():
+def test_single_node_retries_unreadable_entry():
     """There is no other copy, and the disk error may be transient."""
     alone = Cluster(size=1).start().run(2)
     for number in range(40):

@@ -8,7 +8,7 @@ from crowd.config import options
 from crowd.config.replays import has_erased_text, new_replay, without_text
 from crowd.model.command import NO_FILE, Define, Dismiss, Once, encode_command
 from tests.unit.raft.cluster import BRISK, REST_API
-from tests.unit.raft.test_erasing import begin, disks_with, erase, settled
+from tests.unit.raft.test_erasing import begin, erase, files_containing, settled
 
 TEXT = "ana.müller@example.com"
 NAME = f"{REST_API.name}.replay-1"
@@ -21,7 +21,9 @@ def request(text=TEXT, order=b"o" * 16):
 
 
 def segments_with_text(cluster):
-    return {name for name, path in disks_with(cluster, TEXT.encode()) if path.endswith(".segment")}
+    return {
+        name for name, path in files_containing(cluster, TEXT.encode()) if path.endswith(".segment")
+    }
 
 
 def propose(cluster, command):
@@ -48,7 +50,7 @@ def test_the_text_is_kept_while_the_replay_runs_and_erased_when_it_ends(cluster)
     erase(cluster, 1).run(2)
     assert segments_with_text(cluster) == {"a", "b", "c"}
     cancel(cluster)
-    assert disks_with(cluster, TEXT.encode()) == []
+    assert files_containing(cluster, TEXT.encode()) == []
     cluster.converge()
 
 

@@ -24,11 +24,11 @@ def history():
     return history
 
 
-def test_a_replay_goes_once_nothing_is_left_of_it(history):
+def test_replay_is_removed_when_no_messages_or_letters_remain(history):
     ledger = history.ledger
     assert ended_replays(ledger, tight=False) == []
     history.settle(3, (1, 2))
-    history.bury(3, 3)
+    history.make_letters(3, 3)
     assert ended_replays(ledger, tight=False) == [], "its dead letter is found under its name"
     history.apply(Replay(3, (1,)))
     assert ended_replays(ledger, tight=True) == []
@@ -36,8 +36,8 @@ def test_a_replay_goes_once_nothing_is_left_of_it(history):
     assert ended_replays(ledger, tight=False) == [Dismiss(3, "refuse")]
 
 
-def test_it_waits_for_letters_of_others_that_are_replayed_to_it(history):
-    history.bury(3, 1)
+def test_replay_is_kept_while_other_consumers_letters_are_replayed_to_it(history):
+    history.make_letters(3, 1)
     history.settle(3, (2, 3))
     history.define(new_replay(CRM, "crm.replay-2", (), "9/s", 4, 4))
     history.settle(4, (4, 4))
@@ -45,5 +45,5 @@ def test_it_waits_for_letters_of_others_that_are_replayed_to_it(history):
     assert ended_replays(history.ledger, tight=False) == []
 
 
-def test_it_ends_before_the_disk_is_full_for_producers(history):
+def test_replay_is_dropped_when_disk_space_is_tight(history):
     assert ended_replays(history.ledger, tight=True) == [Dismiss(3, "drop")]

@@ -39,27 +39,27 @@ def indices(messages):
 # --- Probing ----------------------------------------------------------------------------------
 
 
-def test_a_new_leader_asks_each_follower_where_its_log_joins():
+def test_new_leader_probes_each_follower():
     member = Member().lead()
     for name in ("b", "c"):
         assert [m.entries for m in sent(member, name)] == [()]
 
 
-def test_a_probe_that_is_under_way_is_not_repeated_before_the_heartbeat():
+def test_probe_in_flight_is_not_repeated_before_heartbeat():
     member = leader().propose(5)
     assert sent(member) == []
     member.wait(HEARTBEAT_S + 0.01)
     assert [m.entries for m in sent(member)] == [()]
 
 
-def test_a_follower_that_joins_is_sent_all_that_it_lacks():
+def test_matched_follower_is_sent_all_missing_entries():
     member = leader(5)
     last = member.journal.last_index
     join(member, 2)
     assert indices(sent(member)) == list(range(3, last + 1))
 
 
-def test_a_probe_goes_to_where_the_follower_says_its_log_ends():
+def test_probe_uses_last_index_reported_by_follower():
     member = leader(20)
     member.acknowledge("b", 6, success=False, reset=True)
     (probe,) = sent(member)
@@ -69,7 +69,7 @@ def test_a_probe_goes_to_where_the_follower_says_its_log_ends():
 @pytest.mark.parametrize(
     ("ends", "told"), [(2, [("b", 2, 5)]), (4, [("b", 4, 5)]), (5, []), (6, [])]
 )
-def test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told_of(ends, told):
+def test_follower_that_lost_acknowledged_entries_is_reported_and_caught_up(ends, told):
     """Its directory is an older copy, or its disk did not honor fsync."""
     member = join(leader(10), 5)
     for _ in range(2):
@@ -87,7 +87,7 @@ def test_a_follower_that_comes_back_with_less_than_it_acknowledged_is_told_of(en
     assert member.forgotten == told
 
 
-def test_a_new_link_is_probed_anew():
+def test_reconnected_follower_is_probed_again():
     """Entries in flight on the old connection may be lost."""
     member = join(leader(3), 1)
     assert indices(sent(member))
@@ -109,20 +109,20 @@ def test_entries_are_sent_once():
     assert indices(sent(member)) == list(range(2, last + 4))
 
 
-def test_i7_bytes_under_way_are_bounded():
+def test_i7_bytes_in_flight_are_limited():
     member = leader()
     member.acknowledge("b", 1)
     sent(member)
     size = BATCH_BYTES_MAX // 2
     member.propose(3 * WINDOW_BYTES // size, command=b"x" * size)
     messages = sent(member)
-    under_way = sum(len(entry[0]) for m in messages for entry in m.entries)
-    assert WINDOW_BYTES <= under_way <= WINDOW_BYTES + 2 * BATCH_BYTES_MAX
+    in_flight_bytes = sum(len(entry[0]) for m in messages for entry in m.entries)
+    assert WINDOW_BYTES <= in_flight_bytes <= WINDOW_BYTES + 2 * BATCH_BYTES_MAX
     member.acknowledge("b", messages[-1].entries[-1][1])
     assert indices(sent(member))
 
 
-def test_a_message_has_a_bounded_size_unless_one_entry_is_larger():
+def test_append_size_is_limited_unless_one_entry_exceeds_it():
     member = leader(1)
     for size in (600_000, 600_000, 3_000_000, 10, 10):
         member.raft.propose(b"x" * size)
@@ -147,7 +147,7 @@ def test_a_peer_that_does_not_read_is_sent_no_entries():
     assert indices(sent(member))
 
 
-def test_a_full_window_is_no_silence():
+def test_heartbeats_continue_while_window_is_full():
     """Otherwise a follower with a slow disk would start an election."""
     member = leader()
     member.acknowledge("b", 1)
@@ -170,7 +170,7 @@ def behind():
 
 
 @pytest.mark.parametrize("has", [0, 1, 5, 9])
-def test_who_needs_what_was_compacted_is_sent_a_snapshot(has):
+def test_follower_needing_compacted_entries_is_sent_snapshot(has):
     """The follower must have the leader's first entry for the log consistency check."""
     member = leader(20).acknowledge("c", 21).sync()
     member.journal.cut_below(10)
@@ -180,7 +180,7 @@ def test_who_needs_what_was_compacted_is_sent_a_snapshot(has):
     assert indices(sent(member)) == []
 
 
-def test_who_has_the_first_entry_needs_no_snapshot():
+def test_follower_with_first_entry_needs_no_snapshot():
     member = leader(20).acknowledge("c", 21).sync()
     member.journal.cut_below(10)
     sent(member)
@@ -189,7 +189,7 @@ def test_who_has_the_first_entry_needs_no_snapshot():
     assert indices(sent(member)) == list(range(11, member.journal.last_index + 1))
 
 
-def test_heartbeats_go_on_while_a_snapshot_is_on_its_way():
+def test_heartbeats_continue_during_snapshot_transfer():
     member = behind()
     sent(member)
     for _ in range(5):
@@ -198,10 +198,10 @@ def test_heartbeats_go_on_while_a_snapshot_is_on_its_way():
         assert (heartbeat.prev_index, heartbeat.entries) == (10, ())
         assert heartbeat.stamp
         member.acknowledge("b", 5, success=False, reset=True, stamp=heartbeat.stamp)
-    assert member.raft.quorum_heard_s() > 0
+    assert member.raft.quorum_contact_s() > 0
 
 
-def test_the_log_follows_the_snapshot():
+def test_replication_resumes_after_snapshot_install():
     member = behind()
     sent(member)
     member.acknowledge("b", 12)  # response to the heartbeat
@@ -222,21 +222,21 @@ def test_an_acknowledgement_beyond_the_log_is_refused_and_changes_nothing():
     assert member.raft.commit_index == member.journal.last_index
 
 
-def test_an_answer_of_who_is_no_member_is_ignored():
+def test_response_from_non_member_is_ignored():
     member = leader(3)
     before = member.state
     member.acknowledge("z", member.journal.last_index)
     assert member.state == before
 
 
-def test_an_old_acknowledgement_takes_nothing_back():
+def test_stale_acknowledgement_does_not_lower_match_index():
     member = leader(5)
     last = member.journal.last_index
     member.acknowledge("b", last).acknowledge("b", 3)
     assert member.raft.acked("b") == last
 
 
-def test_a_follower_that_is_expelled_hears_what_is_committed_and_then_nothing_more():
+def test_removed_follower_gets_commit_index_and_nothing_more():
     member = leader(3)
     member.acknowledge("c", member.journal.last_index)
     member.members.discard("b")
@@ -248,7 +248,7 @@ def test_a_follower_that_is_expelled_hears_what_is_committed_and_then_nothing_mo
     assert member.raft.acked("b") == 0
 
 
-def test_a_new_member_is_replicated_to_and_does_not_count():
+def test_learner_is_replicated_to_but_does_not_count_for_commit():
     member = leader(3)
     member.members.add("d")
     member.learners.add("d")
@@ -262,7 +262,7 @@ def test_a_new_member_is_replicated_to_and_does_not_count():
     assert member.raft.commit_index < last
 
 
-def test_a_damaged_entry_is_not_sent_until_it_is_mended():
+def test_corrupt_entry_is_not_sent_until_repaired():
     member = leader(10)
     member.journal.damaged = {6}
     join(member, 2)

@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 from crowd.model.command import Dismiss
 from crowd.model.errors import BacklogFullError
 from crowd.raft.drain import STALLED_S
-from crowd.raft.room import DISK_S, Room
+from crowd.raft.room import DISK_RETRY_AFTER_S, Room
 from crowd.raft.seams import Bounds, Space
 from tests.unit.ledger.history import History, consumer, route
 
@@ -54,7 +54,7 @@ class Rig:
         return None if error is None else (error.reason, error.retry_after_s)
 
     @property
-    def hears_on(self):
+    def route_rejections(self):
         """The rejections by route number."""
         found = self.room.refusals().items()
         return {number: (error.reason, error.retry_after_s) for number, error in found}
@@ -78,11 +78,11 @@ FULL = "the configured backlog is reached"
         ({}, 1_000, 0, None),  # no limit
     ],
 )
-def test_a_node_refuses_at_its_bounds_and_says_when_there_is_room(bounds, accepted, rate, hears):
+def test_full_backlog_is_rejected_with_retry_after_from_drain_rate(bounds, accepted, rate, hears):
     assert Rig(**bounds).accept(accepted).drain(rate, 10).hears == hears
 
 
-def test_a_disk_is_tight_before_it_is_short():
+def test_disk_is_tight_before_it_is_short():
     """A tight disk ends replays but does not affect producers."""
     rig = Rig()
     floor = rig.room.floor(rig.space)
@@ -95,20 +95,20 @@ def test_a_disk_is_tight_before_it_is_short():
         assert (rig.room.is_tight, rig.room.is_short) == (tight, short)
 
 
-def test_a_producer_that_keeps_to_it_finds_room():
+def test_backlog_has_capacity_after_retry_after():
     rig = Rig(backlog_messages=50).accept(100).drain(3, 10)
     _, after_s = rig.hears
     assert rig.drain(3, after_s - 2).hears is not None
     assert rig.drain(3, 2).hears is None
 
 
-def test_what_stops_draining_is_told_so_within_a_minute():
+def test_retry_after_is_60s_when_backlog_has_not_drained_for_a_minute():
     rig = Rig(backlog_messages=50).accept(400).drain(2, 30)
     assert rig.hears == (FULL, 146)
     assert rig.drain(0, 60).hears == (FULL, STALLED_S)
 
 
-def test_a_full_consumer_is_told_of_by_its_own_rate_on_its_own_routes():
+def test_full_consumer_blocks_only_its_routes_using_its_drain_rate():
     """The slower of two full consumers decides; a consumer that skips blocks nothing."""
     rig = Rig(
         consumer("slow", "/x", backlog_messages=10),
@@ -118,20 +118,25 @@ def test_a_full_consumer_is_told_of_by_its_own_rate_on_its_own_routes():
     rig.drain(2, 10, who=1).drain(0, 60).drain(10, 10, who=2)
     assert rig.hears is None
     reason = "the backlog of slow, fast is full"
-    assert rig.hears_on == {1: (reason, STALLED_S)}
+    assert rig.route_rejections == {1: (reason, STALLED_S)}
     rig.drain(10, 10, who=1)  # only the slow consumer drains
-    assert rig.hears_on == {1: (reason, 175)}
+    assert rig.route_rejections == {1: (reason, 175)}
 
 
-def test_consumers_come_and_go():
+def test_rejections_follow_consumer_removal_and_addition():
     rig = Rig(consumer("c", backlog_messages=10)).accept(20).drain(1, 5)
-    assert rig.hears_on == {1: ("the backlog of c is full", 6), 2: ("the backlog of c is full", 6)}
+    assert rig.route_rejections == {
+        1: ("the backlog of c is full", 6),
+        2: ("the backlog of c is full", 6),
+    }
     rig.history.apply(Dismiss(consumer=1, backlog="drop"))
-    assert rig.hears_on == {}
+    assert rig.route_rejections == {}
     rig.history.define(consumer("d", from_="beginning", backlog_messages=10))
-    assert {after_s for _, after_s in rig.hears_on.values()} == {1}, "nothing is known of it"
+    assert {after_s for _, after_s in rig.route_rejections.values()} == {1}, (
+        "nothing is known of it"
+    )
     rig.drain(0, 7, who=2)
-    assert {after_s for _, after_s in rig.hears_on.values()} == {7}
+    assert {after_s for _, after_s in rig.route_rejections.values()} == {7}
 
 
 @pytest.mark.parametrize(
@@ -145,21 +150,21 @@ def test_consumers_come_and_go():
         (Space(100 * GIB, 200 * GIB), True, True),
     ],
 )
-def test_a_disk_without_room_refuses_for_a_fixed_time(space, journal_is_full, refused):
+def test_full_disk_is_rejected_with_fixed_retry_after(space, journal_is_full, refused):
     rig = Rig()
     rig.space, rig.journal.full = space, journal_is_full
-    expected = ("the disk's floor of free space is reached", DISK_S)
+    expected = ("the disk's floor of free space is reached", DISK_RETRY_AFTER_S)
     assert rig.hears == (expected if refused else None)
 
 
-def test_a_ledger_that_was_replaced_begins_anew():
+def test_ledger_restore_resets_drain_rates():
     rig = Rig(consumer("c", backlog_bytes=1_000)).accept(100).drain(2, 10)
     rig.history.ledger.restore(rig.history.ledger.capture())
     rig.room.look()
     error = rig.room.refusals()[1]
     assert isinstance(error, BacklogFullError)
     assert error.retry_after_s == 1
-    assert rig.drain(2, 10).hears_on[1][1] == 26
+    assert rig.drain(2, 10).route_rejections[1][1] == 26
 
 
 def test_delivered_messages_behind_a_pending_one_are_no_backlog():

@@ -49,7 +49,7 @@ def release(cluster):
 
 
 @pytest.mark.parametrize("wiped", [False, True], ids=["with a log", "empty"])
-def test_a_follower_behind_the_log_gets_a_snapshot_and_the_log(cluster, wiped):
+def test_follower_behind_compacted_log_gets_snapshot_then_entries(cluster, wiped):
     away = leave_behind(cluster, wiped=wiped)
     cluster.fill(5)
     cluster.start(away).converge()
@@ -60,7 +60,7 @@ def test_a_follower_behind_the_log_gets_a_snapshot_and_the_log(cluster, wiped):
     assert cluster.engines[away].role == "follower"
 
 
-def test_who_is_behind_but_not_below_the_floor_gets_the_log_alone(cluster):
+def test_follower_within_retained_log_gets_no_snapshot(cluster):
     away = cluster.followers[0]
     cluster.crash(away)
     cluster.fill(30)
@@ -68,17 +68,17 @@ def test_who_is_behind_but_not_below_the_floor_gets_the_log_alone(cluster):
     assert pieces(cluster) == []
 
 
-def test_the_follower_answers_producers_and_survives_a_restart_afterwards(cluster):
+def test_follower_accepts_messages_and_restarts_after_snapshot(cluster):
     away = leave_behind(cluster)
     cluster.start(away).converge()
-    heard = cluster.post(away)
+    outcomes = cluster.post(away)
     cluster.run(0.5)
-    assert isinstance(heard[0], int)
+    assert isinstance(outcomes[0], int)
     cluster.crash(away)
     cluster.start(away).converge()
 
 
-def test_d11_the_leaders_death_in_the_middle_costs_nothing(cluster):
+def test_d11_follower_catches_up_after_leader_crash_during_transfer(cluster):
     """The next leader sends its own base checkpoint."""
     away = leave_behind(cluster)
     leader = cluster.leader
@@ -91,7 +91,7 @@ def test_d11_the_leaders_death_in_the_middle_costs_nothing(cluster):
 
 
 @pytest.mark.parametrize("kind", [SnapshotPiece, SnapshotWanted])
-def test_d11_a_link_that_breaks_in_the_middle_costs_nothing(cluster, kind):
+def test_d11_transfer_restarts_after_disconnection(cluster, kind):
     away = leave_behind(cluster)
     lost = hold(cluster, kind)
     cluster.start(away).run_until(lambda: lost)
@@ -112,19 +112,19 @@ def test_a_lost_message_is_sent_again(cluster, kind):
     assert cluster.journals[away].first_index > 1
 
 
-def test_a_leader_sends_one_to_who_its_first_commit_needs(cluster):
+def test_new_leader_sends_snapshot_needed_for_its_first_commit(cluster):
     """One of three members is down, another needs a snapshot, and one chunk is lost."""
     away = leave_behind(cluster)
     leader = cluster.leader
     cluster.crash(*cluster.engines)
     lost = hold(cluster, SnapshotPiece)
     cluster.start(leader, away).run_until(lambda: lost)
-    assert not cluster.engines[leader].raft.leads_fully
+    assert not cluster.engines[leader].raft.is_ready_leader
     release(cluster)
     cluster.run_until(lambda: cluster.leader == leader)
 
 
-def test_d5_a_crash_between_the_snapshots_last_byte_and_the_logs_beginning(cluster):
+def test_d5_snapshot_received_before_crash_is_installed_at_startup(cluster):
     away = leave_behind(cluster)
     cluster.start(away)
     engine = cluster.engines[away]
@@ -139,7 +139,7 @@ def test_d5_a_crash_between_the_snapshots_last_byte_and_the_logs_beginning(clust
     assert len(pieces(cluster)) == sent
 
 
-def test_d5_a_crash_between_the_logs_beginning_and_the_snapshots_name(cluster):
+def test_d5_crash_between_log_reset_and_snapshot_rename_completes_install(cluster):
     """The restart finishes the install without waiting for another log write."""
     away = leave_behind(cluster)
     cluster.start(away)
@@ -164,7 +164,7 @@ def test_d5_a_crash_between_the_logs_beginning_and_the_snapshots_name(cluster):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_d5_a_crash_of_the_follower_at_any_step(seed):
+def test_d5_follower_converges_after_crash_at_any_transfer_step(seed):
     cluster = Cluster(seed=seed, pace=BRISK).start().run(4).compact()
     away = leave_behind(cluster, wiped=seed % 2 == 0)
     for _ in range(6):
@@ -185,7 +185,7 @@ def test_d5_a_crash_of_the_follower_at_any_step(seed):
     cluster.start(away).converge()
 
 
-def test_heartbeats_go_on_during_a_transfer(cluster):
+def test_heartbeats_continue_during_transfer(cluster):
     away = leave_behind(cluster)
     leader, term = cluster.leader, cluster.engines[cluster.leader].raft.term
     lost = hold(cluster, SnapshotPiece)
@@ -204,7 +204,7 @@ def test_heartbeats_go_on_during_a_transfer(cluster):
     cluster.converge()
 
 
-def test_i3_the_floor_stays_while_it_is_sent_and_moves_on_afterwards(cluster):
+def test_i3_base_checkpoint_is_pinned_during_transfer(cluster):
     away = leave_behind(cluster)
     leader = cluster.engines[cluster.leader]
     lost = hold(cluster, SnapshotPiece)
@@ -219,7 +219,7 @@ def test_i3_the_floor_stays_while_it_is_sent_and_moves_on_afterwards(cluster):
     cluster.converge()
 
 
-def test_d10_a_snapshot_that_the_log_reaches_beyond_keeps_what_is_behind_it():
+def test_d10_snapshot_older_than_applied_index_is_ignored():
     cluster = Cluster(pace=BRISK).start().run(4).compact()
     away = leave_behind(cluster)
     cluster.start(away).converge()
@@ -237,7 +237,7 @@ def test_d10_a_snapshot_that_the_log_reaches_beyond_keeps_what_is_behind_it():
     cluster.converge()
 
 
-def test_a_leader_whose_floor_is_damaged_leaves_the_lead_to_one_that_has_it(cluster):
+def test_leader_with_corrupt_base_checkpoint_steps_down(cluster):
     away = leave_behind(cluster)
     leader = cluster.leader
     engine, disk = cluster.engines[leader], cluster.disks[leader]
@@ -250,7 +250,7 @@ def test_a_leader_whose_floor_is_damaged_leaves_the_lead_to_one_that_has_it(clus
     cluster.converge()
 
 
-def test_a_snapshot_that_is_damaged_on_the_leaders_disk_is_never_installed(cluster):
+def test_snapshot_corrupt_on_leader_is_never_installed(cluster):
     """The follower detects it, the leader verifies its copy, and another snapshot is sent."""
     away = leave_behind(cluster)
     disk = cluster.disks[cluster.leader]
@@ -260,7 +260,7 @@ def test_a_snapshot_that_is_damaged_on_the_leaders_disk_is_never_installed(clust
     assert cluster.journals[away].first_index > 1
 
 
-def test_a_snapshot_of_who_does_not_lead_is_ignored(cluster):
+def test_snapshot_from_non_leader_is_ignored(cluster):
     away = leave_behind(cluster)
     lost = hold(cluster, SnapshotPiece)
     cluster.start(away).run_until(lambda: lost)
@@ -268,6 +268,6 @@ def test_a_snapshot_of_who_does_not_lead_is_ignored(cluster):
     for piece in lost:
         engine.peer_message(other, piece)
     cluster.run(0.5)
-    assert not engine.snapshots._receiving.active
+    assert not engine.snapshots._receiver.active
     release(cluster)
     cluster.converge()

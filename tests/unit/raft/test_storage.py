@@ -31,7 +31,7 @@ def applied_since_start(cluster, name):
     return seen
 
 
-def test_a_restart_applies_only_what_is_above_the_checkpoint(cluster):
+def test_restart_applies_only_entries_above_checkpoint(cluster):
     name = cluster.followers[0]
     engine = cluster.engines[name]
     newest, last = engine.store.newest.index, engine.raft.applied_index
@@ -45,7 +45,7 @@ def test_a_restart_applies_only_what_is_above_the_checkpoint(cluster):
     cluster.converge()
 
 
-def test_i5_a_restart_with_a_checkpoint_gives_the_same_ledger_as_without():
+def test_i5_restart_with_and_without_checkpoint_yields_same_ledger():
     cluster = Cluster(pace=BRISK).start().run(4).fill(40).converge()
     with_one, without = cluster.followers
     for name in (with_one, without):
@@ -58,7 +58,7 @@ def test_i5_a_restart_with_a_checkpoint_gives_the_same_ledger_as_without():
     cluster.converge()
 
 
-def test_a_bad_newest_checkpoint_costs_a_longer_start(cluster):
+def test_corrupt_newest_checkpoint_falls_back_to_previous(cluster):
     name = cluster.followers[0]
     older, newest = [one.index for one in cluster.engines[name].store.checkpoints][-2:]
     cluster.crash(name)
@@ -71,7 +71,7 @@ def test_a_bad_newest_checkpoint_costs_a_longer_start(cluster):
     assert engine.raft.applied_index > newest
 
 
-def test_without_a_whole_checkpoint_a_cut_log_is_damage(cluster):
+def test_compacted_log_without_intact_checkpoint_prevents_startup(cluster):
     name = cluster.followers[0]
     cluster.crash(name)
     for path in checkpoints(cluster, name):
@@ -81,7 +81,7 @@ def test_without_a_whole_checkpoint_a_cut_log_is_damage(cluster):
     cluster.converge()
 
 
-def test_without_any_checkpoint_a_cut_log_is_damage(cluster):
+def test_compacted_log_without_any_checkpoint_prevents_startup(cluster):
     name = cluster.followers[0]
     cluster.crash(name)
     for path in checkpoints(cluster, name):
@@ -90,7 +90,7 @@ def test_without_any_checkpoint_a_cut_log_is_damage(cluster):
         cluster.start(name)
 
 
-def test_without_a_whole_checkpoint_a_whole_log_is_enough():
+def test_complete_log_starts_without_intact_checkpoint():
     cluster = Cluster(pace=BRISK).start().run(4).fill(40)
     name = cluster.followers[0]
     assert cluster.journals[name].first_index == 1
@@ -100,7 +100,7 @@ def test_without_a_whole_checkpoint_a_whole_log_is_enough():
     cluster.start(name).converge()
 
 
-def test_a_log_that_ends_below_its_checkpoint_is_damage():
+def test_log_ending_below_checkpoint_prevents_startup():
     """Entries are durable before a checkpoint covers them, so some have been lost."""
     cluster = Cluster(pace=BRISK, segment_bytes=1 << 20).start().run(4).fill(5)
     name = cluster.followers[0]
@@ -113,7 +113,7 @@ def test_a_log_that_ends_below_its_checkpoint_is_damage():
         cluster.start(name)
 
 
-def test_a_directory_that_was_refused_is_let_go_of(cluster):
+def test_failed_startup_unlocks_directory(cluster):
     """`crowd repair` or a later start must be able to open it."""
     name = cluster.followers[0]
     cluster.crash(name)
@@ -127,7 +127,7 @@ def test_a_directory_that_was_refused_is_let_go_of(cluster):
     cluster.start(name).converge()
 
 
-def test_two_starts_in_a_row_find_the_same(cluster):
+def test_startup_is_idempotent(cluster):
     name = cluster.followers[0]
     cluster.crash(name)
     found = []
@@ -150,7 +150,7 @@ def test_all_members_restart_from_their_checkpoints(cluster):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_power_may_go_at_any_step_of_checkpoints_and_cuts(seed):
+def test_cluster_survives_power_loss_during_checkpoints_and_compaction(seed):
     """Checks I1 and I5."""
     cluster = Cluster(seed=seed, pace=BRISK).start().run(4)
     chance = cluster.chance

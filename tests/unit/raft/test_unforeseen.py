@@ -23,8 +23,8 @@ def depose(cluster):
     cluster.wires.partition(cluster.leader)
 
 
-def bury(cluster):
-    cluster.bury(1)
+def make_letters(cluster):
+    cluster.make_letters(1)
 
 
 @pytest.mark.parametrize(
@@ -32,12 +32,12 @@ def bury(cluster):
     [
         (Holdings, "take", post),
         (Ballot, "_stored", depose),
-        (LetterStore, "_settle", bury),
+        (LetterStore, "_settle", make_letters),
         (Taking, "_wrote", post),
         (Upkeep, "_indexed", post),
     ],
 )
-def test_i8_an_unforeseen_error_in_a_report_ends_the_node(monkeypatch, kind, name, trigger):
+def test_i8_unexpected_error_in_disk_callback_is_fatal(monkeypatch, kind, name, trigger):
     """Otherwise the node would report itself ready while accepting nothing."""
     cluster = Cluster(pace=BRISK, segment_bytes=1 << 12).start().run(4).fill(8)
     own, broken = getattr(kind, name), []
@@ -57,7 +57,7 @@ def test_i8_an_unforeseen_error_in_a_report_ends_the_node(monkeypatch, kind, nam
     assert "MemoryError('once')" in str(error)
 
 
-def test_an_unforeseen_error_when_a_link_opens_ends_the_node(cluster):
+def test_unexpected_error_on_peer_connection_is_fatal(cluster):
     one = cluster.engines[cluster.followers[0]]
     one.membership.arrived = None
     cluster.wires.disconnect(*cluster.names[:2], "a new link")
@@ -66,7 +66,7 @@ def test_an_unforeseen_error_when_a_link_opens_ends_the_node(cluster):
     assert ["not callable" in str(error) for error in cluster.fatal] == [True]
 
 
-def test_an_unforeseen_error_in_the_proposers_time_ends_the_node(cluster):
+def test_unexpected_error_in_proposer_timer_is_fatal(cluster):
     """Otherwise its producers would wait forever."""
     one = cluster.followers[0]
     cluster.engines[one].proposer._offer = None

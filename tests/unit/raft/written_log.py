@@ -13,15 +13,15 @@ from crowd.model.command import (
     OpenSession,
     Settle,
     encode_command,
-    open_entry,
     read_command,
+    split_entry,
     stamp,
 )
 from crowd.model.message import Message, encode_message
 from crowd.raft.journal import open_journal
 from crowd.raft.journal.memory import read_slots
 from crowd.raft.losses import Salvage, Snapshot
-from crowd.raft.membership import Roster, Seat, encode_roster
+from crowd.raft.membership import Roster, Seat, encode_raft_config
 from crowd.raft.ports import REGULAR
 from tests.unit.raft.cluster import LEADS, REST_API
 from tests.unit.raft.journal.fakes import FaultyFileSystem, ManualWriter
@@ -41,7 +41,7 @@ class Log:
             segment_bytes=SEGMENT_BYTES, seconds=lambda: 0.0,
         )  # fmt: skip
         seat = Seat("a", "", self.journal.journal_id, 0)
-        self.journal.remember(encode_roster("leads", Roster(1, 0, (seat,))), lambda: None)
+        self.journal.remember(encode_raft_config("leads", Roster(1, 0, (seat,))), lambda: None)
         self.ledger = Ledger()
         self.ledger.skip(1, 0)
         self.messages = {}
@@ -143,7 +143,7 @@ class Log:
             command, _, term = journal.entry(index)
             value = None
             if command[:1] == REGULAR:
-                time_us, body = open_entry(command, 1)
+                time_us, body = split_entry(command, 1)
                 value = read_command(body)
             first = ledger.tip + 1
             if value is None:
@@ -173,7 +173,7 @@ class Log:
         for index in range(newest.index + 1, journal.last_index + 1):
             command = journal.entry(index)[0]
             if command[:1] == REGULAR:
-                time_us, body = open_entry(command, 1)
+                time_us, body = split_entry(command, 1)
                 ledger.apply(index, 1, time_us, read_command(body))
             else:
                 ledger.skip(index, 1)
@@ -181,7 +181,7 @@ class Log:
         waits = {}
         for position in ledger.pending(1, 0, 10_000):
             place = ledger.place(position)
-            batch = read_command(open_entry(journal.entry(place.index)[0], 1)[1])
+            batch = read_command(split_entry(journal.entry(place.index)[0], 1)[1])
             waits[position] = batch.messages[place.offset]
         journal.close()
         return ledger, waits

@@ -39,13 +39,13 @@ def used(limit):
     return map(int, done.stdout.split())
 
 
-def test_whoever_connects_leaves_the_last_to_files():
+def test_connections_leave_descriptor_reserve_for_files():
     sockets, files = used(1024)
     assert files == 192
     assert sockets > 800
 
 
-def test_where_there_are_very_few_files_get_half():
+def test_half_of_low_descriptor_limit_is_reserved_for_files():
     sockets, files = used(128)
     assert files == 64
     assert sockets > 32

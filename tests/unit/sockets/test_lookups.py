@@ -33,7 +33,7 @@ reactor.run()
 """
 
 
-def test_names_that_take_long_keep_neither_others_nor_the_end_waiting():
+def test_slow_lookups_block_neither_other_work_nor_shutdown():
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=True, timeout=20
     )

@@ -6,7 +6,7 @@ import pytest
 from twisted.internet import defer, error
 from twisted.python.failure import Failure
 
-from crowd.sockets.words import reason_words
+from crowd.sockets.words import describe_failure
 
 
 @pytest.mark.parametrize(
@@ -24,5 +24,5 @@ from crowd.sockets.words import reason_words
         (ValueError(), "ValueError"),
     ],
 )
-def test_each_ending_has_words_that_fit_into_a_sentence(happened, words):
-    assert reason_words(Failure(happened)) == words
+def test_connection_errors_have_readable_text(happened, words):
+    assert describe_failure(Failure(happened)) == words

@@ -47,7 +47,7 @@ def proxy(tmp_path):
     server.server_close()
 
 
-def test_https_is_asked_with_the_authority_that_signed_it(proxy, capsys, monkeypatch):
+def test_https_is_verified_with_the_given_ca_certificate(proxy, capsys, monkeypatch):
     listing = ["consumer", "list", "--admin", proxy.url]
     assert main([*listing, "--cacert", proxy.authority]) == 0
     assert proxy.asked == [("/api/consumers", operator())]
@@ -57,18 +57,18 @@ def test_https_is_asked_with_the_authority_that_signed_it(proxy, capsys, monkeyp
     assert capsys.readouterr().out == "no consumers yet\n" * 2
 
 
-def test_a_certificate_of_nobody_known_is_not_believed(proxy, capsys):
+def test_untrusted_certificate_is_rejected(proxy, capsys):
     assert main(["consumer", "list", "--admin", proxy.url]) == 1
-    said = capsys.readouterr().err
-    assert said.startswith(f"{proxy.url}: its certificate is not believed: ")
-    assert "or of --cacert FILE" in said
+    output = capsys.readouterr().err
+    assert output.startswith(f"{proxy.url}: its certificate is not believed: ")
+    assert "or of --cacert FILE" in output
     assert main(["status", "--admin", proxy.url]) == 1
     assert "its certificate is not believed" in capsys.readouterr().out
     assert proxy.asked == []
 
 
 @pytest.mark.parametrize("content", [None, b"no certificate"])
-def test_a_file_without_an_authority_is_told(content, tmp_path, capsys):
+def test_missing_or_invalid_ca_file_is_reported(content, tmp_path, capsys):
     file = tmp_path / "authority"
     if content is not None:
         file.write_bytes(content)
@@ -85,7 +85,7 @@ def test_a_file_without_an_authority_is_told(content, tmp_path, capsys):
         ("http://127.0.0.1:2106", False), ("http://[::1]:2106", False), ("http://localhost", False),
     ],
 )  # fmt: skip
-def test_a_token_that_can_be_read_on_its_way_is_told_once(address, is_told, capsys):
+def test_sending_a_token_unencrypted_warns_once(address, is_told, capsys):
     """Only the headers are built. No request is sent."""
     for _ in range(2):
         assert credentials(address, "x")["Authorization"] == "Bearer x"
@@ -94,7 +94,7 @@ def test_a_token_that_can_be_read_on_its_way_is_told_once(address, is_told, caps
     assert "Authorization" not in credentials(address, None)
 
 
-def test_a_name_of_any_kind_is_a_header(monkeypatch):
+def test_operator_name_is_percent_encoded_for_the_header(monkeypatch):
     operator.cache_clear()
     monkeypatch.setenv("SUDO_USER", "Jörg\r\n")
     monkeypatch.setattr(admin_connection.socket, "gethostname", lambda: "ops1")

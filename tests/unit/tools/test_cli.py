@@ -14,7 +14,7 @@ from crowd.cli import COMMANDS, main, parser
 ROOT = Path(__file__).parents[3]
 
 
-def test_init_then_check_is_good(tmp_path, capsys):
+def test_configuration_written_by_init_passes_check(tmp_path, capsys):
     assert main(["init", str(tmp_path), "--nodes", "1"]) == 0
     file = capsys.readouterr().out.strip()
     assert main(["check", file]) == 0
@@ -24,16 +24,14 @@ def test_init_then_check_is_good(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("path", "found"), [("/shops/*", "*"), ("/shops/:id", ":id"), ("/shops/{id}/leads", "{id}")]
 )
-def test_check_warns_of_what_other_frameworks_write_for_a_part_of_a_path(
-    tmp_path, capsys, path, found
-):
+def test_check_warns_about_path_syntax_of_other_frameworks(tmp_path, capsys, path, found):
     file = tmp_path / "node.toml"
     file.write_text(f'[[route]]\npath = "{path}"\n[[consumer]]\nname = "a"\nurl = "http://a"\n')
     assert main(["check", str(file)]) == 0
     assert f"route {path}: {found} stands for itself" in capsys.readouterr().err
 
 
-def test_check_warns_of_a_key_that_another_one_makes_idle(tmp_path, capsys):
+def test_check_warns_about_a_key_without_effect(tmp_path, capsys):
     """The warning also appears in the JSON output."""
     file = tmp_path / "node.toml"
     file.write_text('[[route]]\npath = "/a"\ncontent.body = "2 MiB"\n')
@@ -53,13 +51,13 @@ def test_check_shows_every_problem_of_every_file(tmp_path, capsys):
     assert len(capsys.readouterr().err.splitlines()) == 4
 
 
-def test_init_over_a_cluster_says_what_is_there(tmp_path, capsys):
+def test_init_refuses_to_overwrite_an_existing_cluster(tmp_path, capsys):
     assert main(["init", str(tmp_path), "--nodes", "1"]) == 0
     assert main(["init", str(tmp_path), "--nodes", "1"]) == 1
     assert "found a file" in capsys.readouterr().err
 
 
-def test_a_journal_that_is_not_there_is_told(tmp_path, capsys):
+def test_missing_journal_is_reported(tmp_path, capsys):
     assert main(["journal", str(tmp_path)]) == 1
     assert str(tmp_path) in capsys.readouterr().err
 
@@ -102,7 +100,7 @@ def test_load_with_an_impossible_plan_is_refused(capsys):
         ["init", "x", "--add", "d", "--nodes", "3"],
     ],
 )  # fmt: skip
-def test_wrong_arguments_end_with_2_and_a_line(arguments, capsys):
+def test_invalid_arguments_exit_2_with_a_message(arguments, capsys):
     try:
         status = main(arguments)
     except SystemExit as error:
@@ -113,7 +111,7 @@ def test_wrong_arguments_end_with_2_and_a_line(arguments, capsys):
 
 @pytest.mark.parametrize("admin", ["http://a b", "http://127.0.0.1:x", "ftp://a", "http://[::1"])
 @pytest.mark.parametrize("command", [["status"], ["member", "list"], ["consumer", "list"]])
-def test_an_admin_address_that_is_none_is_told(command, admin, capsys):
+def test_invalid_admin_url_is_reported(command, admin, capsys):
     assert main([*command, "--admin", admin]) == 2
     assert f"found {admin!r}; expected a URL such as" in capsys.readouterr().err
 
@@ -155,7 +153,7 @@ def test_every_command_and_verb_has_help_with_an_example(name):
     "wrong",
     [["--nodes", "10"], ["--port", "65535"], ["--cluster", "Bad Name"], ["--upstream", "nonsense"]],
 )
-def test_init_of_what_cannot_be_writes_nothing(wrong, tmp_path, capsys):
+def test_init_with_invalid_arguments_exits_2_and_writes_nothing(wrong, tmp_path, capsys):
     assert main(["init", str(tmp_path / "new"), *wrong]) == 2
     assert "expected" in capsys.readouterr().err
     assert not (tmp_path / "new").exists()

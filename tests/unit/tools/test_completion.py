@@ -37,7 +37,7 @@ def test_commands_verbs_options_and_values_are_completed(complete):
     assert complete("crowd dead list --state d") == ["delivered", "dead"]
 
 
-def test_names_are_those_that_the_node_knows(complete):
+def test_member_and_consumer_names_are_completed_from_the_node(complete):
     node = Node("a", "leader", {"a": member(2105), "b": member(2115)})
     node.status["consumers"] = [{"name": "audit"}, {"name": "upstream"}]
     try:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from crowd.model.errors import ConfigurationError
-from crowd.tools.admin_connection import ALONE, trouble_of
+from crowd.tools.admin_connection import ALONE, describe_failure
 from crowd.tools.admin_port import AdminPort, find_ports
 
 NODE = """
@@ -27,27 +27,27 @@ def _here(tmp_path, monkeypatch):
     monkeypatch.delenv("CROWD_TOKEN_FILE", raising=False)
 
 
-def tokens(doors):
+def tokens(admin_ports):
     return [
         (door.admin, door.token_file and door.token_file.relative_to(Path.cwd()).as_posix())
-        for door in doors
+        for door in admin_ports
     ]
 
 
-def test_a_single_node_is_found_by_its_file_in_the_current_folder():
+def test_single_node_is_found_by_its_file_in_the_current_directory():
     """TOML files of other projects are ignored."""
     Path("leads.toml").write_text(NODE.format(port=2306), "utf-8")
     Path("pyproject.toml").write_text('[project]\nname = "x"\n', "utf-8")
     Path("broken.toml").write_text("[node", "utf-8")
-    doors = find_ports(None, None, None)
-    assert tokens(doors) == [("http://127.0.0.1:2306", "leads-data/token")]
+    admin_ports = find_ports(None, None, None)
+    assert tokens(admin_ports) == [("http://127.0.0.1:2306", "leads-data/token")]
 
 
-def test_without_anything_here_the_usual_port_is_asked():
+def test_default_admin_port_is_used_without_a_configuration():
     assert find_ports(None, None, None) == [AdminPort(ALONE, None)]
 
 
-def test_a_nodes_data_directory_has_its_token():
+def test_token_is_found_in_the_data_directory():
     Path("leads-data").mkdir()
     with pytest.raises(ConfigurationError, match="found no"):
         find_ports(None, "leads-data", None)
@@ -55,7 +55,7 @@ def test_a_nodes_data_directory_has_its_token():
     assert find_ports(None, "leads-data", None) == [AdminPort(ALONE, Path("leads-data/token"))]
 
 
-def test_the_environment_stands_behind_the_options(monkeypatch):
+def test_options_take_precedence_over_the_environment(monkeypatch):
     monkeypatch.setenv("CROWD_ADMIN", "http://127.0.0.1:1")
     monkeypatch.setenv("CROWD_TOKEN_FILE", "own")
     Path("data").mkdir()
@@ -67,7 +67,7 @@ def test_the_environment_stands_behind_the_options(monkeypatch):
     assert find_ports(None, "data", None) == [AdminPort(ALONE, Path("own"))]
 
 
-def test_the_environments_token_is_not_that_of_several_nodes(monkeypatch):
+def test_token_from_the_environment_is_not_used_for_several_nodes(monkeypatch):
     monkeypatch.setenv("CROWD_TOKEN_FILE", "a/token")
     for name, port in (("a", 2306), ("b", 2316)):
         text = NODE.format(port=port).replace("leads-data", name)
@@ -77,8 +77,8 @@ def test_the_environments_token_is_not_that_of_several_nodes(monkeypatch):
     assert [each.token_file for each in find_ports(None, None, "t")] == [Path("t")] * 2
 
 
-def test_who_has_no_node_here_reads_how_to_name_one():
+def test_refused_connection_to_the_default_port_suggests_directory_flag():
     refused = ConnectionRefusedError(111, "Connection refused")
-    assert "add --directory DIR" in trouble_of(refused, ALONE)
-    assert trouble_of(refused, "http://127.0.0.1:21202") == "Connection refused"
-    assert trouble_of(TimeoutError("timed out"), ALONE) == "timed out"
+    assert "add --directory DIR" in describe_failure(refused, ALONE)
+    assert describe_failure(refused, "http://127.0.0.1:21202") == "Connection refused"
+    assert describe_failure(TimeoutError("timed out"), ALONE) == "timed out"

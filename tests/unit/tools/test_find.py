@@ -13,7 +13,7 @@ import pytest
 
 from crowd.cli import main
 from crowd.tools import admin_port
-from crowd.tools.arguments import typed_time
+from crowd.tools.arguments import parse_time
 from tests.unit.tools import fake_admin
 
 NOW = datetime(2026, 12, 23, 12, 30, tzinfo=UTC)
@@ -21,7 +21,7 @@ FOUND = {
     "id": "0123abcd-0000000000000007", "accepted_us": 1_798_000_000_000_000, "method": "POST", "target": "/l",
     "consumers": [{"name": "one", "state": "dead", "letter": 3}], "excerpt": "a\x1b[2J\x9b2J",
 }  # fmt: skip
-LOOKED = {
+SUMMARY = {
     "log_from_us": 1_797_000_000_000_000, "through_us": 1_798_000_000_000_000, "share": 0.43, "after": FOUND["id"],
     "unread": 0, "end": "all", "problem": None,
 }  # fmt: skip
@@ -53,14 +53,14 @@ def here(monkeypatch):
         ("90 s", "2026-12-23T12:28:30Z"),
     ],
 )
-def test_times_as_people_type_them(here, typed, meant):
-    assert typed_time(typed, NOW) == meant
+def test_relative_and_local_times_are_parsed(here, typed, meant):
+    assert parse_time(typed, NOW) == meant
 
 
 @pytest.mark.parametrize("typed", ["", "10", "noon", "25:00", "1969-01-01"])
-def test_what_is_no_time_is_refused(here, typed):
+def test_invalid_time_is_rejected(here, typed):
     with pytest.raises(ArgumentTypeError, match="expected a time such as"):
-        typed_time(typed, NOW)
+        parse_time(typed, NOW)
 
 
 @pytest.fixture
@@ -101,8 +101,8 @@ def find(port, tmp_path, capsys):
     return run
 
 
-def test_what_is_found_is_text_and_how_far_it_was_looked_stands_beside_it(find, port):
-    port.lines = [FOUND, {"looked": LOOKED}]
+def test_matches_go_to_stdout_and_the_summary_to_stderr(find, port):
+    port.lines = [FOUND, {"looked": SUMMARY}]
     status, out, err = find("x")
     assert status == 0
     assert out.splitlines() == [
@@ -115,8 +115,8 @@ def test_what_is_found_is_text_and_how_far_it_was_looked_stands_beside_it(find, 
     assert out.strip().isprintable()
 
 
-def test_a_search_that_ended_early_says_so(find, port):
-    port.lines = [{"looked": LOOKED | {"end": "time", "unread": 2}}]
+def test_incomplete_search_is_reported(find, port):
+    port.lines = [{"looked": SUMMARY | {"end": "time", "unread": 2}}]
     status, _, err = find("x")
     assert status == 1
     assert "looked through 43%, up to 2026-12-23T04:26:40Z; 2 entries or letters" in err
@@ -129,18 +129,18 @@ def test_a_search_that_ended_early_says_so(find, port):
     "last", [{"end": "time"}, {"end": "broken"}, {"end": "limit"}, {"unread": 1}, {"end": None}]
 )
 def test_the_last_json_line_of_a_partial_result_is_marked(find, port, last):
-    port.lines = [FOUND, FOUND, {"looked": LOOKED | last}]
+    port.lines = [FOUND, FOUND, {"looked": SUMMARY | last}]
     status, out, _ = find("x", "--json")
     assert status == 1
     assert [json.loads(line) for line in out.splitlines()] == [FOUND, FOUND | {"incomplete": True}]
 
 
-def test_an_older_node_is_named(find, port):
+def test_node_without_the_find_endpoint_is_reported_as_older(find, port):
     port.status, port.lines = 404, [{"type": "/problems/unknown-route", "title": "No route"}]
     assert "found an older crowd" in find("x")[2]
 
 
-def test_an_older_leader_is_asked_only_how_it_delivers(monkeypatch):
+def test_older_leader_is_chosen_only_if_no_upgrade_is_required(monkeypatch):
     nodes = [
         {"admin": "a", "name": "a", "applied_index": 9},
         {"admin": "b", "name": "b", "applied_index": 8, "version": "0.2.0"},
@@ -151,5 +151,5 @@ def test_an_older_leader_is_asked_only_how_it_delivers(monkeypatch):
     assert admin_port.best_port(ports, upgraded=False).admin == "a"
 
 
-def test_an_id_stands_alone(find):
+def test_id_cannot_be_combined_with_search_text(find):
     assert find("x", "--id", FOUND["id"])[0] == 2

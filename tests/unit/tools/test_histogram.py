@@ -15,7 +15,7 @@ from crowd.tools.histogram import Histogram
     st.lists(st.integers(0, 2**33), min_size=1, max_size=200),
     st.sampled_from([0.1, 50, 90, 99, 99.9, 100]),
 )
-def test_a_percentile_is_that_of_the_sorted_latencies(latencies, percent):
+def test_percentile_matches_the_sorted_latencies(latencies, percent):
     histogram = Histogram()
     for latency in latencies:
         histogram.record(latency)
@@ -25,12 +25,12 @@ def test_a_percentile_is_that_of_the_sorted_latencies(latencies, percent):
     assert histogram.mean_us == pytest.approx(sum(latencies) / len(latencies))
 
 
-def test_nothing_counted_is_zero():
+def test_empty_histogram_reports_zero():
     histogram = Histogram()
     assert (histogram.mean_us, histogram.percentile_us(99), histogram.max_us) == (0, 0, 0)
 
 
-def test_what_is_out_of_range_counts_at_the_edge():
+def test_out_of_range_values_are_clamped():
     histogram = Histogram()
     histogram.record(-5)
     histogram.record(2**60)

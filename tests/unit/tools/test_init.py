@@ -35,9 +35,7 @@ def test_three_nodes_agree_about_each_other(tmp_path):
 
 
 @pytest.mark.parametrize(("free_gib", "retained_h"), [(0, 0), (39, 0), (40, 24)])
-def test_a_day_is_retained_where_the_disk_has_room_for_it_and_the_backlog(
-    tmp_path, free_gib, retained_h
-):
+def test_retention_is_one_day_only_if_the_disk_is_large_enough(tmp_path, free_gib, retained_h):
     """The backlog may need 20 GiB. The user must still be able to append a [limits] table."""
     files = write_cluster(tmp_path / "new", ClusterPlan(), free_bytes=free_gib << 30)
     for file in files:
@@ -49,14 +47,14 @@ def test_a_day_is_retained_where_the_disk_has_room_for_it_and_the_backlog(
     )
 
 
-def test_nodes_on_hosts_of_their_own_have_the_same_ports(tmp_path):
+def test_nodes_on_separate_hosts_use_the_same_ports(tmp_path):
     plan = ClusterPlan(hosts=("10.0.0.1", "10.0.0.2", "10.0.0.3"))
     configuration = load_file(write_cluster(tmp_path, plan)[1])
     assert configuration.cluster.peers["b"] == "10.0.0.2:2105"
     assert configuration.node.http == ("tcp:2104",)
 
 
-def test_nodes_listen_where_the_others_find_them_by_ipv6(tmp_path):
+def test_nodes_with_ipv6_hosts_listen_on_ipv6(tmp_path):
     hosts = ("2001:db8::1", "2001:db8::2", "::1")
     files = write_cluster(tmp_path, ClusterPlan(hosts=hosts))
     b, c = (load_file(file).node for file in files[1:])
@@ -80,7 +78,7 @@ def test_nothing_is_overwritten(tmp_path):
         (ClusterPlan(port=65_530), "--port"),
     ],
 )
-def test_a_plan_that_cannot_be_is_refused(plan, problem):
+def test_invalid_plan_is_rejected(plan, problem):
     with pytest.raises(ValueError, match=problem):
         node_plans(plan)
 
@@ -88,13 +86,13 @@ def test_a_plan_that_cannot_be_is_refused(plan, problem):
 @pytest.mark.parametrize(
     "plan", [ClusterPlan(cluster="A b"), ClusterPlan(upstream="x"), ClusterPlan(hosts=("a b",))]
 )
-def test_bad_values_are_told_as_configuration_problems_and_nothing_is_written(tmp_path, plan):
+def test_invalid_values_raise_configuration_error_and_write_nothing(tmp_path, plan):
     with pytest.raises(ConfigurationError, match="expected"):
         write_cluster(tmp_path / "new", plan)
     assert not (tmp_path / "new").exists()
 
 
-def test_a_file_of_ones_own_goes_beneath_names_and_ports(tmp_path):
+def test_user_settings_are_merged_but_do_not_override_node_names(tmp_path):
     extra = {
         "limits": {"body": "2 MiB"},
         "node": {"name": "zzz"},
@@ -114,7 +112,7 @@ def cluster(tmp_path):
     return tmp_path
 
 
-def test_a_node_added_later_knows_all_and_is_configured_as_they_are(cluster):
+def test_added_node_lists_all_peers_and_copies_their_settings(cluster):
     """The files of the existing nodes are not modified."""
     before = {path.name: path.read_bytes() for path in cluster.iterdir()}
     path = add_node(cluster, "d", "10.0.0.4", 2104)
@@ -132,7 +130,7 @@ def test_a_node_added_later_knows_all_and_is_configured_as_they_are(cluster):
     assert (cluster / "d.key").stat().st_mode & 0o777 == 0o600
 
 
-def test_a_node_added_later_proves_itself_to_the_others_authority(cluster):
+def test_added_node_certificate_is_signed_by_the_cluster_ca(cluster):
     """Its certificate and key pass the same check against the CA that a node runs."""
     add_node(cluster, "d", "127.0.0.1", 2134)
     for name in "ad":
@@ -168,7 +166,7 @@ def test_nodes_can_be_added_one_after_the_other(cluster):
         ("d", "127.0.0.1", 65_534, "--port"),
     ],
 )
-def test_a_node_that_cannot_be_is_not_added(cluster, name, host, port, problem):
+def test_invalid_node_is_not_added(cluster, name, host, port, problem):
     """The error names the problem, and nothing is written."""
     before = sorted(cluster.iterdir())
     with pytest.raises((ValueError, CrowdError)) as raised:
@@ -188,7 +186,7 @@ def test_adding_a_node_overwrites_nothing(cluster, file):
 
 
 @pytest.mark.parametrize("file", ["authority.pem", "authority.key"])
-def test_without_its_authority_a_cluster_gets_no_node(cluster, file):
+def test_adding_a_node_requires_the_ca_certificate_and_key(cluster, file):
     """The CA key should be stored elsewhere, so the error must name the missing file."""
     (cluster / file).rename(cluster / "elsewhere")
     with pytest.raises(DirectoryError, match=rf"{file}: found No such file.*expected what"):
@@ -199,7 +197,7 @@ def test_without_its_authority_a_cluster_gets_no_node(cluster, file):
     assert not list(cluster.glob("d.*"))
 
 
-def test_a_directory_without_one_cluster_gets_no_node(tmp_path, cluster):
+def test_adding_a_node_requires_exactly_one_cluster_in_the_directory(tmp_path, cluster):
     """Covers no cluster, two clusters, and a single node without a [cluster] table."""
     with pytest.raises(DirectoryError, match=r"found no configuration; expected one cluster"):
         add_node(tmp_path / "none", "d", "127.0.0.1", 2134)
@@ -242,17 +240,17 @@ TABLE = st.dictionaries(TEXT, INLINE, max_size=4)
 
 
 @given(st.dictionaries(TEXT, INLINE | TABLE | st.lists(TABLE, min_size=1, max_size=3), max_size=5))
-def test_what_is_written_as_toml_reads_back(content):
+def test_toml_output_round_trips(content):
     assert tomllib.loads(toml_text(content)) == content
 
 
-def test_merging_goes_into_tables_and_replaces_all_else():
+def test_merge_recurses_into_tables_and_replaces_other_values():
     under = {"a": {"x": 1, "y": [1]}, "b": 1, "c": {"z": 1}}
     over = {"a": {"y": [2]}, "b": {"x": 2}, "d": 4}
     assert merged(under, over) == {"a": {"x": 1, "y": [2]}, "b": {"x": 2}, "c": {"z": 1}, "d": 4}
 
 
-def test_certificates_are_renewed_by_the_authority_that_is_there(tmp_path):
+def test_certificates_are_renewed_with_the_current_ca(tmp_path):
     write_cluster(tmp_path, ClusterPlan())
     write_cluster(tmp_path / "next", ClusterPlan())
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir() if path.is_file()}

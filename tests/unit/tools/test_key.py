@@ -8,7 +8,7 @@ from crowd.cli import main
 from crowd.config.file import from_text
 
 
-def test_what_is_printed_fits_into_a_file(capsys):
+def test_printed_table_is_valid_configuration_for_the_printed_key(capsys):
     assert main(["key", "shop-a"]) == 0
     key, empty, *table = capsys.readouterr().out.splitlines()
     assert empty == ""
@@ -20,13 +20,13 @@ def test_what_is_printed_fits_into_a_file(capsys):
     assert (producer.name, producer.sha256) == ("shop-a", (sha256(key.encode()).hexdigest(),))
 
 
-def test_each_key_is_another_one(capsys):
+def test_each_generated_key_is_different(capsys):
     for _ in range(2):
         main(["key", "a"])
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] != lines[5]
 
 
-def test_a_name_that_cannot_be_is_told(capsys):
+def test_invalid_name_is_rejected(capsys):
     assert main(["key", "Shop A"]) == 2
     assert 'found "Shop A"; expected a name' in capsys.readouterr().err

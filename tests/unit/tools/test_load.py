@@ -27,7 +27,7 @@ def run(plan_of, sink_plan, *, log=None, sink_log=None):
     return report, sink
 
 
-def test_a_closed_loop_sends_exactly_so_many_requests():
+def test_closed_loop_sends_exactly_the_requested_count():
     report, sink = run(
         lambda target: LoadPlan((target,), rate=0, requests=300, connections=4), SinkPlan()
     )
@@ -64,7 +64,7 @@ def test_failures_are_counted_by_status(tmp_path):
     assert set(lines[0]) == {"time", "id", "status", "latency", "url"}
 
 
-def test_numbered_requests_are_found_again_at_the_sink(tmp_path):
+def test_numbered_requests_all_arrive_at_the_sink(tmp_path):
     log = tmp_path / "sink.log"
     run(
         lambda target: LoadPlan((target,), rate=0, requests=20, connections=3, numbered=True),
@@ -88,7 +88,7 @@ def test_a_node_that_is_down_fails_no_request():
     assert report.urls[target.url] == {"succeeded": 0, "failed": 0}
 
 
-def test_where_nobody_listens_nothing_is_waited_for():
+def test_run_ends_promptly_if_every_connection_is_refused():
     """The report includes the connection error."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         dead = taken.getsockname()[1]
@@ -99,7 +99,7 @@ def test_where_nobody_listens_nothing_is_waited_for():
     assert report.troubles == ("Connection refused",)
 
 
-def test_an_answer_that_does_not_come_is_a_failure():
+def test_response_timeout_counts_as_a_failure():
     report, _ = run(
         lambda target: LoadPlan((target,), rate=0, requests=1, connections=1, timeout_s=0.1),
         SinkPlan(delay_s=5),
@@ -107,7 +107,7 @@ def test_an_answer_that_does_not_come_is_a_failure():
     assert (report.failed, report.errors) == (1, {"no answer in time": 1})
 
 
-def test_a_connection_that_breaks_fails_what_was_in_flight():
+def test_broken_connection_fails_its_request_in_flight():
     loop = Loop()
     listener = socket.create_server(("127.0.0.1", 0))
     target = parse_target(f"http://127.0.0.1:{listener.getsockname()[1]}/")
@@ -134,7 +134,7 @@ def test_a_connection_that_breaks_fails_what_was_in_flight():
     assert report.statuses == {"0": 1}
 
 
-def test_a_connection_that_is_kept_open_carries_the_next_request():
+def test_keep_alive_connection_is_reused():
     """Producers reuse connections. One connection per request would measure connection setup."""
     loop = Loop()
     listener = socket.create_server(("127.0.0.1", 0))
@@ -165,7 +165,7 @@ def test_a_connection_that_is_kept_open_carries_the_next_request():
     assert (report.succeeded, len(accepted)) == (5, 1)
 
 
-def test_what_is_sent_is_what_was_asked_for():
+def test_request_bytes_match_the_plan():
     target = LoadTarget("http://h:1/a?b", "h", 1, "h:1", "/a?b")
     plan = LoadPlan((target,), body=b"xyz", method="PUT", headers=(("content-type", "text/plain"),))
     head, rest = request_parts(plan, target)
@@ -176,7 +176,7 @@ def test_what_is_sent_is_what_was_asked_for():
 
 
 @pytest.mark.parametrize("url", ["https://h/", "h:80", "http://", "http://h/ a", "http://h/é"])
-def test_a_url_that_cannot_be_loaded_is_refused(url):
+def test_unsupported_url_is_rejected(url):
     with pytest.raises(ValueError, match="expected a URL"):
         parse_target(url)
 

@@ -19,7 +19,7 @@ from crowd.tools.local_cluster import NotReadyError, down, is_running, main, sta
 from crowd.tools.status import gather
 
 
-def test_a_process_id_taken_by_another_program_is_not_the_nodes(tmp_path):
+def test_reused_pid_of_another_program_is_not_signalled(tmp_path):
     """After a reboot, the PID in the file may belong to any process."""
     write_cluster(tmp_path, ClusterPlan(nodes=1))
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as other:
@@ -30,7 +30,7 @@ def test_a_process_id_taken_by_another_program_is_not_the_nodes(tmp_path):
     assert not (tmp_path / "a.pid").exists()
 
 
-def test_a_port_in_use_is_told_before_anything_is_started(tmp_path):
+def test_port_in_use_is_reported_before_any_node_starts(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         if port > 65_000:
@@ -40,12 +40,12 @@ def test_a_port_in_use_is_told_before_anything_is_started(tmp_path):
     assert not list(tmp_path.glob("a.*")), "the next call may name another port"
 
 
-def test_stopping_what_is_not_there_is_an_error(tmp_path, capsys):
+def test_down_with_a_missing_directory_is_an_error(tmp_path, capsys):
     assert main(["down", "--directory", str(tmp_path / "none")]) == 1
     assert "found no directory" in capsys.readouterr().err
 
 
-def test_a_configuration_that_is_no_toml_is_told(tmp_path, capsys):
+def test_invalid_toml_is_reported(tmp_path, capsys):
     file = tmp_path / "mine.toml"
     file.write_text("x =")
     arguments = ["up", "--directory", str(tmp_path / "new"), "--config", str(file)]
@@ -81,7 +81,7 @@ def test_up_twice_and_down(tmp_path, capsys):
 
 
 @pytest.mark.processes
-def test_a_node_that_cannot_start_is_told_with_its_last_words(tmp_path):
+def test_startup_failure_is_reported_with_the_nodes_last_output(tmp_path):
     (config,) = write_cluster(tmp_path, ClusterPlan(nodes=1, port=free_port(23_504, 1)))
     (tmp_path / "a.pem").unlink()
     with pytest.raises(CrowdError, match=r"node a ended:\n.*a\.pem"):

@@ -122,20 +122,20 @@ class Time:
 
 
 def change(doors, wanted, wait_s=60.0):
-    said = []
+    output = []
     time = Time()
     try:
         change_members(
             doors,
             wanted,
-            ChangeWait(wait_s, say=said.append, seconds=time.seconds, sleep=time.sleep),
+            ChangeWait(wait_s, say=output.append, seconds=time.seconds, sleep=time.sleep),
         )
     except NotChangedError as error:
-        said.append(error)
-    return said
+        output.append(error)
+    return output
 
 
-def test_members_are_told_as_the_leader_knows_them(nodes):
+def test_member_list_uses_the_leaders_view(nodes):
     found = members(gather([node.admin for node in nodes]))
     assert [one["name"] for one in found] == ["a", "b", "c"]
     assert [one["match_index"] for one in found] == [17, 21, 17]
@@ -144,7 +144,7 @@ def test_members_are_told_as_the_leader_knows_them(nodes):
     assert lines[2] == "c  voter    127.0.0.1:2125  NOT connected, has entries up to 17"
 
 
-def test_a_follower_tells_of_itself_and_of_what_the_others_say(nodes, ledger):
+def test_member_list_from_a_follower_uses_peer_reports(nodes, ledger):
     ledger["d"] = member(2135, votes=False)
     status = gather([nodes[0].admin])
     assert [one["match_index"] for one in members(status)] == [21, None, None, None]
@@ -170,17 +170,17 @@ def test_a_member_is_added_and_waited_for_until_it_votes(nodes, doors, ledger):
             ledger["d"] = member(2135)
 
     nodes[1].on_look = look
-    said = change(doors, Change("d", "127.0.0.1:2135"))
+    output = change(doors, Change("d", "127.0.0.1:2135"))
     assert nodes[0].asked == []
     assert nodes[1].asked == [
         ("POST", {"name": "d", "address": "127.0.0.1:2135"}, f"Bearer {TOKEN}")
     ]
-    assert said[0] == "asked b to add d at 127.0.0.1:2135"
-    assert said[1].startswith("d is a learner: it gets everything from the others")
-    assert said[2:] == ["d is a member, and votes"]
+    assert output[0] == "asked b to add d at 127.0.0.1:2135"
+    assert output[1].startswith("d is a learner: it gets everything from the others")
+    assert output[2:] == ["d is a member, and votes"]
 
 
-def test_one_that_does_not_vote_in_time_is_no_success(doors, ledger):
+def test_add_fails_if_the_member_is_not_a_voter_in_time(doors, ledger):
     ledger["d"] = member(2135, votes=False)
     *_, last = change(doors, Change("d", "127.0.0.1:2135"), wait_s=3)
     assert str(last).startswith("not done within 3 s: d is a learner")
@@ -190,27 +190,27 @@ def test_one_that_does_not_vote_in_time_is_no_success(doors, ledger):
     assert "e is no member yet" in str(last)
 
 
-def test_the_one_that_leaves_is_not_asked(nodes, doors, ledger):
+def test_removal_is_not_sent_to_the_member_being_removed(nodes, doors, ledger):
     """The removed member would not learn of its removal, so another is used even if it leads."""
     looks = iter(range(100))
     nodes[0].on_look = lambda: next(looks) == 3 and ledger.pop("b")
-    said = change(doors, Change("b", None))
+    output = change(doors, Change("b", None))
     assert nodes[0].asked == [("DELETE", "/api/members/b", f"Bearer {TOKEN}")]
     assert nodes[1].asked == []
-    assert said[0] == "asked a to remove b"
-    assert said[1].startswith("b is no member any more")
+    assert output[0] == "asked a to remove b"
+    assert output[1].startswith("b is no member any more")
 
 
-def test_what_the_node_says_against_it_is_told(nodes, doors):
+def test_rejection_by_the_node_is_reported(nodes, doors):
     nodes[1].refusal = (409, {"title": "Not so", "detail": "found 32 members"})
-    (said,) = change(doors, Change("d", "127.0.0.1:2135"))
-    assert str(said) == f"{nodes[1].admin}: Not so: found 32 members"
+    (output,) = change(doors, Change("d", "127.0.0.1:2135"))
+    assert str(output) == f"{nodes[1].admin}: Not so: found 32 members"
     nodes[1].refusal = (500, [])
-    (said,) = change(doors, Change("d", "127.0.0.1:2135"))
-    assert str(said).endswith("answered 500")
+    (output,) = change(doors, Change("d", "127.0.0.1:2135"))
+    assert str(output).endswith("answered 500")
 
 
-def test_without_a_node_or_a_token_nothing_is_asked(nodes, tmp_path):
+def test_no_change_is_sent_without_a_reachable_node_or_a_token(nodes, tmp_path):
     change = Change("d", "127.0.0.1:2135")
     nowhere = AdminPort("http://127.0.0.1:1", tmp_path / "token")
     with pytest.raises(CrowdError, match="no node answered: http"):
@@ -232,7 +232,7 @@ def test_a_local_clusters_nodes_and_tokens_are_found(tmp_path):
         ports_of(tmp_path / "a")
 
 
-def test_the_command(nodes, token_file, ledger, capsys):
+def test_list_add_and_remove_on_the_command_line(nodes, token_file, ledger, capsys):
     admin = ["--admin", nodes[1].admin]
     assert main(["member", "list", *admin]) == 0
     assert capsys.readouterr().out.startswith("a  voter    127.0.0.1:2105  connected")

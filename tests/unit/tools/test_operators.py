@@ -137,7 +137,7 @@ def run(port, tmp_path, capsys):
 # --- crowd consumer -------------------------------------------------------------------------------
 
 
-def test_consumers_are_listed_for_people_and_for_programs(run, port):
+def test_consumers_are_listed_as_text_and_json(run, port):
     assert run("consumer", "list").splitlines() == [
         "name   state       backlog  dead  parked  skipped  url",
         "audit  delivering        3     2       0        1  http://h",
@@ -150,7 +150,7 @@ def test_consumers_are_listed_for_people_and_for_programs(run, port):
     assert "expected one of audit" in run("consumer", "show", "other", status=1)
 
 
-def test_a_state_is_told_in_a_word():
+def test_consumer_state_is_summarized_in_the_list():
     states = (
         consumer(paused=True),
         consumer(delivery={"held": "held: 401", "silent": True}),
@@ -166,7 +166,7 @@ def test_a_state_is_told_in_a_word():
     assert table_lines(("a", "b"), []) == ["a  b"]
 
 
-def test_a_consumer_is_paused_and_that_is_waited_for(run, port):
+def test_pause_and_resume_wait_until_applied(run, port):
     port.on_change = lambda path: port.consumers[0].update(paused=path.endswith("pause"))
     assert run("consumer", "pause", "audit") == "audit is paused\n"
     assert run("consumer", "resume", "audit") == "audit is resumed\n"
@@ -178,7 +178,7 @@ def test_a_consumer_is_paused_and_that_is_waited_for(run, port):
     assert "not done within 0 s" in run("consumer", "pause", "audit", "--wait", "0 s", status=1)
 
 
-def test_messages_are_skipped_only_if_somebody_says_so(run, port, monkeypatch):
+def test_skip_requires_confirmation(run, port, monkeypatch):
     port.on_change = lambda path: port.consumers[0].update(watermark=20)
     assert "expected --yes" in run("consumer", "skip", "audit", status=1)
     assert port.asked == []
@@ -187,20 +187,20 @@ def test_messages_are_skipped_only_if_somebody_says_so(run, port, monkeypatch):
     assert run("consumer", "skip", "audit", status=1) == "nothing was changed\n"
     assert port.asked == []
     monkeypatch.setattr("builtins.input", lambda _: "yes")
-    said = run("consumer", "skip", "audit", "--through", "20")
-    assert "audit has 3 messages left; those up to position 20 will be given up" in said
-    assert said.endswith("audit goes on behind position 20\n")
+    output = run("consumer", "skip", "audit", "--through", "20")
+    assert "audit has 3 messages left; those up to position 20 will be given up" in output
+    assert output.endswith("audit goes on behind position 20\n")
     assert run("consumer", "skip", "audit", "--yes").startswith("audit goes on")
     assert [asked[1] for asked in port.asked] == [{"through": 20}, None]
 
 
-def test_a_consumer_with_messages_left_is_removed_only_with_what_becomes_of_them(run, port):
+def test_removing_a_consumer_with_backlog_requires_backlog_drop(run, port):
     port.on_change = lambda path: port.consumers.clear()
-    said = run("consumer", "remove", "audit", status=1)
-    assert said.startswith("audit has 3 messages left, which it would not be delivered any more")
+    output = run("consumer", "remove", "audit", status=1)
+    assert output.startswith("audit has 3 messages left, which it would not be delivered any more")
     assert port.asked == []
-    said = run("consumer", "remove", "audit", "--backlog", "drop")
-    assert said.startswith("audit is removed; take it out of the nodes' files")
+    output = run("consumer", "remove", "audit", "--backlog", "drop")
+    assert output.startswith("audit is removed; take it out of the nodes' files")
     assert port.asked[-1][1] == {"backlog": "drop"}
     port.consumers.append(consumer(backlog=0))
     run("consumer", "remove", "audit")
@@ -227,7 +227,7 @@ def test_consumers_of_a_file_are_applied(run, port, tmp_path):
     ]
 
 
-def test_where_a_known_consumer_was_to_begin_is_no_news(run, port, tmp_path):
+def test_changing_from_of_an_existing_consumer_suggests_replay(run, port, tmp_path):
     file = tmp_path / "file.toml"
     file.write_text('[[consumer]]\nname = "audit"\nurl = "http://h"\nfrom = "beginning"\n')
     wanted = read_consumer({"name": "audit", "url": "http://h", "from": "beginning"}, "t", None)
@@ -246,19 +246,19 @@ def test_where_a_known_consumer_was_to_begin_is_no_news(run, port, tmp_path):
         ('[[consumer]]\nname = "x"\nurl = "http://h"\nrate = 2026-01-01\n', "rate: found"),
     ],
 )
-def test_a_file_with_a_problem_asks_nothing(run, port, tmp_path, text, words):
+def test_invalid_file_sends_no_request(run, port, tmp_path, text, words):
     file = tmp_path / "file.toml"
     file.write_text(text)
-    said = run("consumer", "apply", str(file), status=1)
-    assert words in said
-    assert said.startswith(str(file))
+    output = run("consumer", "apply", str(file), status=1)
+    assert words in output
+    assert output.startswith(str(file))
     assert port.asked == []
 
 
-def test_what_the_node_says_against_it_is_told(run, port):
+def test_rejection_by_the_node_is_reported(run, port):
     port.refusal = (409, {"title": "This cannot be changed so now", "detail": "found 16 orders"})
-    said = run("dead", "replay", "7", status=1)
-    assert said == f"{port.admin}: This cannot be changed so now: found 16 orders\n"
+    output = run("dead", "replay", "7", status=1)
+    assert output == f"{port.admin}: This cannot be changed so now: found 16 orders\n"
     port.refusal = (500, [])
     assert run("consumer", "pause", "audit", status=1).endswith("answered 500\n")
     assert "expected --token-file" in run("consumer", "pause", "audit", status=1, token=None)
@@ -288,7 +288,7 @@ def test_letters_are_listed_page_by_page(run, port):
     assert run("dead", "list") == "no letters\n"
 
 
-def test_a_letter_is_shown_without_what_would_drive_a_terminal(run, port):
+def test_terminal_control_characters_in_a_letter_are_escaped(run, port):
     shown = run("dead", "show", "7")
     assert "letter 7 of audit, dead" in shown
     assert "last answer: no\\x1b[2J" in shown
@@ -305,17 +305,17 @@ def test_a_letter_is_shown_without_what_would_drive_a_terminal(run, port):
     assert "There is no such dead letter" in run("dead", "show", "8", status=1)
 
 
-def test_letters_are_replayed_and_the_end_is_waited_for(run, port):
-    said = run("dead", "replay", "7", "9", "--to", "other", "--rate", "5/s")
-    assert said == "2 letters are to be delivered again\n"
+def test_letter_replay_waits_for_the_job_to_end(run, port):
+    output = run("dead", "replay", "7", "9", "--to", "other", "--rate", "5/s")
+    assert output == "2 letters are to be delivered again\n"
     run("dead", "replay", "--consumer", "audit", "--all", "--reason", "age")
     assert [asked[1] for asked in port.asked] == [
         {"letters": [7, 9], "rate": "5/s", "to": "other"},
         {"all": True, "consumer": "audit", "reason": "age"},
     ]
     port.orders[0] = {"order": 1, "done": 1, "ended": False, "problem": None}
-    said = run("dead", "replay", "7", "--wait", "0 s", status=1)
-    assert said == f"order 1 of {port.admin} goes on: 1 letter in 0 s\n"
+    output = run("dead", "replay", "7", "--wait", "0 s", status=1)
+    assert output == f"order 1 of {port.admin} goes on: 1 letter in 0 s\n"
     port.orders[0] |= {"ended": True, "problem": "stopped"}
     assert run("dead", "replay", "7", status=1) == "order 1 ended after 1 letter: stopped\n"
     port.orders.clear()
@@ -342,7 +342,7 @@ def test_a_stale_node_fails_every_dead_letter_command(run, port, monkeypatch):
         assert "may be incomplete or out of date" in run("dead", *command, status=1)
 
 
-def test_letters_are_purged_only_if_somebody_says_so(run, port):
+def test_purge_requires_confirmation(run, port):
     assert "expected --yes" in run("dead", "purge", "7", status=1)
     assert port.asked == []
     assert run("dead", "purge", "7", "--yes") == "2 letters are purged\n"
@@ -356,10 +356,10 @@ def test_letters_are_purged_only_if_somebody_says_so(run, port):
         ["7", "--all", "--consumer", "audit"], ["7", "--state", "dead"],
     ],
 )  # fmt: skip
-def test_what_means_no_letters_asks_nothing(run, port, arguments):
+def test_invalid_letter_selection_sends_no_request(run, port, arguments):
     for verb in ("replay", "purge"):
-        said = run("dead", verb, *arguments, status=2)
-        assert said == "expected letters' NUMBERs alone, or --consumer NAME --all\n"
+        output = run("dead", verb, *arguments, status=2)
+        assert output == "expected letters' NUMBERs alone, or --consumer NAME --all\n"
     assert port.asked == []
 
 

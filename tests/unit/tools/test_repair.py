@@ -13,7 +13,7 @@ from crowd.model.errors import DamagedError
 from crowd.raft.checkpoints import CapturePoint
 from crowd.raft.journal import DiskFileSystem, open_journal
 from crowd.raft.letters import LetterStore, SqliteShelf
-from crowd.raft.membership import Roster, Seat, encode_roster
+from crowd.raft.membership import Roster, Seat, encode_raft_config
 from crowd.raft.storage import open_storage
 from crowd.tools.init import ClusterPlan, write_cluster
 from tests.unit.raft.journal.fakes import ManualWriter
@@ -25,7 +25,7 @@ SEGMENT_BYTES = 4096
 def roster(*voters, learners=()):
     seats = [Seat(name, f"{name}:2105", bytes([7]) * 16, 0) for name in voters]
     seats += [Seat(name, f"{name}:2105", b"", 0) for name in learners]
-    return encode_roster("leads", Roster(1, 0, tuple(seats)))
+    return encode_raft_config("leads", Roster(1, 0, tuple(seats)))
 
 
 class Stopped:
@@ -107,7 +107,7 @@ def stopped(tmp_path):
     return Stopped(tmp_path / "a", roster("a", "b", "c"))
 
 
-def test_a_damaged_log_is_set_aside_and_the_node_starts_empty(stopped, capsys):
+def test_corrupt_log_is_quarantined_and_the_node_starts_empty(stopped, capsys):
     """Everything except the token and lock is moved, and the next start creates a new journal."""
     flip(stopped.segments()[1], 700)
     kept = {file.name: file.read_bytes() for file in stopped.segments()}
@@ -131,7 +131,7 @@ def test_a_damaged_log_is_set_aside_and_the_node_starts_empty(stopped, capsys):
     assert (stopped.path / "token").read_text() == "5e" * 32 + "\n"
 
 
-def test_a_log_that_is_whole_stays_where_it_is(stopped, capsys):
+def test_intact_log_is_not_quarantined_without_force(stopped, capsys):
     names = stopped.names()
     assert main(["repair", stopped.directory, "--yes"]) == 1
     told = capsys.readouterr()
@@ -141,7 +141,7 @@ def test_a_log_that_is_whole_stays_where_it_is(stopped, capsys):
     assert main(["repair", stopped.directory, "--yes", "--force"]) == 0
 
 
-def test_nothing_is_done_without_a_yes(stopped, capsys):
+def test_repair_requires_confirmation(stopped, capsys):
     """Without a terminal or --yes, the corruption is reported and nothing changes."""
     flip(stopped.segments()[1], 700)
     names = stopped.names()
@@ -150,7 +150,7 @@ def test_nothing_is_done_without_a_yes(stopped, capsys):
     assert stopped.names() == names
 
 
-def test_the_only_voter_keeps_what_nobody_else_has(tmp_path, capsys):
+def test_log_of_the_only_voter_is_never_quarantined(tmp_path, capsys):
     stopped = Stopped(tmp_path / "a", roster("a", learners=["b"]))
     flip(stopped.segments()[1], 700)
     names = stopped.names()
@@ -166,7 +166,7 @@ def test_a_directory_in_use_is_refused(stopped, capsys):
     stopped.close(storage)
 
 
-def test_a_directory_that_is_none_is_refused(tmp_path, capsys):
+def test_missing_directory_or_journal_is_rejected(tmp_path, capsys):
     assert main(["repair", str(tmp_path), "--yes"]) == 1
     assert "found no journal" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
@@ -174,7 +174,7 @@ def test_a_directory_that_is_none_is_refused(tmp_path, capsys):
     assert "found No such file" in capsys.readouterr().err
 
 
-def test_without_its_memory_a_configuration_says_who_else_there_is(tmp_path, capsys):
+def test_corrupt_metadata_file_requires_the_configuration(tmp_path, capsys):
     """With both copies of the hard state corrupt, the directory no longer names the members."""
     (config, *_) = write_cluster(tmp_path, ClusterPlan(cluster="leads"))
     stopped = Stopped(tmp_path / "a", roster("a", "b", "c"))
@@ -187,7 +187,7 @@ def test_without_its_memory_a_configuration_says_who_else_there_is(tmp_path, cap
     assert main(["repair", "--config", str(config), "--yes"]) == 0
 
 
-def test_a_file_of_a_node_on_its_own_is_refused(tmp_path, capsys):
+def test_single_node_without_metadata_file_is_not_quarantined(tmp_path, capsys):
     config = tmp_path / "node.toml"
     config.write_text('[node]\nname = "a"\ndirectory = "a"\n')
     stopped = Stopped(tmp_path / "a", roster("a"))
@@ -196,7 +196,7 @@ def test_a_file_of_a_node_on_its_own_is_refused(tmp_path, capsys):
     assert "nobody else has its messages" in capsys.readouterr().err
 
 
-def test_damage_below_the_checkpoint_is_left_to_the_node(stopped, capsys):
+def test_corruption_below_the_checkpoint_is_left_to_online_repair(stopped, capsys):
     """Startup does not read that part, and the running node repairs it from a peer's copy."""
     stopped.checkpoint()
     stopped.close(stopped.open())
@@ -208,7 +208,7 @@ def test_damage_below_the_checkpoint_is_left_to_the_node(stopped, capsys):
     assert "the node starts as it is" in told.err
 
 
-def test_a_damaged_checkpoint_is_told(stopped, capsys):
+def test_corrupt_checkpoint_is_reported(stopped, capsys):
     """Without another checkpoint, the log is replayed from its start if that still exists."""
     file = stopped.checkpoint()
     flip(file, file.stat().st_size // 2)
@@ -216,7 +216,7 @@ def test_a_damaged_checkpoint_is_told(stopped, capsys):
     assert f"{file}" in capsys.readouterr().out
 
 
-def test_a_repair_that_was_cut_short_is_noticed_and_finished(stopped, capsys):
+def test_interrupted_repair_is_detected_and_completed(stopped, capsys):
     """After only the first step of a repair, startup must not accept the remaining files."""
     flip(stopped.segments()[1], 700)
     folder = stopped.path / "damaged-20261123T101112Z"
@@ -233,13 +233,13 @@ def test_a_repair_that_was_cut_short_is_noticed_and_finished(stopped, capsys):
     stopped.close(stopped.open())
 
 
-def test_a_missing_segment_is_damage(stopped, capsys):
+def test_missing_segment_counts_as_corruption(stopped, capsys):
     stopped.segments()[1].unlink()
     assert main(["repair", stopped.directory, "--yes"]) == 0
     assert "a segment is missing" in capsys.readouterr().out
 
 
-def test_the_journal_alone_is_read_as_a_start_reads_it(tmp_path, capsys):
+def test_journal_without_membership_is_not_quarantined(tmp_path, capsys):
     """The journal has no members yet, so it is unknown whether another node has a copy."""
     journal = open_journal(
         str(tmp_path), cluster="leads", node="a", filesystem=DiskFileSystem(), writer=ManualWriter()
@@ -249,11 +249,11 @@ def test_the_journal_alone_is_read_as_a_start_reads_it(tmp_path, capsys):
     assert "nothing in it says who else is a member" in capsys.readouterr().err
 
 
-def test_letters_are_told_when_damaged_and_set_aside_with_the_rest(stopped, capsys):
+def test_corrupt_letters_are_reported_and_quarantined_with_the_log(stopped, capsys):
     """A node can start with corrupt letters and fetch them from its peers."""
-    shelf = SqliteShelf(stopped.directory)
-    shelf.write([(number, b"letter %d " % number * 400) for number in (1, 2, 3)], [])
-    shelf.close()
+    backend = SqliteShelf(stopped.directory)
+    backend.write([(number, b"letter %d " % number * 400) for number in (1, 2, 3)], [])
+    backend.close()
     file = stopped.path / "letters.sqlite"
     flip(file, file.read_bytes().index(b"letter 2 letter 2") + 100)
     content = file.read_bytes()
@@ -267,7 +267,7 @@ def test_letters_are_told_when_damaged_and_set_aside_with_the_rest(stopped, caps
     assert "letters.sqlite" not in stopped.names()
 
 
-def test_letters_that_are_no_database_are_told(stopped, capsys):
+def test_unreadable_letter_database_is_reported(stopped, capsys):
     (stopped.path / "letters.sqlite").write_bytes(b"no database" * 1000)
     assert main(["repair", stopped.directory, "--yes"]) == 1
     assert "letters that cannot be read" in capsys.readouterr().out
@@ -284,7 +284,7 @@ def alone(tmp_path):
     return node
 
 
-def test_a_node_of_its_own_goes_on_without_what_is_damaged(alone, capsys):
+def test_single_node_drops_corrupt_entries_only_with_a_matching_lose_flag(alone, capsys):
     """The command lists the loss and changes nothing until the operator accepts it."""
     (segment,) = Path(alone.directory).glob("*.segment")
     flip(segment, segment.read_bytes().index(b"31" * 9) + 3)
@@ -308,7 +308,7 @@ def test_a_node_of_its_own_goes_on_without_what_is_damaged(alone, capsys):
     assert "the node starts as it is, with all of its log" in capsys.readouterr().err
 
 
-def test_a_node_of_its_own_without_a_cluster_yet_begins_anew(tmp_path, capsys):
+def test_single_node_corrupt_before_bootstrap_is_advised_to_start_over(tmp_path, capsys):
     stopped = Stopped(tmp_path / "a", roster("a"))
     flip(stopped.segments()[1], 700)
     names = stopped.names()

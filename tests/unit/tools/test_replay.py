@@ -12,11 +12,11 @@ from crowd.tools.admin_port import AdminPort, NotChangedError
 from tests.unit.tools import fake_admin
 
 ID = "5f0c21aa-00000000000004d2"
-UNDER_WAY = {
+RUNNING_REPLAY = {
     "name": "crm.replay-3f9a", "consumer": "crm", "state": "replaying", "messages": 6_120, "left": 4_920, "dead": 0,
     "rate": "50/s", "routes": ["/leads"], "per_s": 49.6, "ends_in_s": 99.2, "troubles": [],
 }  # fmt: skip
-FORESEEN = {
+PREVIEW = {
     "consumer": "crm", "messages": 6_120, "bytes": 9, "rate": "50/s", "takes_s": 122.4, "first": ID,
     "first_us": 1_764_000_000_000_000, "log_from_us": 1_763_990_000_000_000, "warnings": [],
 }  # fmt: skip
@@ -52,9 +52,9 @@ def node(monkeypatch, tmp_path):
                 **self.foreseen,
             }
             return {
-                **FORESEEN,
+                **PREVIEW,
                 **self.foreseen,
-                "name": UNDER_WAY["name"],
+                "name": RUNNING_REPLAY["name"],
                 "left": 1_234,
                 "again": again,
             }
@@ -71,12 +71,12 @@ def shown(*replays, ended=()):
 
 
 def ended(left=0):
-    return {"name": UNDER_WAY["name"], "left": left, "ended_us": 1_764_000_000_000_000}
+    return {"name": RUNNING_REPLAY["name"], "left": left, "ended_us": 1_764_000_000_000_000}
 
 
-def test_it_says_what_is_coming_and_follows_it_through_the_death_of_who_was_asked(node, capsys):
+def test_replay_is_previewed_and_followed_across_a_node_failure(node, capsys):
     node.shown += [
-        shown(), shown(UNDER_WAY), shown(UNDER_WAY), NotChangedError("gone"), shown(UNDER_WAY | {"left": 0, "state": "done"}),
+        shown(), shown(RUNNING_REPLAY), shown(RUNNING_REPLAY), NotChangedError("gone"), shown(RUNNING_REPLAY | {"left": 0, "state": "done"}),
         shown(ended=[ended()]),
     ]  # fmt: skip
     assert main(["replay", "crm", "--since", ID, "--route", "/leads", "--yes"]) == 0
@@ -95,11 +95,11 @@ def test_it_says_what_is_coming_and_follows_it_through_the_death_of_who_was_aske
 @pytest.mark.parametrize(
     ("last", "words"),
     [
-        (shown(UNDER_WAY | {"left": 0, "state": "done", "dead": 3}), "but for 3 dead letters"),
+        (shown(RUNNING_REPLAY | {"left": 0, "state": "done", "dead": 3}), "but for 3 dead letters"),
         (shown(ended=[ended(7)]), "was ended with 7 messages left"),
     ],
 )
-def test_what_was_not_delivered_is_told(node, capsys, last, words):
+def test_undelivered_messages_are_reported(node, capsys, last, words):
     node.shown += [last, last]
     assert main(["replay", "crm", "--yes"]) == 1
     assert words in "".join(capsys.readouterr())
@@ -110,12 +110,12 @@ def test_ctrl_c_leaves_it_running_and_says_so(node, capsys, monkeypatch):
         raise KeyboardInterrupt
 
     monkeypatch.setattr("crowd.tools.replay.time.sleep", interrupt)
-    node.shown += [shown(UNDER_WAY)] * 2
+    node.shown += [shown(RUNNING_REPLAY)] * 2
     assert main(["replay", "crm", "--yes"]) == 130
     assert "goes on" in capsys.readouterr().err
 
 
-def test_who_is_not_there_to_say_yes_replays_nothing(node, capsys):
+def test_replay_requires_confirmation(node, capsys):
     assert main(["replay", "crm"]) == 1
     assert [path for path, _ in node.asked] == ["/api/replays/count"]
     assert "nothing was replayed" in capsys.readouterr().err
@@ -147,14 +147,14 @@ def test_a_detached_replay_that_is_never_committed_fails(node, capsys):
 def test_a_stale_node_starts_no_replay_and_its_list_fails(node):
     node.admin.routes["/api/status"] = fake_admin.status(leader=None)
     node.shown.append(shown())
-    for arguments in (["crm", "--yes"], ["pause", UNDER_WAY["name"]], ["list"]):
+    for arguments in (["crm", "--yes"], ["pause", RUNNING_REPLAY["name"]], ["list"]):
         assert main(["replay", *arguments]) == 1
     assert node.asked == []
 
 
-def test_cancel_prints_what_takes_it_up_again(node, capsys):
-    node.shown += [shown(UNDER_WAY), shown()]
-    assert main(["replay", "cancel", UNDER_WAY["name"]]) == 0
+def test_cancel_prints_the_command_that_resumes_the_replay(node, capsys):
+    node.shown += [shown(RUNNING_REPLAY), shown()]
+    assert main(["replay", "cancel", RUNNING_REPLAY["name"]]) == 0
     *_, again = capsys.readouterr().out.splitlines()
     words = (
         f"crowd replay crm --since {ID} --until {ID} --route /a --route '/b/<path:rest>' --rate 9/s"
@@ -162,12 +162,12 @@ def test_cancel_prints_what_takes_it_up_again(node, capsys):
     assert again.strip() == words
 
 
-def test_a_filter_is_told_beforehand_under_way_and_where_it_is_taken_up_again(node, capsys):
+def test_text_filter_appears_in_preview_progress_and_resume_command(node, capsys):
     text = "Ana's"
     node.foreseen = {"text": text}
     node.shown += [
-        shown(UNDER_WAY),
-        shown(UNDER_WAY | {"text": text, "ends_in_s": None}),
+        shown(RUNNING_REPLAY),
+        shown(RUNNING_REPLAY | {"text": text, "ends_in_s": None}),
         shown(ended=[ended()]),
         shown(),
     ]
@@ -177,13 +177,13 @@ def test_a_filter_is_told_beforehand_under_way_and_where_it_is_taken_up_again(no
     assert "takes 2 min at most" in out
     assert "1,200 of 6,120 looked through, 50/s" in err
     assert node.asked[0][1]["text"] == text
-    assert main(["replay", "cancel", UNDER_WAY["name"]]) == 0
+    assert main(["replay", "cancel", RUNNING_REPLAY["name"]]) == 0
     again = capsys.readouterr().out.splitlines()[-1]
     words = shlex.split(again)
     assert words[words.index("--rate") - 1] == f"--text={text}"
 
 
-def test_how_many_a_filter_means_is_told_if_that_is_known(node, capsys):
+def test_filter_match_count_is_shown_if_known(node, capsys):
     node.foreseen = {"text": "anna", "meant": 37, "takes_s": 0.74}
     assert main(["replay", "crm", "--text", "anna"]) == 1
     out, _ = capsys.readouterr()
@@ -195,9 +195,13 @@ def test_how_many_a_filter_means_is_told_if_that_is_known(node, capsys):
     assert all(path == "/api/replays/count" for path, _ in node.asked[-2:]), "nothing begins"
 
 
-def test_the_list_has_those_under_way_and_those_that_ended(node, capsys):
+def test_list_shows_running_and_ended_replays(node, capsys):
     node.shown.append(
-        shown(UNDER_WAY | {"state": "paused"}, UNDER_WAY | {"troubles": ["held"]}, ended=[ended(7)])
+        shown(
+            RUNNING_REPLAY | {"state": "paused"},
+            RUNNING_REPLAY | {"troubles": ["held"]},
+            ended=[ended(7)],
+        )
     )
     assert main(["replay", "list"]) == 0
     _, paused, held, over = capsys.readouterr().out.splitlines()
@@ -209,7 +213,7 @@ def test_the_list_has_those_under_way_and_those_that_ended(node, capsys):
 @pytest.mark.parametrize(
     "wrong", [["pause"], ["crm", "extra"], ["crm", "--since", "soon"], ["list", "x"]]
 )
-def test_wrong_arguments_are_told(node, capsys, wrong):
+def test_invalid_arguments_exit_2(node, capsys, wrong):
     try:
         status = main(["replay", *wrong])
     except SystemExit as error:

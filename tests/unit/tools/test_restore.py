@@ -22,7 +22,7 @@ from crowd.model.command import (
     Settle,
 )
 from crowd.raft.journal import DiskFileSystem
-from crowd.raft.membership import Roster, Seat, encode_roster
+from crowd.raft.membership import Roster, Seat, encode_raft_config
 from crowd.raft.offline import OfflineNode
 from crowd.tools import restore
 from crowd.tools.backup_file import open_file
@@ -69,7 +69,7 @@ def test_interrupted_restore_leaves_nothing_that_starts(lost):
     assert main(["recover", "--show", lost.file]) == 0
 
 
-def test_not_everybody_can_read_what_is_restored(lost, tmp_path):
+def test_restored_files_are_not_world_readable(lost, tmp_path):
     """A node's own directory and files are made so, too."""
     shutil.rmtree(lost.directory)
     pieces = [["checkpoint", 5, b"one "], ["checkpoint", 5, b"checkpoint"]]
@@ -85,7 +85,7 @@ def test_not_everybody_can_read_what_is_restored(lost, tmp_path):
         assert not path.stat().st_mode & 0o007, path
 
 
-def test_what_root_restores_is_the_nodes_user_s(lost, monkeypatch):
+def test_files_restored_by_root_belong_to_the_directory_owner(lost, monkeypatch):
     """Or the service, which runs as another user, would not start."""
     given = {}
     monkeypatch.setattr(os, "geteuid", lambda: 0)
@@ -139,7 +139,7 @@ def survivor(directory, commit_index, voters="abd"):
     with OfflineNode(str(directory), cluster="crowd", node="a") as node:
         node.journal.setRaftCommitIndex(commit_index)
         seats = [Seat(n, "", node.journal.journal_id if n == "a" else b"other", 2) for n in voters]
-        node.journal.remember(encode_roster("crowd", Roster(2, 1, tuple(seats))), lambda: None)
+        node.journal.remember(encode_raft_config("crowd", Roster(2, 1, tuple(seats))), lambda: None)
         node.add((command, index, term) for _, index, term, command in LOG)
 
 

@@ -39,14 +39,14 @@ def looks(monkeypatch):
     return looks
 
 
-def test_facts_are_lines_or_one_line_of_json(looks, capsys):
+def test_output_is_text_lines_or_one_json_line(looks, capsys):
     assert show(options(), looks(3)) == 1, "the status is the command's"
     assert capsys.readouterr().out == "n is 3\n.\n"
     show(options(json=True), looks(3))
     assert capsys.readouterr().out == '{"n":3}\n'
 
 
-def test_what_is_watched_is_shown_until_ctrl_c_also_where_no_node_is_reached(looks, capsys):
+def test_watch_continues_through_connection_errors_until_ctrl_c(looks, capsys):
     refused = NotChangedError("http://a: Connection refused")
     assert show(options(watch=5.0), looks(1, refused, 2)) == 0
     out, err = capsys.readouterr()
@@ -58,10 +58,10 @@ def test_what_is_watched_is_shown_until_ctrl_c_also_where_no_node_is_reached(loo
 
 
 @pytest.mark.parametrize("error", [AnsweredError("no token", status=401), UsageError("wrong")])
-def test_what_will_not_change_is_not_asked_again(looks, error):
+def test_watch_stops_on_a_permanent_error(looks, error):
     with pytest.raises(type(error)):
         show(options(watch=5.0), looks(error, 1))
 
 
-def test_a_node_that_is_busy_is_asked_again(looks):
+def test_watch_retries_after_503(looks):
     assert show(options(watch=5.0), looks(AnsweredError("not here", status=503), 1)) == 0

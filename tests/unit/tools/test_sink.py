@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.tools.loop import READ, Loop
-from crowd.tools.sink import RequestReader, Sink, SinkPlan, answer_bytes
+from crowd.tools.sink import RequestReader, Sink, SinkPlan, response_bytes
 
 REQUEST = (
     b"POST /a%2fb?x=[1] HTTP/1.1\r\nHost: h\r\nCROWD-Message-ID: t-1\r\nX-a: 1\r\nx-A: 2\r\n"
@@ -34,7 +34,7 @@ class Answers:
 
 
 @given(st.lists(st.integers(1, len(REQUEST) * 2), max_size=6))
-def test_a_request_is_the_same_in_whatever_pieces_it_comes(cuts):
+def test_request_is_parsed_identically_however_it_is_split(cuts):
     answers = Answers()
     exchange = RequestReader(lambda: 200, answers, recording=True)
     stream = REQUEST * 2
@@ -61,24 +61,24 @@ def test_without_a_log_requests_are_only_counted():
 @pytest.mark.parametrize(
     "data", [b"nonsense\r\n\r\n", b"GET / HTTP/1.1\r\nX: " + b"a" * (2 << 20) + b"\r\n\r\n"]
 )
-def test_what_is_no_request_ends_the_connection(data):
+def test_invalid_request_closes_the_connection(data):
     assert not RequestReader(lambda: 200, Answers(), recording=True).feed(data)
 
 
 @given(st.binary())
-def test_any_bytes_are_taken_or_refused(data):
+def test_arbitrary_bytes_never_raise(data):
     assert RequestReader(lambda: 200, Answers(), recording=True).feed(data) in {True, False}
 
 
-def test_answers_have_a_length_and_say_when_they_are_the_last():
-    assert answer_bytes(503, keep_alive=True) == (
+def test_responses_have_content_length_and_connection_close_when_last():
+    assert response_bytes(503, keep_alive=True) == (
         b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n"
     )
-    assert answer_bytes(599, keep_alive=False).startswith(b"HTTP/1.1 599 Unknown\r\n")
-    assert b"Connection: close" in answer_bytes(200, keep_alive=False)
+    assert response_bytes(599, keep_alive=False).startswith(b"HTTP/1.1 599 Unknown\r\n")
+    assert b"Connection: close" in response_bytes(200, keep_alive=False)
 
 
-def exchanged(plan, sent, answers, *, log=None):
+def send_to_sink(plan, sent, answers, *, log=None):
     """Send bytes to a real sink, await `answers` responses, and return them with status counts."""
     loop = Loop()
     sink = Sink(loop, plan, log=log, chance=random.Random(1))
@@ -105,7 +105,7 @@ def exchanged(plan, sent, answers, *, log=None):
 def test_pipelined_requests_are_answered_in_order_after_the_delay(tmp_path):
     log = tmp_path / "sink.log"
     plan = SinkPlan(status=202, delay_s=0.01)
-    got, statuses = exchanged(plan, REQUEST * 3, 3, log=str(log))
+    got, statuses = send_to_sink(plan, REQUEST * 3, 3, log=str(log))
     assert got.count(b"HTTP/1.1 202 Accepted") == 3
     assert statuses == {202: 3}
     lines = [json.loads(line) for line in log.read_text().splitlines()]
@@ -121,14 +121,14 @@ def test_it_listens_on_ipv6_as_well():
     loop.close()
 
 
-def test_the_share_to_fail_gets_500():
-    _, statuses = exchanged(SinkPlan(fail=0.5), REQUEST * 40, 40)
+def test_configured_fraction_of_requests_fails():
+    _, statuses = send_to_sink(SinkPlan(fail=0.5), REQUEST * 40, 40)
     assert statuses[500] + statuses[200] == 40
     assert 5 < statuses[500] < 35
-    _, statuses = exchanged(SinkPlan(fail=1.0, failed=503), REQUEST * 3, 3)
+    _, statuses = send_to_sink(SinkPlan(fail=1.0, failed=503), REQUEST * 3, 3)
     assert statuses == {503: 3}
 
 
-def test_bad_bytes_get_400_and_the_end():
-    got, _ = exchanged(SinkPlan(), b"nonsense\r\n\r\n", 2)
+def test_malformed_request_gets_400_and_the_connection_closes():
+    got, _ = send_to_sink(SinkPlan(), b"nonsense\r\n\r\n", 2)
     assert got.startswith(b"HTTP/1.1 400 Bad Request")

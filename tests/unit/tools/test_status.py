@@ -47,7 +47,7 @@ def test_without_a_leader_the_term_is_the_highest_that_is_known():
     assert "http://c: refused" in status_lines(status)
 
 
-def test_a_leader_that_was_not_asked_is_whom_the_others_name():
+def test_unqueried_leader_is_taken_from_the_other_nodes_reports():
     asked = node("a", term=6, leader="c"), node("b", term=5, leader="b")
     assert gathered(*asked)["leader"] == "c"
     assert gathered(*asked, node("c", term=6, leader="c"))["leader"] is None, "it says it is none"
@@ -56,7 +56,7 @@ def test_a_leader_that_was_not_asked_is_whom_the_others_name():
     assert gathered(node("a", leader=None))["leader"] is None
 
 
-def test_each_node_has_the_promised_names():
+def test_node_status_has_the_documented_fields():
     (only,) = gathered(node("a", "leader"))["nodes"]
     assert (only["commit"], only["applied"]) == (5_000, 4_999)
     assert only["digest"] == {"index": 4_096, "sha256": "ab" * 32}
@@ -65,7 +65,7 @@ def test_each_node_has_the_promised_names():
 @pytest.mark.parametrize(
     ("at", "sha256"), [(4_096, "ab" * 32), (4_999, "cd" * 32), (17, None), (0, None)]
 )
-def test_the_digest_at_an_index_is_told_where_it_is_remembered(at, sha256):
+def test_digest_at_an_index_is_reported_if_the_node_retains_it(at, sha256):
     (only,) = gathered(node("a"), at=at)["nodes"]
     assert only["digest"] == (sha256 and {"index": at, "sha256": sha256})
 
@@ -75,7 +75,7 @@ def test_no_digest_yet_is_null():
     assert only["digest"] is None
 
 
-def test_lines_for_a_person_have_the_leaders_consumers():
+def test_text_output_lists_the_leaders_consumers():
     lines = status_lines(gathered(node("a", "leader"), node("b", ready=False)))
     assert lines[0] == "leader a, term 3"
     assert lines[1].startswith("a: leader, ready, commit 5000, applied 4999, digest abab")
@@ -83,7 +83,7 @@ def test_lines_for_a_person_have_the_leaders_consumers():
     assert lines[3].startswith("b: follower, not ready")
 
 
-def test_lines_for_a_person_have_the_members_and_what_is_damaged():
+def test_text_output_lists_members_and_corruption():
     members = {"a": {"votes": True}, "b": {"votes": True}, "d": {"votes": False}}
     place = "a bad header at /d/0000000000000009.floor, offset 0"
     lines = status_lines(
@@ -99,7 +99,7 @@ def test_lines_for_a_person_have_the_members_and_what_is_damaged():
     ]
 
 
-def test_versions_are_told_and_whether_one_can_go_back():
+def test_versions_and_downgrade_availability_are_reported():
     """The first release does not report its version, so it is shown as "older"."""
     told = {"log": 1, "members": {}, "can_go_back": True, "waiting": ""}
     assert not any("versions" in line for line in status_lines(gathered(node("a", "leader"))))
@@ -117,7 +117,7 @@ def test_versions_are_told_and_whether_one_can_go_back():
     assert waits == "  waits: found x"
 
 
-def test_a_node_that_is_down_is_told_with_the_reason():
+def test_unreachable_node_is_reported_with_the_reason():
     told = ask("http://127.0.0.1:1")
     assert told["admin"] == "http://127.0.0.1:1"
     assert "refused" in told["error"]
@@ -131,7 +131,7 @@ def test_addresses_come_from_the_directory_of_configurations(tmp_path):
         ports_of(tmp_path / "a")
 
 
-def test_a_node_is_asked_at_its_ipv6_address(tmp_path):
+def test_ipv6_admin_address_is_resolved(tmp_path):
     (file,) = write_cluster(tmp_path, ClusterPlan(nodes=1))
     file.write_text(
         file.read_text().replace("tcp:2106:interface=127.0.0.1", r"tcp6:2106:interface=\\:\\:1")
@@ -139,7 +139,7 @@ def test_a_node_is_asked_at_its_ipv6_address(tmp_path):
     assert [port.admin for port in ports_of(tmp_path)] == ["http://[::1]:2106"]
 
 
-def test_a_mistake_in_one_file_keeps_nobody_from_asking_the_others(tmp_path, capsys):
+def test_invalid_file_does_not_prevent_querying_the_other_nodes(tmp_path, capsys):
     files = write_cluster(tmp_path, ClusterPlan())
     files[0].write_text(files[0].read_text().replace("[node]", "[node]\nnonsense = 1"))
     assert [port.admin for port in ports_of(tmp_path)] == [
@@ -153,14 +153,14 @@ def test_a_mistake_in_one_file_keeps_nobody_from_asking_the_others(tmp_path, cap
         ports_of(tmp_path)
 
 
-def test_a_nodes_data_lead_to_the_file_beside_them(tmp_path):
+def test_data_directory_resolves_to_the_configuration_next_to_it(tmp_path):
     write_cluster(tmp_path, ClusterPlan())
     (tmp_path / "b").mkdir()
     (tmp_path / "b/token").write_text("5e" * 32)
     assert ports_of(tmp_path / "b") == [AdminPort("http://127.0.0.1:2116", tmp_path / "b/token")]
 
 
-def test_of_three_machines_the_one_that_is_this_is_asked(tmp_path):
+def test_only_the_local_node_is_queried_if_admin_ports_are_loopback(tmp_path):
     """Admin ports listen on loopback by default. Others are queried at their node's host."""
     hosts = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
     files = write_cluster(tmp_path, ClusterPlan(hosts=hosts))
@@ -177,7 +177,7 @@ def other(name, **said):
     return {"name": name, "connected": True, "said": known | {"applied_index": 4_998}}
 
 
-def test_a_node_that_was_asked_alone_tells_of_the_whole_cluster():
+def test_status_from_one_node_covers_the_whole_cluster():
     """On a node's own machine or container, the other nodes' admin ports are unreachable."""
     told = {"log": 1, "members": {}, "can_go_back": True, "waiting": ""}
     status = gathered(node("b", leader="a", version="0.2.0", format=told))
@@ -199,7 +199,7 @@ def test_a_node_that_was_asked_alone_tells_of_the_whole_cluster():
     assert lines[7].startswith("versions: b 0.2.0, a 0.2.0, c 0.2.0, d 0.2.0; ")
 
 
-def test_what_is_wrong_comes_last_with_what_to_do():
+def test_alerts_are_printed_last_with_advice():
     alert = {"title": "api is down", "why": "It takes nothing", "do": "Start it", "urgent": True}
     status = gathered(node("a", "leader"))
     status["alerts"] = [alert | {"command": "crowd consumer show api"}, alert | {"command": ""}]
@@ -223,7 +223,7 @@ def test_a_consumers_line_says_why_its_backlog_grows(more, told):
     assert line == f"  consumer rest: backlog {consumer['backlog']}, watermark 90{told}"
 
 
-def test_without_a_leader_who_knows_most_tells_what_waits():
+def test_without_a_leader_the_most_current_node_reports_the_backlog():
     lines = status_lines(gathered(node("a", applied_index=4), node("b", applied_index=5)))
     assert lines[0] == "leader none, term 3"
     assert [line.startswith("  consumer rest: backlog 7") for line in lines[1:]] == [
@@ -231,12 +231,12 @@ def test_without_a_leader_who_knows_most_tells_what_waits():
     ]  # fmt: skip
 
 
-def test_an_admin_endpoint_that_is_no_port_has_no_address():
+def test_unix_socket_admin_endpoint_has_no_url():
     with pytest.raises(ValueError, match="unix:"):
         admin_url("unix:/run/crowd")
 
 
-def test_keys_are_told_of_by_the_leader_where_there_are_any():
+def test_idempotency_keys_are_shown_for_the_leader_only_if_nonzero():
     keys = {"held": 7, "count_max": 9, "replays": 3, "mismatches": 2, "evicted": 0}
     shown = status_lines(
         gathered(node("a", "leader", idempotency=keys), node("b", idempotency=keys))

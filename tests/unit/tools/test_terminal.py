@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from crowd.tools.terminal import ProgressLine, Tone, folded, painted, table_lines
+from crowd.tools.terminal import ProgressLine, Tone, colored, table_lines, wrapped
 
 
 class Terminal(io.StringIO):
@@ -27,26 +27,26 @@ def streams(monkeypatch):
     return streams
 
 
-def test_a_state_is_painted_at_a_terminal(monkeypatch, streams):
-    assert painted("ready", Tone.GOOD) == "\x1b[32mready\x1b[m"
+def test_state_is_coloured_on_a_terminal(monkeypatch, streams):
+    assert colored("ready", Tone.GOOD) == "\x1b[32mready\x1b[m"
     monkeypatch.setenv("NO_COLOR", "")
-    assert painted("ready", Tone.GOOD) != "ready", "an empty NO_COLOR says nothing"
+    assert colored("ready", Tone.GOOD) != "ready", "an empty NO_COLOR says nothing"
     streams.stdout = io.StringIO()
-    assert painted("ready", Tone.GOOD) == "ready"
+    assert colored("ready", Tone.GOOD) == "ready"
 
 
 @pytest.mark.parametrize(("name", "value"), [("NO_COLOR", "1"), ("TERM", "dumb"), ("TERM", None)])
-def test_who_wants_no_colour_gets_none(monkeypatch, name, value):
+def test_colour_is_disabled_by_no_color_or_a_dumb_terminal(monkeypatch, name, value):
     if value is None:
         monkeypatch.delenv(name)
     else:
         monkeypatch.setenv(name, value)
-    assert painted("ready", Tone.GOOD) == "ready"
+    assert colored("ready", Tone.GOOD) == "ready"
 
 
-def test_columns_stand_where_they_stand_without_colour(monkeypatch):
+def test_colour_does_not_affect_column_alignment(monkeypatch):
     def lines():
-        rows = [[painted("dead", Tone.BAD), 7, "x"], ["parked", 12, "y"]]
+        rows = [[colored("dead", Tone.BAD), 7, "x"], ["parked", 12, "y"]]
         return table_lines(("state", "n", "z"), rows)
 
     coloured = [line.replace("\x1b[31m", "").replace("\x1b[m", "") for line in lines()]
@@ -54,23 +54,23 @@ def test_columns_stand_where_they_stand_without_colour(monkeypatch):
     assert coloured == lines() == ["state    n  z", "dead     7  x", "parked  12  y"]
 
 
-def test_a_long_line_is_folded_between_words():
-    assert folded("", 9) == [""]
-    assert folded("  do:  mend it and then wait", 16) == ["  do:  mend it", "  and then wait"]
-    assert folded("one " + painted("two", Tone.BAD) + " three", 7) == [
+def test_long_line_is_wrapped_between_words():
+    assert wrapped("", 9) == [""]
+    assert wrapped("  do:  mend it and then wait", 16) == ["  do:  mend it", "  and then wait"]
+    assert wrapped("one " + colored("two", Tone.BAD) + " three", 7) == [
         "one \x1b[31mtwo\x1b[m",
         "three",
     ]
-    assert folded("a " + "x" * 30, 10) == ["a", "x" * 30], "an address stays whole"
+    assert wrapped("a " + "x" * 30, 10) == ["a", "x" * 30], "an address stays whole"
 
 
-def test_progress_is_one_line_that_is_gone_at_the_end(streams):
+def test_progress_is_one_line_that_is_erased_at_the_end(streams):
     with ProgressLine() as progress:
         progress.tell("reading " + "x" * 99)
     assert streams.stderr.getvalue() == "\r\x1b[Kreading xxxxxxxxxxx\r\x1b[K"
 
 
-def test_progress_says_nothing_elsewhere(streams):
+def test_progress_is_hidden_if_stderr_is_not_a_terminal(streams):
     streams.stderr = io.StringIO()
     with ProgressLine() as progress:
         progress.tell("reading")

@@ -16,7 +16,7 @@ FOUND = {
 }  # fmt: skip
 
 
-def test_a_message_is_told_with_its_reason_and_its_remedy():
+def test_explanation_includes_reason_and_advice():
     assert why_lines(FOUND) == [
         "message 0123abcd-0000000000000001: retrying",
         "  accepted 1970-01-01T00:00:00Z by b, on route /leads: POST /leads from a UNIX socket, 3 bytes",
@@ -32,7 +32,7 @@ def test_a_message_is_told_with_its_reason_and_its_remedy():
     ]
 
 
-def test_what_is_not_known_is_said_to_be_so():
+def test_unavailable_details_are_marked_as_such():
     lines = why_lines(FOUND | {"accepted": None, "route": None, "consumers_left_out": 3})
     assert lines[1] == "  on a route that is not kept; when it was accepted is not at hand"
     assert "and 3 more consumers" in lines

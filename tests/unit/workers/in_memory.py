@@ -59,12 +59,12 @@ class Node:
         self.clock, self.proposer, self.port = Clock(), Proposer(), Port()
         self.processes, self.refusal, self.fails = [], None, False
         self.waits = Waits()
-        self.crew = Crew(
+        self.supervisor = Crew(
             self.clock, given or configuration(workers), [self.port],
             spawn=self.spawn, state=self.state, name=b"thisnode",
             engine=EngineSide(self.proposer.accept_many, FakeStandings(), self.waits),
         )  # fmt: skip
-        self.crew.startService()
+        self.supervisor.startService()
         settle(self.clock)
 
     def spawn(self, worker, number, listening, ended):

@@ -17,7 +17,7 @@ from crowd.model.message import decode_message
 from crowd.model.metrics import parse_sample
 from crowd.producers.ingress import DRAIN_S
 from crowd.workers.crew import (
-    DELAY_MOST_S,
+    DELAY_MAX_S,
     LEAVE_S,
     SERVED_S,
     SILENT_TICKS_MAX,
@@ -32,7 +32,7 @@ def node():
     return Node()
 
 
-def test_a_request_to_a_worker_is_answered_when_the_engine_has_it(node):
+def test_worker_responds_only_after_engine_accepts_message(node):
     """I1: no response precedes acceptance."""
     producers = [node.post(0), node.post(1), node.post(0)]
     assert [producer.statuses for producer in producers] == [[], [], []]
@@ -44,13 +44,13 @@ def test_a_request_to_a_worker_is_answered_when_the_engine_has_it(node):
     assert ids == {b"0123abcd-%016x" % position for position in (1, 2, 3)}
 
 
-def test_this_process_listens_and_leaves_accepting_to_the_workers(node):
+def test_engine_process_listens_but_only_workers_accept(node):
     assert not node.port.reads
     assert node.port.open
-    assert node.crew.parts() == [("workers", True, "2 of 2")]
+    assert node.supervisor.parts() == [("workers", True, "2 of 2")]
 
 
-def test_what_the_engine_says_of_a_message_is_what_its_producer_hears(node):
+def test_engine_error_is_returned_to_producer(node):
     producer = node.post()
     node.proposer.offers[0][2].errback(NoQuorumError("no quorum within 5 s", retry_after_s=3))
     settle(node.clock)
@@ -60,7 +60,7 @@ def test_what_the_engine_says_of_a_message_is_what_its_producer_hears(node):
     assert json.loads(answer.body)["type"] == "/problems/no-quorum"
 
 
-def test_while_the_engine_refuses_workers_do_without_asking_it(node):
+def test_workers_reject_locally_while_engine_rejects(node):
     node.refusal = BacklogFullError("the configured backlog is reached", retry_after_s=10)
     node.pass_s(0.2)
     (answer,) = node.post().answers
@@ -72,7 +72,7 @@ def test_while_the_engine_refuses_workers_do_without_asking_it(node):
     assert len(node.proposer.offers) == 1
 
 
-def test_a_worker_that_crashed_is_started_again_and_the_others_go_on(node):
+def test_crashed_worker_is_restarted_and_others_continue(node):
     lost, kept = node.post(0), node.post(1)
     with capturedLogs() as events:
         node.processes[0].end("signal 9")
@@ -81,110 +81,112 @@ def test_a_worker_that_crashed_is_started_again_and_the_others_go_on(node):
     node.proposer.accept_all()
     settle(node.clock)
     assert (lost.statuses, kept.statuses) == ([], [200])
-    assert node.crew.parts() == [("workers", True, "1 of 2")]
+    assert node.supervisor.parts() == [("workers", True, "1 of 2")]
     node.pass_s(0.2)
     assert [process.number for process in node.processes] == [1, 2, 1]
-    assert node.crew.parts() == [("workers", True, "2 of 2")]
+    assert node.supervisor.parts() == [("workers", True, "2 of 2")]
     node.post(2)
     node.proposer.accept_all()
-    assert node.crew.counters()["crowd_worker_restarts_total"] == 1
-    assert [each["pid"] for each in node.crew.workers()] == [1002, 1001]
+    assert node.supervisor.counters()["crowd_worker_restarts_total"] == 1
+    assert [each["pid"] for each in node.supervisor.workers()] == [1002, 1001]
 
 
 def test_status_keeps_the_delivery_fields_of_each_worker_at_zero(node):
-    assert [(each["consumers"], each["attempts"]) for each in node.crew.workers()] == [(0, 0)] * 2
+    assert [(each["consumers"], each["attempts"]) for each in node.supervisor.workers()] == [
+        (0, 0)
+    ] * 2
 
 
-def test_one_that_never_serves_is_started_ever_more_rarely(node):
+def test_failing_worker_is_restarted_with_exponential_backoff(node):
     for _ in range(20):
         node.processes[-1].end("exit status 1")
-        node.pass_s(DELAY_MOST_S + 0.1)
+        node.pass_s(DELAY_MAX_S + 0.1)
     begun = len(node.processes)
     node.processes[-1].end("exit status 1")
-    node.pass_s(DELAY_MOST_S - 0.5)
+    node.pass_s(DELAY_MAX_S - 0.5)
     assert len(node.processes) == begun
     node.pass_s(1.0)
     assert len(node.processes) == begun + 1
     assert [delay(failures) for failures in range(4)] == [0.0, 0.1, 0.2, 0.4]
-    assert delay(10**6) == DELAY_MOST_S
+    assert delay(10**6) == DELAY_MAX_S
 
 
-def test_one_that_served_is_started_again_at_once(node):
+def test_long_running_worker_is_restarted_immediately(node):
     node.pass_s(SERVED_S)
     node.processes[0].end("signal 11")
     settle(node.clock)
     assert len(node.processes) == 3
 
 
-def test_a_process_that_cannot_be_had_is_tried_again(node):
+def test_failed_spawn_is_retried(node):
     node.fails = True
     node.processes[0].end("signal 9")
     node.pass_s(3.0)
     node.fails = False
-    node.pass_s(DELAY_MOST_S)
+    node.pass_s(DELAY_MAX_S)
     assert len(node.processes) == 3
 
 
-def test_without_any_worker_a_node_is_not_ready(node):
+def test_node_without_workers_is_not_ready(node):
     for process in node.processes:
         process.end("signal 9")
     settle(node.clock)
-    assert node.crew.parts() == [("workers", False, "0 of 2")]
+    assert node.supervisor.parts() == [("workers", False, "0 of 2")]
 
 
-def test_a_worker_that_knows_no_route_yet_takes_nothing(node):
+def test_worker_without_routes_is_not_ready(node):
     """A new cluster's log gets its routes shortly after startup."""
     whole = node.state
-    node.crew._state = lambda own: msgspec.structs.replace(whole(own), routes=())
+    node.supervisor._state = lambda own: msgspec.structs.replace(whole(own), routes=())
     node.pass_s(1)
-    assert node.crew.parts() == [("workers", False, "0 of 2")]
-    node.crew._state = whole
+    assert node.supervisor.parts() == [("workers", False, "0 of 2")]
+    node.supervisor._state = whole
     node.pass_s(1)
-    assert node.crew.parts() == [("workers", True, "2 of 2")]
+    assert node.supervisor.parts() == [("workers", True, "2 of 2")]
 
 
-def test_one_that_says_nothing_is_killed(node):
+def test_unresponsive_worker_is_killed(node):
     """Otherwise its producers would wait indefinitely."""
     stuck = node.processes[1]
-    stuck.station._counting.stop()
+    stuck.station._metrics_timer.stop()
     node.pass_s(SILENT_TICKS_MAX - 1)
     assert not stuck.killed
     node.pass_s(3)
     assert stuck.killed
     assert not node.processes[0].killed
-    assert node.crew.parts() == [("workers", True, "2 of 2")]
+    assert node.supervisor.parts() == [("workers", True, "2 of 2")]
 
 
-def test_numbers_are_sums_and_counters_never_go_back(node):
+def test_metrics_are_summed_and_counters_survive_restart(node):
     node.post(0)
     node.post(0)
     node.post(1)
     node.pass_s(1.1)
-    before = node.crew.counters()
+    before = node.supervisor.counters()
     assert before["crowd_http_requests_total"] == 3
-    assert before["crowd_http_connections"] == node.crew.connections == 3
+    assert before["crowd_http_connections"] == node.supervisor.connections == 3
     assert before["crowd_workers"] == 2
     assert before['crowd_worker_in_flight{worker="1"}'] == 2
     for sample in before:
         parse_sample(sample)
     node.processes[0].end("signal 9")
     node.pass_s(2.0)
-    after = node.crew.counters()
+    after = node.supervisor.counters()
     assert after["crowd_http_requests_total"] == 3
     assert after["crowd_http_connections"] == 1
     node.post(2)
     node.pass_s(1.1)
-    assert node.crew.counters()["crowd_http_requests_total"] == 4
+    assert node.supervisor.counters()["crowd_http_requests_total"] == 4
 
 
-def test_workers_share_the_bounds_of_the_node(node):
+def test_workers_share_node_limits(node):
     limits = [process.port.factory.limits for process in node.processes]
     assert [each.in_flight_bytes_max for each in limits] == [2 << 20, 2 << 20]
     assert [each.connections_max for each in limits] == [10_000, 10_000]
 
 
-def test_new_routes_reach_every_worker_and_those_that_come_later(node):
-    node.crew.prepare(configuration(path="/other"))()
+def test_new_routes_reach_current_and_future_workers(node):
+    node.supervisor.prepare(configuration(path="/other"))()
     settle(node.clock)
     for place in (0, 1):
         assert node.post(place).statuses == [404]
@@ -195,20 +197,20 @@ def test_new_routes_reach_every_worker_and_those_that_come_later(node):
     assert len(node.proposer.offers) == 3
 
 
-def test_routes_that_cannot_be_change_nothing(node):
+def test_invalid_routes_change_nothing(node):
     with pytest.raises(ConfigurationError):
-        node.crew.prepare(configuration(path="/<nonsense:x>"))
+        node.supervisor.prepare(configuration(path="/<nonsense:x>"))
     settle(node.clock)
     node.post()
     assert len(node.proposer.offers) == 1
 
 
-def test_stopping_answers_what_is_under_way_and_then_ends_the_workers(node):
+def test_stop_completes_in_flight_requests_then_ends_workers(node):
     waiting = node.post(0)
     stopped = []
-    node.crew.stopService().addCallback(stopped.append)
+    node.supervisor.stopService().addCallback(stopped.append)
     node.pass_s(0.2)
-    assert node.crew.draining
+    assert node.supervisor.draining
     assert not node.port.open
     assert [process.port.open for process in node.processes] == [False, False]
     assert [process.over for process in node.processes] == [False, True]
@@ -223,12 +225,12 @@ def test_stopping_answers_what_is_under_way_and_then_ends_the_workers(node):
     assert len(node.processes) == 2, "those that end now are not started again"
 
 
-def test_a_request_on_a_kept_connection_is_answered_while_the_node_drains(node):
+def test_request_on_keep_alive_connection_is_answered_during_drain(node):
     """As without workers, the request succeeds and its response has Connection: close."""
     kept = node.post(0)
     node.proposer.accept_all()
     settle(node.clock)
-    node.crew.stopService()
+    node.supervisor.stopService()
     node.pass_s(0.2)
     kept.send(b"POST /leads HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\n\r\ny")
     settle(node.clock)
@@ -238,10 +240,10 @@ def test_a_request_on_a_kept_connection_is_answered_while_the_node_drains(node):
     assert kept.answers[1].fields[b"connection"] == b"close"
 
 
-def test_a_worker_that_does_not_end_is_killed(node):
+def test_worker_that_does_not_exit_is_killed(node):
     node.processes[0].station.drain = lambda: None
     stopped = []
-    node.crew.stopService().addCallback(stopped.append)
+    node.supervisor.stopService().addCallback(stopped.append)
     node.pass_s(DRAIN_S + LEAVE_S - 1)
     assert not stopped
     node.pass_s(1.5)
@@ -249,7 +251,7 @@ def test_a_worker_that_does_not_end_is_killed(node):
     assert stopped == [None]
 
 
-def test_when_the_engine_is_gone_workers_tell_their_producers_and_end(node):
+def test_worker_reports_unknown_outcome_and_exits_when_engine_is_lost(node):
     """The message may have been stored."""
     process = node.processes[0]
     process.ended = lambda how: None  # the supervisor is gone too
@@ -268,11 +270,11 @@ def test_when_the_engine_is_gone_workers_tell_their_producers_and_end(node):
     assert process.over
 
 
-def test_a_worker_that_is_told_to_by_a_signal_drains_and_is_replaced(node):
+def test_signalled_worker_drains_and_is_replaced(node):
     node.processes[0].station.drain()
     node.pass_s(0.5)
     assert [process.number for process in node.processes] == [1, 2, 1]
-    assert node.crew.parts() == [("workers", True, "2 of 2")]
+    assert node.supervisor.parts() == [("workers", True, "2 of 2")]
 
 
 # --- Features that must behave the same with and without workers --------------------------------
@@ -327,7 +329,7 @@ def accept(node):
     settle(node.clock)
 
 
-def test_an_idempotency_key_is_handed_over_and_its_first_answer_comes_back(guarded):
+def test_idempotency_key_works_through_worker(guarded):
     first = ask(guarded, b"POST /leads", b'Idempotency-Key: "k"', body=b"x")
     ((_, _, waiter, digests),) = guarded.proposer.offers
     assert len(digests) == 32
@@ -342,7 +344,7 @@ def test_an_idempotency_key_is_handed_over_and_its_first_answer_comes_back(guard
     assert second.statuses == [422]
 
 
-def test_many_messages_in_one_request_are_one_group_with_one_answer(guarded):
+def test_bulk_request_is_one_group_with_one_response(guarded):
     producer = ask(guarded, b"POST /leads", GROUP, body=b'{"n":1}\n{"n":2}\n')
     ((_, stored, _, _),) = guarded.proposer.offers
     assert [decode_message(one).body for one in stored] == [b'{"n":1}', b'{"n":2}']
@@ -351,17 +353,17 @@ def test_many_messages_in_one_request_are_one_group_with_one_answer(guarded):
     assert ids == [f"0123abcd-{position:016x}" for position in (1, 2)]
 
 
-def test_who_may_post_is_asked_at_each_worker_s_door(guarded):
+def test_each_worker_authenticates_producers(guarded):
     assert ask(guarded, b"POST /keyed", body=b"x").statuses == [401]
     assert ask(guarded, b"POST /leads", b"X-Host: h", place=1).statuses == []
     known = ask(guarded, b"POST /keyed", KEY, body=b"x", place=1)
     accept(guarded)
     assert known.statuses == [200]
     guarded.pass_s(1.1)
-    assert guarded.crew.counters()['crowd_door_refused_total{reason="no-credential"}'] == 1
+    assert guarded.supervisor.counters()['crowd_door_refused_total{reason="no-credential"}'] == 1
 
 
-def test_each_worker_counts_a_producer_s_rate_on_its_own(guarded):
+def test_each_worker_has_its_own_rate_limit(guarded):
     """As documented, a node therefore admits up to `node.workers` times the rate."""
     for place in (0, 0, 1, 1):
         producer = ask(guarded, b"POST /keyed", KEY, body=b"x", place=place)
@@ -372,7 +374,7 @@ def test_each_worker_counts_a_producer_s_rate_on_its_own(guarded):
     ] == [[429], [429]]
 
 
-def test_a_worker_says_where_a_message_stands(guarded):
+def test_worker_serves_message_status(guarded):
     (answer,) = ask(guarded, b"GET /.crowd/messages/0123abcd-%016x" % 5).answers
     document = json.loads(answer.body)
     assert (answer.status, document["state"]) == (200, "dead")
@@ -383,7 +385,7 @@ def test_a_worker_says_where_a_message_stands(guarded):
     assert (gone.statuses, unknown.statuses) == ([410], [404])
 
 
-def test_a_producer_at_a_worker_may_wait_for_its_consumer(guarded):
+def test_producer_can_wait_for_consumer_through_worker(guarded):
     producer = ask(guarded, b"POST /leads", b"Prefer: wait=9", body=b"x")
     accept(guarded)
     ((position, consumer, within_s, ended),) = guarded.waits.asked
@@ -396,7 +398,7 @@ def test_a_producer_at_a_worker_may_wait_for_its_consumer(guarded):
     assert answer.fields[b"crowd-state"] == b"delivered"
 
 
-def test_what_a_worker_asked_is_answered_when_its_engine_is_gone(guarded):
+def test_pending_wait_is_answered_when_engine_is_lost(guarded):
     process = guarded.processes[0]
     process.ended = lambda how: None
     producer = ask(guarded, b"POST /leads", b"Prefer: wait=9", body=b"x")
@@ -407,21 +409,21 @@ def test_what_a_worker_asked_is_answered_when_its_engine_is_gone(guarded):
     assert (answer.status, answer.fields[b"crowd-state"]) == (200, b"accepted")
 
 
-def test_a_name_that_producers_may_not_ask_for_is_refused_by_workers_too(guarded):
+def test_worker_rejects_unknown_host_with_421(guarded):
     producer = guarded.processes[0].port.connect()
     producer.send(b"POST /leads HTTP/1.1\r\nHost: other\r\nContent-Length: 0\r\n\r\n")
     assert producer.statuses == [421]
 
 
-def test_workers_share_the_bound_of_reads(node):
+def test_workers_share_proxied_read_limit(node):
     (first, _) = node.processes
     assert first.station._ingress._routes.upstreams._reads_max == 128
 
 
-def test_connections_are_accepted_while_any_worker_does(node):
+def test_accepting_metric_is_1_while_any_worker_accepts(node):
     node.pass_s(1.1)
-    assert node.crew.counters()["crowd_http_accepting"] == 1
+    assert node.supervisor.counters()["crowd_http_accepting"] == 1
     for process in node.processes:
         process.end("signal 9")
     settle(node.clock)
-    assert node.crew.counters()["crowd_http_accepting"] == 0
+    assert node.supervisor.counters()["crowd_http_accepting"] == 0

@@ -58,18 +58,18 @@ class Worker:
         )
 
     def post(self, stored=b"x", route=1, digests=b""):
-        heard = []
+        results = []
         self.message_log.accept(route, stored, digests).addBoth(
-            lambda result: heard.append(getattr(result, "value", result))
+            lambda result: results.append(getattr(result, "value", result))
         )
-        return heard
+        return results
 
     def post_group(self, *stored, keys=b"", route=1):
-        heard = []
+        results = []
         self.message_log.accept_group(route, stored, keys).addBoth(
-            lambda result: heard.append(getattr(result, "value", result))
+            lambda result: results.append(getattr(result, "value", result))
         )
-        return heard
+        return results
 
     def turn(self):
         self.clock.advance(0)
@@ -83,32 +83,32 @@ def worker():
     return Worker()
 
 
-def test_what_gathered_in_a_turn_is_one_offer(worker):
-    heard = [worker.post(b"%d" % place, 1 + place % 2) for place in range(4)]
+def test_messages_of_one_reactor_iteration_form_one_batch(worker):
+    results = [worker.post(b"%d" % place, 1 + place % 2) for place in range(4)]
     worker.turn()
     (offer,) = worker.link.offers
     assert offer.messages == (b"0", b"1", b"2", b"3")
     assert offer.routes == (1, 2, 1, 2)
     assert (offer.batch, offer.waited_us) == (1, 0)
     worker.answer(offer, 40)
-    assert heard == [[40], [41], [42], [43]]
+    assert results == [[40], [41], [42], [43]]
     assert not worker.message_log.waiting
 
 
-def test_each_message_may_have_a_fate_of_its_own(worker):
-    heard = [worker.post() for _ in range(4)]
+def test_messages_in_one_batch_may_have_different_results(worker):
+    results = [worker.post() for _ in range(4)]
     worker.turn()
     full = refusal_of(BacklogFullError("full", retry_after_s=9))
     worker.message_log.accepted(Accepted(1, 2, 2, 9))
-    assert heard == [[], [], [9], [10]]
+    assert results == [[], [], [9], [10]]
     worker.message_log.refused(MessagesRefused(1, 0, 1, full))
     worker.message_log.accepted(Accepted(1, 1, 1, 3))
-    assert isinstance(heard[0][0], BacklogFullError)
-    assert heard[0][0].retry_after_s == 9
-    assert heard[1] == [3]
+    assert isinstance(results[0][0], BacklogFullError)
+    assert results[0][0].retry_after_s == 9
+    assert results[1] == [3]
 
 
-def test_an_offer_stays_within_its_bounds_unless_one_message_is_larger(worker):
+def test_batch_stays_within_limits_unless_one_message_is_larger(worker):
     sizes = [OFFER_BYTES_MAX // 2, OFFER_BYTES_MAX // 2, 10, 3 * OFFER_BYTES_MAX, 5]
     for size in sizes:
         worker.post(bytes(size))
@@ -121,18 +121,18 @@ def test_an_offer_stays_within_its_bounds_unless_one_message_is_larger(worker):
     assert sum(counts) == 5005
 
 
-def test_i7_above_the_window_nothing_is_offered_until_some_is_answered(worker):
-    heard = [worker.post(bytes(OFFER_BYTES_MAX - 16)) for _ in range(12)]
+def test_i7_sending_pauses_while_window_is_full(worker):
+    results = [worker.post(bytes(OFFER_BYTES_MAX - 16)) for _ in range(12)]
     worker.turn()
     offered = len(worker.link.offers)
     assert OFFER_BYTES_MAX * (offered - 1) < WINDOW_BYTES <= OFFER_BYTES_MAX * offered
     worker.answer(worker.link.offers[0], 1)
-    assert heard[0] == [1]
+    assert results[0] == [1]
     worker.turn()
     assert len(worker.link.offers) == offered + 1
 
 
-def test_a_message_above_the_window_gets_through_alone(worker):
+def test_message_larger_than_window_is_sent_alone(worker):
     worker.post(bytes(2 * WINDOW_BYTES))
     worker.post(b"small")
     worker.turn()
@@ -142,7 +142,7 @@ def test_a_message_above_the_window_gets_through_alone(worker):
     assert worker.link.offers[1].messages == (b"small",)
 
 
-def test_while_the_engine_does_not_read_messages_gather(worker):
+def test_messages_are_buffered_while_link_is_not_writable(worker):
     worker.link.writable = False
     worker.post(b"a")
     worker.turn()
@@ -157,7 +157,7 @@ def test_while_the_engine_does_not_read_messages_gather(worker):
     assert (second.messages, second.waited_us) == ((b"b",), 0)
 
 
-def test_messages_of_one_offer_came_close_to_each_other(worker):
+def test_batch_contains_only_messages_that_arrived_close_together(worker):
     """They share the oldest message's deadline, so none may time out much too early."""
     worker.link.writable = False
     for _ in range(5):
@@ -168,31 +168,31 @@ def test_messages_of_one_offer_came_close_to_each_other(worker):
     assert [len(offer.messages) for offer in worker.link.offers] == [2, 2, 1]
 
 
-def test_what_was_not_offered_in_time_is_not_stored(worker):
+def test_message_not_sent_in_time_fails_with_no_quorum(worker):
     worker.link.writable = False
-    heard = worker.post()
+    results = worker.post()
     pass_s(worker.clock, 4.9)
-    assert heard == []
+    assert results == []
     pass_s(worker.clock, 0.2)
-    assert isinstance(heard[0], NoQuorumError)
+    assert isinstance(results[0], NoQuorumError)
     worker.link.writable = True
     worker.message_log.resume()
     assert worker.link.offers == []
 
 
-def test_what_was_offered_and_not_answered_is_unknown_a_moment_later(worker):
+def test_unanswered_message_has_unknown_outcome_after_grace_period(worker):
     """The grace period lets the engine's more precise reply arrive first."""
-    heard = worker.post()
+    results = worker.post()
     pass_s(worker.clock, 5.0 + GRACE_S - 0.1)
-    assert heard == []
+    assert results == []
     pass_s(worker.clock, 0.2)
-    assert isinstance(heard[0], OutcomeUnknownError)
+    assert isinstance(results[0], OutcomeUnknownError)
     worker.answer(worker.link.offers[0], 1)  # a late reply is ignored
-    assert len(heard) == 1
+    assert len(results) == 1
     assert not worker.message_log.waiting
 
 
-def test_when_the_engine_is_gone_all_hear_what_is_known(worker):
+def test_engine_loss_fails_sent_and_buffered_messages_differently(worker):
     offered = worker.post()
     worker.turn()
     worker.link.writable = False
@@ -205,7 +205,7 @@ def test_when_the_engine_is_gone_all_hear_what_is_known(worker):
     assert len(worker.link.offers) == 1
 
 
-def test_what_the_engine_refuses_is_refused_without_asking(worker):
+def test_engine_rejection_state_is_applied_locally(worker):
     worker.tell(refusals=((2, refusal_of(BacklogFullError("full", retry_after_s=10))),))
     assert isinstance(worker.post(route=2)[0], BacklogFullError)
     assert worker.post(route=1) == []
@@ -217,59 +217,59 @@ def test_what_the_engine_refuses_is_refused_without_asking(worker):
     assert [len(offer.messages) for offer in worker.link.offers] == [2]
 
 
-def test_i2_a_key_is_asked_for_though_the_engine_refuses(worker):
+def test_i2_keyed_message_is_forwarded_while_engine_rejects(worker):
     """Its key may already be stored. Unkeyed messages, and all during a drain, fail locally."""
     full = refusal_of(BacklogFullError("full", retry_after_s=10))
     keys = keyed(0, b"k" * 32, 2)
     worker.tell(refusals=((2, full),))
-    heard = [worker.post(b"a", route=2, digests=b"j" * 32)]
+    results = [worker.post(b"a", route=2, digests=b"j" * 32)]
     worker.tell(refusal=full)
-    heard += [worker.post(b"b", digests=b"i" * 32), worker.post_group(b"c", b"d", keys=keys)]
+    results += [worker.post(b"b", digests=b"i" * 32), worker.post_group(b"c", b"d", keys=keys)]
     assert [type(worker.post()[0]), type(worker.post_group(b"x")[0])] == [BacklogFullError] * 2
     worker.turn()
     assert [offer.messages for offer in worker.link.offers] == [(b"a", b"b", b"c", b"d")]
     worker.message_log.known(KeyKnown(1, 0, 3))
     worker.message_log.refused(MessagesRefused(1, 1, 1, full))
     worker.message_log.together(Together(1, 2, 4, 2, ((0, 2, 4),)))
-    assert (heard[0], heard[2]) == ([Replayed(3)], [Grouped(4, 2, ((0, 2, 4),))])
-    assert isinstance(heard[1][0], BacklogFullError)
+    assert (results[0], results[2]) == ([Replayed(3)], [Grouped(4, 2, ((0, 2, 4),))])
+    assert isinstance(results[1][0], BacklogFullError)
     assert worker.message_log.refused_count == 2  # the engine counts its own rejections
     worker.tell(refusal=refusal_of(DrainingError("stops")))
     assert isinstance(worker.post(digests=b"j" * 32)[0], DrainingError)
     assert isinstance(worker.post_group(b"c", b"d", keys=keys)[0], DrainingError)
 
 
-def test_routes_are_those_that_the_ledger_has(worker):
+def test_route_ids_come_from_engine_state(worker):
     assert worker.message_log.route_id("/x") == 2
     assert worker.message_log.route_id("/y") is None
     assert worker.message_log.ids.tag == "0123abcd"
 
 
-def test_an_answer_of_an_unknown_kind_changes_nothing(worker):
-    heard = worker.post()
+def test_unknown_error_kind_raises_and_resolves_nothing(worker):
+    results = worker.post()
     worker.turn()
     wrong = refusal_of(DrainingError("x"))
     wrong = type(wrong)(99, "x", 1)
     with pytest.raises(MalformedFrameError):
         worker.message_log.refused(MessagesRefused(1, 0, 1, wrong))
-    assert heard == []
+    assert results == []
 
 
-def test_answers_for_what_was_never_offered_are_nothing(worker):
-    heard = worker.post()
+def test_replies_for_unknown_messages_are_ignored(worker):
+    results = worker.post()
     worker.turn()
     worker.message_log.accepted(Accepted(7, 0, 1, 1))
     worker.message_log.accepted(Accepted(1, 1, 4000, 1))
-    assert heard == []
+    assert results == []
     worker.message_log.accepted(Accepted(1, 0, 4000, 1))
-    assert heard == [1]
+    assert results == [1]
 
 
 # --- Keys and groups --------------------------------------------------------------------------------
 
 
-def test_a_key_that_is_known_is_told_with_the_first_one_s_position(worker):
-    heard = [
+def test_known_key_returns_original_position(worker):
+    results = [
         worker.post(b"a", digests=b"k" * 32),
         worker.post(b"b"),
         worker.post(digests=b"j" * 32),
@@ -282,14 +282,14 @@ def test_a_key_that_is_known_is_told_with_the_first_one_s_position(worker):
     worker.message_log.refused(
         MessagesRefused(1, 2, 1, refusal_of(KeyReusedError("another request")))
     )
-    assert heard[:2] == [[Replayed(3)], [9]]
-    assert isinstance(heard[2][0], KeyReusedError)
+    assert results[:2] == [[Replayed(3)], [9]]
+    assert isinstance(results[2][0], KeyReusedError)
     assert not worker.message_log.waiting
 
 
-def test_a_group_is_one_place_and_has_one_answer(worker):
+def test_group_occupies_one_slot_and_has_one_result(worker):
     keys = keyed(0, b"k" * 32, 2)
-    heard = [worker.post(b"a"), worker.post_group(b"b", b"c", keys=keys), worker.post(b"d")]
+    results = [worker.post(b"a"), worker.post_group(b"b", b"c", keys=keys), worker.post(b"d")]
     worker.turn()
     assert worker.link.offers == [
         OfferMessages(1, 0, (1, 1, 1), (b"a", b"b", b"c", b"d"), (0, 2, 0), (b"", keys, b""))
@@ -297,11 +297,11 @@ def test_a_group_is_one_place_and_has_one_answer(worker):
     worker.message_log.accepted(Accepted(1, 0, 1, 5))
     worker.message_log.together(Together(1, 1, 6, 2, ((0, 1, 2),)))
     worker.message_log.accepted(Accepted(1, 2, 1, 7))
-    assert heard == [[5], [Grouped(6, 2, ((0, 1, 2),))], [7]]
+    assert results == [[5], [Grouped(6, 2, ((0, 1, 2),))], [7]]
     assert not worker.message_log.waiting
 
 
-def test_a_group_is_never_split_over_offers(worker):
+def test_group_is_never_split_across_batches(worker):
     most = [b"x"] * (BATCH_MESSAGES_MAX - 1)
     worker.post(b"a")
     worker.post_group(*most)
@@ -312,7 +312,7 @@ def test_a_group_is_never_split_over_offers(worker):
     assert [len(offer.messages) for offer in worker.link.offers] == [4096, 4095, 2]
 
 
-def test_a_group_is_refused_as_a_message_is(worker):
+def test_group_is_rejected_like_single_message(worker):
     worker.tell(refusals=((2, refusal_of(BacklogFullError("full"))),))
     assert isinstance(worker.post_group(b"x", route=2)[0], BacklogFullError)
     offered = worker.post_group(b"x")
@@ -321,20 +321,20 @@ def test_a_group_is_refused_as_a_message_is(worker):
     assert isinstance(worker.post_group(b"x")[0], DrainingError)
 
 
-def test_i7_groups_that_gather_have_a_bound_that_workers_share(worker):
+def test_i7_buffered_group_limit_is_shared_between_workers(worker):
     worker.message_log = LinkMessageLog(worker.clock, worker.link, 5.0, 4)
     worker.tell()
     worker.link.writable = False
     million = b"x" * 1_000_000
-    heard = [worker.post_group(million) for _ in range(GROUPS_BYTES_MAX // 4 // len(million) + 2)]
-    assert [isinstance(one[0], RefusedError) for one in heard if one] == [True] * 2
+    results = [worker.post_group(million) for _ in range(GROUPS_BYTES_MAX // 4 // len(million) + 2)]
+    assert [isinstance(one[0], RefusedError) for one in results if one] == [True] * 2
     worker.message_log.end("gone")
     assert worker.message_log._groups_bytes == 0
 
 
-def test_those_whom_a_worker_refuses_together_come_back_one_after_the_other(worker):
+def test_local_rejections_have_staggered_retry_after(worker):
     worker.tell(refusal=refusal_of(BacklogFullError("full", retry_after_s=100)))
-    heard = [worker.post()[0].retry_after_s for _ in range(10)]
-    assert min(heard) >= 100
-    assert len(set(heard)) > 1
+    results = [worker.post()[0].retry_after_s for _ in range(10)]
+    assert min(results) >= 100
+    assert len(set(results)) > 1
     assert worker.message_log.refused_count == 10

@@ -8,7 +8,7 @@ import errno
 import pytest
 from twisted.internet.task import Clock
 
-from crowd.http.server.listener import narrow
+from crowd.http.server.listener import zero_backlog
 from crowd.workers.port import ACCEPTS_MAX, REST_S, SharedEndpoint
 
 
@@ -78,7 +78,7 @@ def stage():
     return reactor, listening, ports[0]
 
 
-def test_one_turn_takes_a_few_and_leaves_the_rest_to_the_others(stage):
+def test_accepts_per_iteration_are_limited(stage):
     reactor, listening, port = stage
     listening.queue = [Accepted() for _ in range(50)]
     port.doRead()
@@ -86,14 +86,14 @@ def test_one_turn_takes_a_few_and_leaves_the_rest_to_the_others(stage):
     assert len(listening.queue) == 50 - ACCEPTS_MAX
 
 
-def test_who_comes_too_late_goes_on(stage):
+def test_port_keeps_reading_after_losing_accept_race(stage):
     reactor, _, port = stage
     port.doRead()
     assert reactor.readers == {port}
 
 
 @pytest.mark.parametrize("fails", [True, False])
-def test_a_connection_that_is_gone_already_is_nothing(stage, fails):
+def test_already_closed_connection_is_ignored(stage, fails):
     reactor, listening, port = stage
     reactor.fails = fails
     taken = Accepted()
@@ -104,7 +104,7 @@ def test_a_connection_that_is_gone_already_is_nothing(stage, fails):
 
 
 @pytest.mark.parametrize("reason", [errno.EMFILE, errno.ENFILE, errno.ENOMEM])
-def test_without_descriptors_it_rests_a_moment(stage, reason):
+def test_accepting_pauses_briefly_when_descriptors_run_out(stage, reason):
     """The socket stays readable, so without the pause the reactor would spin."""
     reactor, listening, port = stage
     listening.queue = [OSError(reason, "none left"), Accepted()]
@@ -119,7 +119,7 @@ def test_without_descriptors_it_rests_a_moment(stage, reason):
     assert reactor.readers == set()
 
 
-def test_closing_it_closes_this_process_s_own(stage):
+def test_stop_listening_closes_this_process_socket(stage):
     reactor, listening, port = stage
     port.stopListening()
     port.stopListening()
@@ -127,7 +127,7 @@ def test_closing_it_closes_this_process_s_own(stage):
     assert reactor.readers == set()
 
 
-def test_a_port_that_is_paused_takes_nobody_even_after_a_rest(stage):
+def test_paused_port_stays_paused_after_error_backoff(stage):
     """A full worker leaves new connections to the other workers."""
     reactor, listening, port = stage
     listening.queue = [OSError(errno.EMFILE, "none left")]
@@ -139,7 +139,7 @@ def test_a_port_that_is_paused_takes_nobody_even_after_a_rest(stage):
     assert reactor.readers == {port}
 
 
-def test_a_port_that_stops_leaves_the_queue_of_the_others_as_it_is(stage):
+def test_stopping_port_does_not_shrink_shared_backlog(stage):
     """The kernel's accept queue belongs to the socket, which all workers share."""
     _, _, port = stage
-    narrow(port)
+    zero_backlog(port)

@@ -23,14 +23,14 @@ def said(*pieces):
     return [(event["log_level"], event["log_format"].format(**event)) for event in events]
 
 
-def test_a_workers_log_is_in_the_nodes_with_its_number_and_level():
+def test_worker_log_line_is_relayed_with_number_and_level():
     stream = io.StringIO()
     Logger(observer=json_lines(stream), namespace="crowd.x").error("it {what}", what="broke")
     line = stream.getvalue().encode()
     assert said(line[:5], line[5:]) == [(LogLevel.error, "worker 3: it broke")]
 
 
-def test_its_values_are_fields_of_their_own_in_the_nodes_log_too():
+def test_worker_log_fields_are_preserved():
     theirs, ours = io.StringIO(), io.StringIO()
     Logger(observer=json_lines(theirs), namespace="crowd.x").warn(
         "{consumer} answers {status}", consumer="{shop}", status=303, text="t", worker=9
@@ -43,7 +43,7 @@ def test_its_values_are_fields_of_their_own_in_the_nodes_log_too():
     assert (line["consumer"], line["status"], line["worker"]) == ("{shop}", 303, 3)
 
 
-def test_a_traceback_comes_along():
+def test_worker_traceback_is_relayed():
     stream = io.StringIO()
     log = Logger(observer=json_lines(stream))
     log.failure("it broke", failure=Failure(ZeroDivisionError()))
@@ -56,13 +56,13 @@ def test_a_traceback_comes_along():
 @pytest.mark.parametrize(
     "line", [b"Fatal Python error: x", b"\xff", b"{}", b'{"level":"no","source":"","message":""}']
 )
-def test_what_is_no_log_line_is_a_warning(line):
+def test_non_json_output_is_logged_as_warning(line):
     ((level, words),) = said(line + b"\n")
     assert level is LogLevel.warn
     assert words.startswith("worker 3: ")
 
 
-def test_i7_a_line_without_end_is_cut():
+def test_i7_overlong_line_is_cut():
     lines = said(*[b"x" * 10_000] * 100)
     assert lines
     assert all(len(words) <= LINE_BYTES_MAX + 20 for _, words in lines)
@@ -76,7 +76,7 @@ def test_i7_a_line_without_end_is_cut():
         (ProcessDone(0), "exit status 0"),
     ],
 )
-def test_an_end_is_told_in_words(error, how):
-    told = []
-    WorkerProcess(1, told.append).processEnded(Failure(error))
-    assert told == [how]
+def test_exit_reason_is_reported_as_text(error, how):
+    reasons = []
+    WorkerProcess(1, reasons.append).processEnded(Failure(error))
+    assert reasons == [how]

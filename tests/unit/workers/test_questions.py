@@ -9,7 +9,7 @@ from crowd.ledger.standings import Standing, WithConsumer
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import MessageIds
 from crowd.producers.messages import Absence
-from crowd.workers.questions import QUESTIONS_MAX, LinkQuestions
+from crowd.workers.questions import QUERIES_MAX, LinkQuestions
 from crowd.workers.wire import (
     AwaitConsumer,
     Ended,
@@ -38,12 +38,12 @@ def questions():
 
 
 def heard(deferred):
-    told = []
-    deferred.addCallbacks(told.append, lambda failure: told.append(failure.value))
-    return told
+    results = []
+    deferred.addCallbacks(results.append, lambda failure: results.append(failure.value))
+    return results
 
 
-def test_each_question_hears_its_own_answer(questions):
+def test_replies_are_matched_to_their_queries(questions):
     first, second = heard(questions.find(5)), heard(questions.find(6))
     waits = heard(questions.wait(5, 7, 2.5))
     assert questions._link.asked == [Look(1, 5), Look(2, 6), AwaitConsumer(3, 5, 7, 2500)]
@@ -56,27 +56,27 @@ def test_each_question_hears_its_own_answer(questions):
 
 
 @pytest.mark.parametrize("position", [0, 2**63, 2**64 - 1])
-def test_what_no_message_is_at_is_unknown_without_a_question(questions, position):
+def test_out_of_range_position_is_unknown_without_query(questions, position):
     """Producers can request any ID, and the engine would close the link on such a frame."""
     assert heard(questions.find(position)) == [Absence.UNKNOWN]
     assert questions._link.asked == []
 
 
-def test_the_last_position_that_there_can_be_is_asked_for(questions):
+def test_largest_valid_position_is_queried(questions):
     questions.find(2**63 - 1)
     (look,) = questions._link.asked
     assert decode_from_worker(encode(look)) == look
 
 
-def test_a_wait_without_an_answer_in_time_is_none(questions):
-    told = heard(questions.wait(5, 7, 2.5))
+def test_timed_out_wait_returns_none(questions):
+    results = heard(questions.wait(5, 7, 2.5))
     questions.ended(Ended(1, "unknown", 0, (), b""))
-    assert told == [None]
+    assert results == [None]
 
 
-def test_a_producer_that_is_gone_ends_its_wait(questions):
+def test_leave_cancels_pending_wait_once(questions):
     ended = questions.wait(5, 7, 2.5)
-    told = heard(ended)
+    results = heard(ended)
     questions.leave(5, 7, ended)
     questions.leave(5, 7, ended)
     assert questions._link.asked[1:] == [Leave(1)]
@@ -85,15 +85,15 @@ def test_a_producer_that_is_gone_ends_its_wait(questions):
     questions.ended(Ended(2, "dead", 0, (), b""))
     questions.leave(5, 7, over)
     assert questions._link.asked[2:] == [AwaitConsumer(2, 5, 7, 2500)]
-    assert told == []
+    assert results == []
 
 
-def test_whom_a_route_s_producers_wait_for_is_what_the_engine_said(questions):
+def test_route_consumer_comes_from_engine_state(questions):
     assert (questions.consumer_of(1), questions.consumer_of(2)) == (7, None)
     assert questions.ids.tag == "0123abcd"
 
 
-def test_when_the_engine_is_gone_nobody_can_say_and_waits_are_over(questions):
+def test_engine_loss_fails_lookups_and_ends_waits(questions):
     found, waits = heard(questions.find(5)), heard(questions.wait(5, 7, 1.0))
     questions.end("the node's engine is gone")
     assert isinstance(found[0], DrainingError)
@@ -103,8 +103,8 @@ def test_when_the_engine_is_gone_nobody_can_say_and_waits_are_over(questions):
     assert len(questions._link.asked) == 2
 
 
-def test_i7_open_questions_have_a_bound(questions):
-    for _ in range(QUESTIONS_MAX):
+def test_i7_pending_queries_are_limited(questions):
+    for _ in range(QUERIES_MAX):
         questions.find(5)
     assert isinstance(heard(questions.find(5))[0], RefusedError)
     assert heard(questions.wait(5, 7, 1.0)) == [None]
@@ -112,7 +112,7 @@ def test_i7_open_questions_have_a_bound(questions):
     assert heard(questions.find(5)) == []
 
 
-def test_answers_that_nobody_waits_for_are_nothing_and_no_reason_is_malformed(questions):
+def test_unexpected_reply_is_ignored_and_unknown_reason_is_malformed(questions):
     questions.found(MessageFound(9, None, "nonsense", ()))
     questions.ended(Ended(9, "dead", 0, (), b""))
     questions.find(5)

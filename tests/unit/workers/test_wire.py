@@ -79,17 +79,17 @@ TO = (
 
 
 @pytest.mark.parametrize("frame", FROM)
-def test_what_a_worker_says_is_what_is_heard(frame):
+def test_worker_frames_round_trip(frame):
     assert decode_from_worker(encode(frame)) == frame
 
 
 @pytest.mark.parametrize("frame", TO)
-def test_what_the_engine_says_is_what_is_heard(frame):
+def test_engine_frames_round_trip(frame):
     assert decode_to_worker(encode(frame)) == frame
 
 
 @pytest.mark.parametrize("frame", [*FROM, *TO])
-def test_each_side_takes_only_what_the_other_one_says(frame):
+def test_frame_in_wrong_direction_is_rejected(frame):
     wrong = decode_to_worker if frame in FROM else decode_from_worker
     with pytest.raises(MalformedFrameError):
         wrong(encode(frame))
@@ -107,37 +107,37 @@ def test_each_side_takes_only_what_the_other_one_says(frame):
         [1, 1, 0, [1] * (OFFER_MESSAGES_MAX + 1), [b""] * (OFFER_MESSAGES_MAX + 1)], ["crowd-peer", 1], [16, 0, b""], [20],
     ],
 )  # fmt: skip
-def test_anything_else_is_refused_with_the_one_error(value):
+def test_invalid_frame_raises_malformed_frame_error(value):
     with pytest.raises(MalformedFrameError):
         decode_from_worker(pack(value))
 
 
 @given(st.binary(max_size=200))
-def test_i6_any_bytes_are_a_frame_or_the_one_error(data):
+def test_i6_arbitrary_bytes_raise_only_malformed_frame_error(data):
     for decode in (decode_from_worker, decode_to_worker):
         with suppress(MalformedFrameError):
             decode(data)
 
 
-def test_i6_frames_with_other_bytes_in_them_are_frames_or_the_one_error():
-    chance = random.Random(11)
+def test_i6_mutated_frames_raise_only_malformed_frame_error():
+    rng = random.Random(11)
     for frame in (*FROM, *TO):
         for _ in range(400):
             data = bytearray(encode(frame))
-            for _ in range(chance.randrange(1, 4)):
-                data[chance.randrange(len(data))] = chance.randrange(256)
+            for _ in range(rng.randrange(1, 4)):
+                data[rng.randrange(len(data))] = rng.randrange(256)
             for decode in (decode_from_worker, decode_to_worker):
                 with suppress(MalformedFrameError):
                     decode(bytes(data))
 
 
-def test_the_largest_message_fits_into_a_frame():
+def test_largest_message_fits_in_frame():
     stored = bytes(16 * 2**20 + 64 * 1024)
     frame = encode_frame(encode(OfferMessages(2**62, 2**62, (2**62,), (stored,))))
     assert len(frame) <= FRAME_BYTES_MAX
 
 
-def test_every_error_of_a_proposal_passes():
+def test_every_proposal_error_round_trips():
     """A new error class needs a number, or producers would get an unknown outcome for it."""
     known = {
         each
@@ -150,18 +150,18 @@ def test_every_error_of_a_proposal_passes():
         assert (type(error), error.reason, error.retry_after_s) == (kind, "why", 7)
 
 
-def test_a_reused_key_passes_and_is_not_to_be_tried_again():
+def test_key_reused_error_round_trips():
     error = error_of(refusal_of(KeyReusedError("another request")))
     assert (type(error), str(error)) == (KeyReusedError, "another request")
 
 
-def test_an_error_that_is_none_of_a_proposal_leaves_the_outcome_unknown():
+def test_unexpected_error_becomes_unknown_outcome():
     assert isinstance(error_of(refusal_of(ZeroDivisionError())), OutcomeUnknownError)
     with pytest.raises(MalformedFrameError):
         error_of(Refusal(len(ERRORS) + 1, "", 1))
 
 
-def test_a_configuration_arrives_whole():
+def test_configuration_round_trips():
     text = """
         [node]
         name = "a"
@@ -198,19 +198,19 @@ def test_a_configuration_arrives_whole():
         assert configuration_of(configure(configuration, 3, b"node", {})) == configuration
 
 
-def test_i7_a_configuration_that_no_frame_holds_is_refused():
+def test_i7_configuration_too_large_for_frame_is_rejected():
     """Otherwise the worker would crash on every restart."""
     files = dict.fromkeys(("a", "b"), bytes(FRAME_BYTES_MAX // 2))
     with pytest.raises(ConfigurationError, match=r"node\.workers: found \d+ bytes"):
         configure(single_node("http://h"), 2, b"node", files)
 
 
-def test_a_private_key_is_in_no_line_of_a_log():
+def test_private_key_does_not_appear_in_repr():
     frame = configure(single_node("http://h"), 2, b"node", {"/a.key": b"secret"})
     assert "secret" not in repr(frame) + repr(Renew(frame.files))
 
 
 @pytest.mark.parametrize("data", [b"", b"{}", b"[]", b"\xff", b'{"node": 1}'])
-def test_what_is_no_configuration_is_the_one_error(data):
+def test_invalid_configuration_raises_malformed_frame_error(data):
     with pytest.raises(MalformedFrameError):
         configuration_of(Configure(1, b"node", data))

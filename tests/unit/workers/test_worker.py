@@ -74,7 +74,7 @@ def stage():
     return Stage()
 
 
-def test_an_offer_is_handed_on_as_it_came(stage):
+def test_batch_is_passed_to_proposer_unchanged(stage):
     """The stored bytes are not decoded; these are not even valid messages."""
     stage.say(OfferMessages(1, 250_000, (3, 4), (b"\xff", b"")))
     assert [offer[:2] for offer in stage.proposer.offers] == [(3, b"\xff"), (4, b"")]
@@ -82,14 +82,14 @@ def test_an_offer_is_handed_on_as_it_came(stage):
     assert (stage.worker.in_flight, stage.worker.in_flight_bytes) == (2, 1)
 
 
-def test_messages_that_follow_one_another_are_answered_in_one_frame(stage):
+def test_consecutive_positions_are_acknowledged_in_one_frame(stage):
     stage.say(OfferMessages(1, 0, (1,) * 300, (b"x",) * 300), OfferMessages(2, 0, (1,), (b"y",)))
     stage.proposer.accept_all()
     assert stage.heard() == [Accepted(1, 0, 300, 1), Accepted(2, 0, 1, 301)]
     assert (stage.worker.in_flight, stage.worker.in_flight_bytes) == (0, 0)
 
 
-def test_an_offer_that_became_several_entries_is_answered_by_each(stage):
+def test_batch_split_across_entries_gets_one_reply_per_entry(stage):
     stage.say(OfferMessages(1, 0, (1,) * 4, (b"x",) * 4))
     waiters = [offer[2] for offer in stage.proposer.offers]
     waiters[0].callback(10)
@@ -101,13 +101,13 @@ def test_an_offer_that_became_several_entries_is_answered_by_each(stage):
     assert stage.heard() == [Accepted(1, 2, 1, 90), MessagesRefused(1, 3, 1, refusal_of(gone))]
 
 
-def test_a_refusal_of_all_is_one_frame(stage):
+def test_rejection_of_whole_batch_is_one_frame(stage):
     stage.proposer.refusal = BacklogFullError("full", retry_after_s=10)
     stage.say(OfferMessages(1, 0, (1,) * 9, (b"x",) * 9))
     assert stage.heard() == [MessagesRefused(1, 0, 9, refusal_of(stage.proposer.refusal))]
 
 
-def test_answers_of_one_turn_are_one_write(stage):
+def test_replies_of_one_reactor_iteration_are_one_write(stage):
     stage.say(*(OfferMessages(batch, 0, (1,), (b"x",)) for batch in range(1, 9)))
     written = []
     stage.ours.write = written.append
@@ -116,7 +116,7 @@ def test_answers_of_one_turn_are_one_write(stage):
     assert len(written) == 1
 
 
-def test_a_worker_that_is_gone_hears_no_more_and_its_messages_go_on(stage):
+def test_messages_of_lost_worker_are_still_processed(stage):
     """They may be stored, although their producers' connections died with the worker."""
     stage.say(OfferMessages(1, 0, (1,), (b"x",)))
     stage.link.close("crash")
@@ -127,7 +127,7 @@ def test_a_worker_that_is_gone_hears_no_more_and_its_messages_go_on(stage):
     assert stage.worker.in_flight == 0
 
 
-def test_i7_a_worker_that_breaks_its_window_is_not_read_until_it_was_answered(stage):
+def test_i7_reading_pauses_while_worker_exceeds_window(stage):
     large = bytes(IN_FLIGHT_BYTES_MAX // 4)
     for batch in range(1, 6):
         stage.say(OfferMessages(batch, 0, (1,), (large,)))
@@ -138,14 +138,14 @@ def test_i7_a_worker_that_breaks_its_window_is_not_read_until_it_was_answered(st
     assert [offer[1] for offer in stage.proposer.offers] == [b"not read"]
 
 
-def test_a_state_is_sent_when_it_changed(stage):
+def test_state_is_sent_only_when_changed(stage):
     state = State(MessageIds("0123abcd"), (), None, ())
     stage.worker.push(state)
     stage.worker.push(state)
     assert stage.heard() == [state]
 
 
-def test_i7_a_worker_that_does_not_read_gets_the_last_state_when_it_does(stage):
+def test_i7_state_updates_are_not_queued_for_stalled_worker(stage):
     stage.theirs.pauseProducing()
     for number in range(1000):
         stage.worker.push(
@@ -159,7 +159,7 @@ def test_i7_a_worker_that_does_not_read_gets_the_last_state_when_it_does(stage):
     assert stage.heard() == [last]
 
 
-def test_a_tally_makes_it_ready(stage):
+def test_first_metrics_frame_marks_worker_ready(stage):
     assert not stage.worker.ready
     stage.say(MetricSamples((("crowd_http_requests_total", 3.0),)))
     assert stage.worker.ready
@@ -170,7 +170,7 @@ def test_a_tally_makes_it_ready(stage):
     "data",
     [b"", b"\xff", encode(MetricSamples((("crowd_nothing", 1.0),))), encode(Accepted(1, 0, 1, 1))],
 )
-def test_what_is_no_frame_of_a_worker_ends_its_link(stage, data):
+def test_invalid_frame_closes_link(stage, data):
     with capturedLogs() as events:
         stage.theirs.write(len(data).to_bytes(4, "big") + data)
         settle(stage.clock)
@@ -180,12 +180,12 @@ def test_what_is_no_frame_of_a_worker_ends_its_link(stage, data):
     assert [event["why"] for event in events] == [stage.worker.why_lost]
 
 
-def test_a_tally_of_what_is_no_metric_is_malformed(stage):
+def test_sample_of_unknown_metric_is_malformed(stage):
     with pytest.raises(MalformedFrameError):
         stage.worker.link_frame(encode(MetricSamples((('crowd_raft_term{consumer="x"}', 1.0),))))
 
 
-def test_of_a_worker_that_is_gone_only_what_counts_remains():
+def test_only_counters_of_exited_worker_are_kept():
     one = {"crowd_http_requests_total": 3.0, "crowd_http_connections": 2.0}
     assert counted(one) == {"crowd_http_requests_total": 3.0}
     assert total([one, counted(one)]) == {
@@ -197,7 +197,7 @@ def test_of_a_worker_that_is_gone_only_what_counts_remains():
 # --- Keys, groups and queries -------------------------------------------------------------------
 
 
-def test_groups_and_keys_are_handed_on_as_they_came(stage):
+def test_groups_and_keys_are_passed_to_proposer_unchanged(stage):
     keys = keyed(0, b"k" * 32, 2)
     stage.say(
         OfferMessages(1, 0, (3, 4, 5), (b"a", b"b", b"c", b"d"), (0, 2, 0), (b"j" * 32, keys, b""))
@@ -208,7 +208,7 @@ def test_groups_and_keys_are_handed_on_as_they_came(stage):
     assert stage.worker.in_flight == 3
 
 
-def test_what_became_of_keys_and_groups_is_told_each_on_its_own(stage):
+def test_replayed_keys_and_groups_get_separate_reply_frames(stage):
     stage.say(OfferMessages(1, 0, (1,) * 6, (b"x",) * 7, (0, 0, 2, 0, 0, 0)))
     fates = [offer[2] for offer in stage.proposer.offers]
     reused = KeyReusedError("another request")
@@ -224,14 +224,14 @@ def test_what_became_of_keys_and_groups_is_told_each_on_its_own(stage):
     ]  # fmt: skip
 
 
-def test_a_group_that_no_entry_holds_ends_the_link(stage):
+def test_group_too_large_for_one_entry_closes_link(stage):
     """The proposer assumes that every group fits in one entry."""
     stage.say(OfferMessages(1, 0, (1,), (b"x" * 600_000,) * 2, (2,)))
     assert stage.proposer.offers == []
     assert stage.worker.link is None
 
 
-def test_a_worker_hears_where_a_message_stands(stage):
+def test_status_query_gets_reply(stage):
     stage.say(Look(1, 5), Look(2, 1), Look(3, 99))
     known = (("rest-api", "dead", 3), ("audit", "delivered", 0))
     assert stage.heard() == [
@@ -240,7 +240,7 @@ def test_a_worker_hears_where_a_message_stands(stage):
     ]  # fmt: skip
 
 
-def test_a_worker_hears_what_a_consumer_answered(stage):
+def test_wait_query_gets_consumer_response(stage):
     stage.say(AwaitConsumer(7, 5, 2, 1500), AwaitConsumer(8, 6, 2, 1000))
     (first, second) = stage.waits.asked
     assert first[:3] == (5, 2, 1.5)
@@ -252,7 +252,7 @@ def test_a_worker_hears_what_a_consumer_answered(stage):
     ]  # fmt: skip
 
 
-def test_a_wait_that_ends_behind_its_worker_is_nothing(stage):
+def test_wait_result_for_lost_worker_is_discarded(stage):
     stage.say(AwaitConsumer(7, 5, 2, 1500))
     stage.link.close("crash")
     settle(stage.clock)
@@ -260,7 +260,7 @@ def test_a_wait_that_ends_behind_its_worker_is_nothing(stage):
     assert stage.heard() == []
 
 
-def test_waits_of_producers_that_are_gone_give_their_places_back(stage):
+def test_abandoned_waits_are_released(stage):
     """A wait is abandoned by a Leave frame or by the loss of its worker."""
     stage.say(
         AwaitConsumer(7, 5, 2, 1500), AwaitConsumer(8, 6, 3, 1500), AwaitConsumer(9, 7, 3, 1500)

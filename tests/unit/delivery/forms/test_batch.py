@@ -78,14 +78,14 @@ def test_bulk_byte_for_byte():
     )
 
 
-def test_a_batch_of_events():
+def test_cloudevents_batch_is_readable_by_the_library():
     events = json.loads(batch_body("cloudevents", one_of_each()))
     assert [event["id"][-1] for event in events] == ["1", "2", "3"]
     read = [JSONFormat().read(None, json.dumps(event)) for event in events]
     assert [event.get_data() for event in read] == [{"a": 1}, [2, 3], b"plain"]
 
 
-def test_the_head_byte_for_byte():
+def test_request_head_byte_for_byte():
     made = form("ndjson", url="http://es:9200/in").batch(items(b"1", b"2", b"3")[::-1])
     assert made.head == (
         b"POST /in HTTP/1.1\r\n"
@@ -103,7 +103,7 @@ def test_the_head_byte_for_byte():
     assert made.answer_bytes_max == 0
 
 
-def test_a_replayed_message_says_so():
+def test_replayed_message_has_crowd_replay_header():
     ((message, naming),) = items(b"1")
     made = form("ndjson").batch([(message, msgspec.structs.replace(naming, replay=True))])
     assert b"\r\nCrowd-Replay: 1\r\nCrowd-Batch: 1\r\n" in made.head
@@ -121,13 +121,13 @@ def test_a_replayed_message_says_so():
         ("bulk", "http://h", "/leads/_bulk?refresh=true", b"/leads/_bulk?refresh=true"),
     ],
 )
-def test_where_a_batch_goes(kind, url, path, target):
+def test_batch_is_posted_to_the_consumers_configured_path(kind, url, path, target):
     """A batch mixes request targets, so the messages' own targets are not used."""
     head = form(kind, url=url, path=path).batch(items(b"{}")).head
     assert head.startswith(b"POST " + target + b" HTTP/1.1\r\n")
 
 
-def test_gzip_where_it_helps():
+def test_batch_is_gzipped_deterministically_only_if_it_shrinks():
     many = items(*[b'{"shop":"a23m07b23"}'] * 50)
     for kind in FORMS:
         made = form(kind, gzip=True).batch(many)
@@ -140,7 +140,7 @@ def test_gzip_where_it_helps():
     assert small.body == b"1\n"
 
 
-def test_a_batchs_name():
+def test_batch_id_depends_only_on_message_ids_and_their_order():
     three = items(b"1", b"2", b"3")
     assert batch_id(three) == batch_id(items(b"x", b"y", b"z"))
     assert len({batch_id(three), batch_id(three[:2]), batch_id(three[::-1])}) == 3
@@ -155,7 +155,7 @@ def test_a_batchs_name():
 @pytest.mark.parametrize(
     "answer", [Answered(200), Answered(503, 7.0), Answered(400), Failed(FailureKind.TIMEOUT, "")]
 )
-def test_one_answer_for_all(kind, answer):
+def test_non_bulk_formats_apply_one_response_to_all_messages(kind, answer):
     assert form(kind).answers(items(b"1", b"2"), answer, b'{"errors":true}') == [answer] * 2
 
 
@@ -172,7 +172,7 @@ def bulk_answer(*statuses, errors=True, ids=True):
 
 
 @pytest.mark.parametrize("ids", [True, False])
-def test_a_bulk_answer_tells_each(ids):
+def test_bulk_response_gives_each_message_its_own_status(ids):
     three = items(b"{}", b"{}", b"{}")
     found = form("bulk").answers(three, Answered(200, 5.0), bulk_answer(201, 400, 429, ids=ids))
     assert [answer.status for answer in found] == [201, 400, 429]
@@ -181,7 +181,7 @@ def test_a_bulk_answer_tells_each(ids):
     assert found[1].piece.startswith(b'{"type": "mapper_parsing_exception"')
 
 
-def test_whose_answer_it_is():
+def test_is_shared_only_for_one_response_to_several_messages():
     three, one = items(b"{}", b"{}", b"{}"), items(b"{}")
     refused = Answered(400)
     assert is_shared(form("json").answers(three, refused, b""))
@@ -190,7 +190,7 @@ def test_whose_answer_it_is():
     assert not is_shared(form("bulk").answers(three, Answered(200), bulk_answer(400, 400, 400)))
 
 
-def test_a_bulk_answer_without_errors():
+def test_bulk_response_with_errors_false_delivers_all():
     two = items(b"{}", b"{}")
     for body in (
         bulk_answer(201, 200, errors=False),
@@ -203,7 +203,7 @@ def test_a_bulk_answer_without_errors():
 @pytest.mark.parametrize(
     "answer", [Answered(413), Answered(429, 3.0), Failed(FailureKind.BROKEN, "")]
 )
-def test_a_bulk_request_that_was_refused(answer):
+def test_bulk_request_failure_applies_to_all_messages(answer):
     body = bulk_answer(201, 201)
     assert form("bulk").answers(items(b"{}", b"{}"), answer, body) == [answer] * 2
 
@@ -218,7 +218,7 @@ def test_a_bulk_request_that_was_refused(answer):
         bulk_answer(201, 400).replace(b"-0000000000000002", b"-0000000000000003"),
     ],
 )  # fmt: skip
-def test_a_bulk_answer_that_tells_nothing(body):
+def test_malformed_bulk_response_makes_all_outcomes_unknown(body):
     """The outcome is unknown, so all messages are retried under the same IDs."""
     found = form("bulk").answers(items(b"{}", b"{}"), Answered(200), body)
     assert len(found) == 2
@@ -226,11 +226,11 @@ def test_a_bulk_answer_that_tells_nothing(body):
 
 
 @given(st.binary(max_size=200))
-def test_no_bulk_answer_breaks_it(body):
+def test_arbitrary_bulk_response_yields_one_result_per_message(body):
     assert len(form("bulk").answers(items(b"{}", b"{}"), Answered(200), body)) == 2
 
 
-def test_how_much_of_an_answer_is_read():
+def test_bulk_response_size_limit_grows_with_batch_size_up_to_16_mib():
     assert answer_bytes_max(1) == 67_584
     assert answer_bytes_max(500) == 1_089_536
     assert answer_bytes_max(10_000) == 16 << 20
@@ -266,7 +266,7 @@ def held(value, body):
 
 
 @given(st.lists(BODIES, min_size=1, max_size=5), TYPES, st.sampled_from(FORMS))
-def test_every_body_is_in_its_place(bodies, content_type, kind):
+def test_every_format_preserves_all_bodies_in_order(bodies, content_type, kind):
     many = items(*bodies, content_type=content_type)
     body = batch_body(kind, many)
     if kind == "bulk":
@@ -289,7 +289,7 @@ def test_every_body_is_in_its_place(bodies, content_type, kind):
 
 
 @given(st.lists(BODIES, min_size=1, max_size=3), st.sampled_from(FORMS), st.booleans())
-def test_every_request_is_http(bodies, kind, zipped):
+def test_every_batch_request_is_valid_http(bodies, kind, zipped):
     made = form(kind, gzip=zipped).batch(items(*bodies))
     read, done = [], []
 
@@ -314,14 +314,14 @@ def test_every_request_is_http(bodies, kind, zipped):
         b'{"index":{"_id":"1","_id":"2"}}\n{}\n', b'{"index":{}}\n{}\n\n',
     ],
 )  # fmt: skip
-def test_the_checker_is_strict(body):
+def test_reference_bulk_parser_rejects_invalid_bodies(body):
     """`read_bulk`, the oracle of these tests, must reject what Elasticsearch rejects."""
     with pytest.raises(ValueError, match=r"."):
         read_bulk(body)
 
 
 @pytest.mark.parametrize("kind", FORMS)
-def test_with_the_form_each_message_of_a_batch_is_an_event(kind):
+def test_structured_form_encodes_each_batch_element_as_an_event(kind):
     """A posted event keeps its ID and type, which a batch cannot carry in headers."""
     names = (
         (b"ce-specversion", b"1.0"),

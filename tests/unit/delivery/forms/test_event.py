@@ -63,7 +63,7 @@ def test_binary_byte_for_byte():
 
 
 @pytest.mark.parametrize("make", [as_structured, as_binary])
-def test_the_package_reads_it(make):
+def test_cloudevents_package_parses_both_modes_identically(make):
     event = read(make(message(target=b'/caf\xc3\xa9/%C3%a9/100%?q="a b"\\'), NAMING))
     assert event.get_id() == NAMING.id
     assert event.get_type() == "crowd.message"
@@ -97,19 +97,19 @@ def test_the_package_reads_it(make):
         (((b"Content-Encoding", b"gzip"), *JSON), b"1", "data_base64", b'"MQ=="'),
     ],
 )
-def test_what_is_embedded(headers, body, member, value):
+def test_json_body_is_embedded_and_other_bodies_are_base64(headers, body, member, value):
     text = event_json(message(body, headers), NAMING)
     assert b'"%b":%b}' % (member.encode(), value) in text
     assert (b'"data":' in text) is (member == "data")
 
 
-def test_an_empty_body_is_no_data():
+def test_empty_body_yields_event_without_data():
     event = read(as_structured(message(b""), NAMING))
     assert event.get_data() is None
     assert b"data_base64" not in event_json(message(b""), NAMING)
 
 
-def test_what_a_producer_encoded_says_so():
+def test_content_encoding_moves_from_header_into_structured_event():
     made = as_structured(message(b"\x1f\x8b", (*JSON, (b"Content-Encoding", b"gzip"))), NAMING)
     assert b"content-encoding" not in {name.lower() for name, _ in made.headers}
     event = read(made)
@@ -117,7 +117,7 @@ def test_what_a_producer_encoded_says_so():
     assert event.get_data() == b"\x1f\x8b"
 
 
-def test_headers_that_would_be_untrue_or_in_doubt_go():
+def test_stale_digests_and_producer_ce_headers_are_dropped():
     headers = (
         *JSON, (b"X-Shop", b"a23"), (b"Content-Digest", b"sha-256=:x:"), (b"CE-Id", b"mine"),
         (b"Authorization", b"Bearer t"), (b"Content-MD5", b"x"),
@@ -145,11 +145,11 @@ def test_headers_that_would_be_untrue_or_in_doubt_go():
         (((b"Host", b"h"),), b'/a|[b]"\xff', b"https://h/a%7C%5Bb%5D%22%FF"),
     ],
 )
-def test_the_source_is_a_uri(headers, target, source):
+def test_source_is_a_valid_uri_of_the_request_target(headers, target, source):
     assert attribute(message(headers=headers, target=target), b"source") == source
 
 
-def test_a_clock_out_of_its_mind_gives_no_time():
+def test_time_attribute_is_omitted_when_out_of_range():
     """RFC 3339 allows only four-digit years."""
     assert attribute(message(at=-1), b"time") is None
     assert attribute(message(at=253_402_300_800_000_000), b"time") is None
@@ -157,7 +157,7 @@ def test_a_clock_out_of_its_mind_gives_no_time():
 
 
 @given(st.integers(0, 253_402_300_799_999_999))
-def test_times_are_the_calendars(at):
+def test_time_attribute_matches_standard_library_formatting(at):
     expected = datetime.fromtimestamp(at // 1_000_000, UTC).strftime("%Y-%m-%dT%H:%M:%S")
     year = datetime.fromtimestamp(at // 1_000_000, UTC).year
     expected = f"{year:04d}{expected[expected.index('-') :]}.{at % 1_000_000:06d}Z"
@@ -181,7 +181,7 @@ HEADERS = st.lists(
     st.binary(max_size=40) | st.sampled_from([b"{}", b"[1]", b'"\\ud800"', b"null", b"\xe2\x80\xa8"]),
     HEADERS, TARGETS,
 )  # fmt: skip
-def test_any_message_is_an_event(body, headers, target):
+def test_any_message_encodes_to_a_valid_event_with_its_body(body, headers, target):
     stored = message(body, headers, target=target)
     event = read(as_structured(stored, NAMING))
     text = json.loads(event_json(stored, NAMING))

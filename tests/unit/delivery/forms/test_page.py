@@ -34,7 +34,7 @@ ITEMS = [
 ]
 
 
-def test_events():
+def test_documented_events_match_encoder():
     headers = as_binary(MESSAGE, NAMING).headers[2:]
     assert [f"{name.decode()}: {value.decode()}" for name, value in headers] in BLOCKS
     assert event_json(MESSAGE, NAMING).decode() in ["".join(block) for block in BLOCKS]
@@ -43,11 +43,11 @@ def test_events():
 
 
 @pytest.mark.parametrize("form", ["ndjson", "bulk"])
-def test_batches(form):
+def test_documented_batch_bodies_match_encoder(form):
     assert batch_body(form, ITEMS).decode().splitlines() in BLOCKS
 
 
-def test_a_batchs_head():
+def test_documented_batch_headers_match_encoder():
     destination = parse_destination("http://es:9200/in", None)
     head = batch_head(BatchBounds("ndjson"), destination, ITEMS, 6, ())
     assert head.decode().splitlines()[:-1] in BLOCKS
@@ -55,7 +55,7 @@ def test_a_batchs_head():
         assert f'\n| `"{form}"` | `{media_type.decode()}` | ' in PAGE
 
 
-def test_a_signature():
+def test_documented_signature_matches_signer():
     """The inputs are the published Standard Webhooks test vectors."""
     keys = [
         parse_key(Secret(text))

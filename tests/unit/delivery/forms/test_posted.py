@@ -56,7 +56,7 @@ def read(stored):
     ("media", "data"),
     [("application/json", {"a": [1.5, None]}), ("text/plain", "é"), ("image/png", b"\x89\xff")],
 )
-def test_what_the_package_posts_it_finds_again(post, deliver, media, data):
+def test_posted_event_round_trips_between_all_modes(post, deliver, media, data):
     attributes = {n: v for n, v in ATTRIBUTES.items() if n != "time"} | {"datacontenttype": media}
     posted = post(CloudEvent(attributes, data))
     stored = message([(n.encode(), v.encode()) for n, v in posted.headers.items()], posted.body)
@@ -65,12 +65,12 @@ def test_what_the_package_posts_it_finds_again(post, deliver, media, data):
     assert carried == data or bytes(carried).decode() == data
 
 
-def test_what_a_producer_left_out_stays_out():
+def test_missing_subject_and_time_are_not_added():
     event = json.loads(event_json(message(BINARY), NAMING))
     assert set(event) == {"specversion", "id", "source", "type", "datacontenttype", "data", *OWN}
 
 
-def test_a_structured_event_stays_as_it_came():
+def test_structured_event_is_passed_through_unchanged():
     """Member order and number formatting are preserved; only crowd's extensions are replaced."""
     sent = b'{"id":"1","specversion":"1.0","data":1.50,"source":"/","n":7,"crowdposition":"3","type":"t"}'
     made = as_structured(structured(sent, (b"X-A", b"b"), (b"ce-id", b"2")), NAMING)
@@ -85,7 +85,7 @@ def test_a_structured_event_stays_as_it_came():
     assert dict(binary.headers)[b"ce-n"] == b"7"
 
 
-def test_an_encoded_event_is_read():
+def test_gzipped_structured_event_is_decoded():
     event = {"specversion": "1.0", "id": "1", "source": "/", "type": "t", "data_base64": "/w=="}
     coded = structured(gzip.compress(json.dumps(event).encode()), (b"Content-Encoding", b"gzip"))
     assert json.loads(event_json(coded, NAMING)) == event | OWN
@@ -93,13 +93,13 @@ def test_an_encoded_event_is_read():
     assert b"Content-Encoding" not in dict(as_binary(coded, NAMING).headers)
 
 
-def test_the_coding_of_a_binary_events_body():
+def test_contentencoding_attribute_comes_from_the_content_encoding_header():
     headers = (*BINARY, (b"ce-contentencoding", b"br"), (b"Content-Encoding", b"gzip"))
     assert event_json(message(headers), NAMING).count(b'"contentencoding":"gzip"') == 1
     assert b"br" not in event_json(message(headers), NAMING)
 
 
-def test_one_that_0_1_0_stored_is_the_event_that_it_made_of_it():
+def test_event_stored_by_0_1_0_is_still_wrapped_as_crowd_message():
     """Version 0.1.0 may have made earlier attempts, and retries must send the same event."""
     marked = message(BINARY)
     stored = msgspec.structs.replace(marked, headers=marked.headers[:-1])
@@ -126,13 +126,13 @@ def event(**changed):
         structured(gzip.compress(bytes(DECODED_BYTES_MAX + 1)), (b"Content-Encoding", b"gzip")),
     ],
 )
-def test_what_is_no_event_is_a_message_like_any_other(stored):
+def test_invalid_event_is_wrapped_as_crowd_message(stored):
     assert json.loads(event_json(stored, NAMING))["type"] == "crowd.message"
     made = as_binary(stored, NAMING)
     assert (made.body, dict(made.headers)[b"ce-type"]) == (stored.body, b"crowd.message")
 
 
-def test_names_that_no_event_may_have_and_values_that_no_field_holds():
+def test_invalid_extensions_are_dropped_or_escaped():
     """One invalid extension would make a library reject the whole event."""
     odd = event(**{"with-dash": "x", "UPPER": "x", "b": True, "o": {}, "z": None, "l": "a\r\nb"})
     headers = dict(as_binary(structured(odd), NAMING).headers)

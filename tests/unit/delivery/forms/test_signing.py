@@ -38,7 +38,7 @@ def signatures(keys, body=BODY, stamp=STAMP):
     return dict(signature_headers(keys, ID, stamp, body))[b"Webhook-Signature"]
 
 
-def test_the_published_vectors():
+def test_signatures_match_published_vectors():
     assert signatures([key(SYMMETRIC)]) == SYMMETRIC_SIGNATURE
     assert signatures([key(ASYMMETRIC)]) == ASYMMETRIC_SIGNATURE
     both = signature_headers([key(ASYMMETRIC), key(SYMMETRIC)], ID, STAMP, BODY)
@@ -49,7 +49,7 @@ def test_the_published_vectors():
     )
 
 
-def test_an_ed25519_key_by_its_seed():
+def test_ed25519_seed_alone_signs_like_the_key_pair():
     seed = base64.b64encode(base64.b64decode(PAIR)[:32])
     assert signatures([key(b"whsk_" + seed)]) == ASYMMETRIC_SIGNATURE
 
@@ -58,7 +58,7 @@ SECRETS = st.binary(min_size=24, max_size=64).map(lambda raw: b"whsec_" + base64
 
 
 @given(SECRETS, st.text(max_size=60), st.integers(0, 2**33), st.sampled_from([b"", b"\n", b" "]))
-def test_v1_is_what_the_package_signs(secret, text, stamp, end):
+def test_v1_signature_matches_standardwebhooks(secret, text, stamp, end):
     """A trailing newline or space after the secret is ignored."""
     ours = signatures([key(secret + end)], text.encode("utf-8", "surrogatepass"), stamp)
     if not text.isprintable():
@@ -68,7 +68,7 @@ def test_v1_is_what_the_package_signs(secret, text, stamp, end):
 
 
 @given(st.lists(SECRETS, min_size=1, max_size=8, unique=True), st.data())
-def test_whoever_knows_one_secret_is_content(secrets, data):
+def test_any_configured_secret_verifies_and_no_other(secrets, data):
     """During rotation, the old and the new secret must both verify."""
     assume(b"whsec_" + b"B" * 32 not in secrets)
     stored = Message(b"POST", b"/", (), b'{"a": 1}', 1, b"", b"http")
@@ -80,7 +80,7 @@ def test_whoever_knows_one_secret_is_content(secrets, data):
         Webhook("whsec_" + "B" * 32).verify(made.body, headers)
 
 
-def test_v1a_is_verified_by_the_public_key():
+def test_v1a_signature_covers_id_timestamp_and_body():
     public = Ed25519PublicKey.from_public_bytes(base64.b64decode(PAIR)[32:])
     made = base64.b64decode(signatures([key(ASYMMETRIC)], b"\xff\x00").removeprefix(b"v1a,"))
     public.verify(made, ID + b".1614265330.\xff\x00")
@@ -89,7 +89,7 @@ def test_v1a_is_verified_by_the_public_key():
             public.verify(made, other)
 
 
-def test_a_producers_own_signature_is_replaced():
+def test_producer_signature_headers_are_replaced():
     stored = Message(
         b"POST", b"/", ((b"webhook-id", b"theirs"), (b"WEBHOOK-SIGNATURE", b"v1,x"), (b"A", b"1"),
         (b"Webhook-Timestamp", b"1"), (b"Webhook-Other", b"2")), BODY, 1, b"", b"http",
@@ -121,7 +121,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("text", "words"), BAD)
-def test_what_is_no_secret(text, words):
+def test_invalid_secret_is_rejected_without_leaking_it(text, words):
     with pytest.raises(ValueError, match=words) as caught:
         key(text)
     shown = "".join(traceback.format_exception(caught.value)[1:])
@@ -135,7 +135,7 @@ def test_what_is_no_secret(text, words):
 
 
 @given(st.binary(max_size=90))
-def test_any_bytes_are_a_key_or_a_value_error(text):
+def test_key_parser_raises_only_value_error(text):
     for prefix in (b"", b"whsec_", b"whsk_"):
         try:
             key(prefix + text)
@@ -143,7 +143,7 @@ def test_any_bytes_are_a_key_or_a_value_error(text):
             pass
 
 
-def test_a_secret_shows_nothing():
+def test_secret_cannot_be_printed_pickled_or_copied():
     secret, made = Secret(SYMMETRIC), (key(SYMMETRIC), key(ASYMMETRIC))
     shown = f"{secret} {secret!r} {[secret]} {made} {vars(type(secret)).get('__dict__')}"
     assert "Secret(…)" in shown

@@ -43,7 +43,7 @@ def parsed(outgoing):
     return lines[0], dict(line.split(": ", 1) for line in lines[1:-2])
 
 
-def test_i9_without_a_form_the_request_is_the_original():
+def test_i9_default_form_sends_the_original_request():
     stored = message()
     made = form().request(stored, NAMING)
     assert made.head == request_head(stored, DESTINATION, NAMING)
@@ -51,7 +51,7 @@ def test_i9_without_a_form_the_request_is_the_original():
     assert made.answer_bytes_max == 0
 
 
-def test_a_producers_signature_passes_a_consumer_without_secrets():
+def test_producer_signature_still_verifies_when_consumer_has_no_secrets():
     now = int(time.time())
     stored = message()
     at = datetime.fromtimestamp(now, UTC)
@@ -64,7 +64,7 @@ def test_a_producers_signature_passes_a_consumer_without_secrets():
     Webhook(SECRET).verify(made.body, parsed(made)[1])
 
 
-def test_gzip_is_undone_to_the_same_bytes():
+def test_gzip_is_deterministic_and_round_trips():
     stored = message()
     made = form(gzip=True).request(stored, NAMING)
     line, headers = parsed(made)
@@ -87,7 +87,7 @@ def test_gzip_is_undone_to_the_same_bytes():
         message(bytes(BYTES_MAX + 1)),
     ],
 )
-def test_what_is_not_compressed(stored):
+def test_ineligible_body_is_not_compressed(stored):
     """Cases: would not shrink, already encoded, covered by a digest, or too large."""
     assert as_gzipped(stored) is stored
     made = form(gzip=True).request(stored, NAMING)
@@ -96,14 +96,14 @@ def test_what_is_not_compressed(stored):
 
 
 @given(st.binary(max_size=300))
-def test_gzip_never_grows(body):
+def test_gzip_never_grows_the_body(body):
     smaller = gzipped(body)
     if smaller is not None:
         assert len(smaller) < len(body)
         assert gzip.decompress(smaller) == body
 
 
-def test_what_is_signed_is_what_is_sent():
+def test_signature_covers_the_encoded_and_compressed_body():
     keys = (parse_key(Secret(SECRET.encode())),)
     both = form(form="cloudevents-structured", gzip=True)
     made = both.request(message(), NAMING, keys, 1_614_265_330)
@@ -121,7 +121,7 @@ def test_what_is_signed_is_what_is_sent():
 
 @pytest.mark.parametrize("kind", ["request", "cloudevents-binary", "cloudevents-structured"])
 @pytest.mark.parametrize("zipped", [False, True])
-def test_crowds_own_headers_come_last(kind, zipped):
+def test_crowd_headers_come_last_in_every_form(kind, zipped):
     head = form(form=kind, gzip=zipped).request(message(), NAMING).head
     assert head.endswith(
         b"Crowd-Message-Id: 0123abcd-0000000000000007\r\nCrowd-Position: 7\r\nCrowd-Attempt: 2\r\n\r\n"

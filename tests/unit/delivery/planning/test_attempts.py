@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from crowd.delivery.planning.attempts import (
     DELIVERED_MAX,
-    EACH_MAX,
     FAILED_MAX,
+    PER_MESSAGE_MAX,
     PIECE_BYTES_MAX,
     SPAN_S,
     Attempts,
     Lately,
-    tried_of,
+    make_attempt_record,
 )
 from crowd.delivery.planning.outcome import Answered
 
 
 def failed(at_s, status=500):
-    return tried_of(Answered(status), at_s, is_done=False)
+    return make_attempt_record(Answered(status), at_s, is_done=False)
 
 
 def delivered(at_s):
-    return tried_of(Answered(200), at_s, is_done=True)
+    return make_attempt_record(Answered(200), at_s, is_done=True)
 
 
-def test_a_messages_failures_and_its_delivery_are_told_in_their_order():
+def test_attempts_are_listed_per_consumer_in_order():
     attempts = Attempts()
     attempts.note(1, 7, failed(1.0))
     attempts.note(1, 7, failed(2.0))
@@ -39,7 +39,7 @@ def test_a_messages_failures_and_its_delivery_are_told_in_their_order():
 
 def test_i7_attempts_are_bounded():
     attempts = Attempts()
-    for number in range(EACH_MAX + 3):
+    for number in range(PER_MESSAGE_MAX + 3):
         attempts.note(1, 1, failed(number))
     assert [each.at_s for each in attempts.at(1)[1]] == [3, 4, 5, 6, 7]
     for position in range(2, FAILED_MAX + 2):
@@ -53,17 +53,17 @@ def test_i7_attempts_are_bounded():
     assert 1 in attempts.at(2), "deliveries drive out no failure"
 
 
-def test_of_a_long_answer_the_beginning_is_kept():
+def test_only_a_prefix_of_a_long_response_is_kept():
     answer = Answered(422, piece=b"x" * 1024, whole=((), b"y" * 100_000))
-    kept = tried_of(answer, 1.0, is_done=False).answer
+    kept = make_attempt_record(answer, 1.0, is_done=False).answer
     assert (kept.whole, len(kept.piece), kept.status) == (None, PIECE_BYTES_MAX, 422)
 
 
-def test_the_speed_is_that_of_the_last_seconds():
-    lately = Lately(100.0)
+def test_delivery_rate_reflects_only_recent_seconds():
+    activity = Lately(100.0)
     for second in range(100, 200):
-        lately.look(second, (second - 100) * 5)
-    assert lately.per_s(200.0, 500) == 5.0
-    assert lately.per_s(200.0 + 360 * SPAN_S, 500) < 0.1, "it falls while nothing is delivered"
-    lately.look(5000.0, 500)
-    assert lately.per_s(5010.0, 600) == 10.0, "and what was long ago does not slow it"
+        activity.look(second, (second - 100) * 5)
+    assert activity.per_s(200.0, 500) == 5.0
+    assert activity.per_s(200.0 + 360 * SPAN_S, 500) < 0.1, "it falls while nothing is delivered"
+    activity.look(5000.0, 500)
+    assert activity.per_s(5010.0, 600) == 10.0, "and what was long ago does not slow it"

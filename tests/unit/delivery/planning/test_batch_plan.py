@@ -51,7 +51,7 @@ def sent(plan, now_s=0.0):
     return None if batch is None else [attempt.position for attempt in batch]
 
 
-def test_a_batch_gathers_while_others_are_under_way():
+def test_next_batch_fills_while_requests_are_in_flight():
     plan = plan_of(concurrency=1)
     plan.take(positions(1, 20))
     assert gathered(plan) == [1, 2, 3, 4]
@@ -59,11 +59,11 @@ def test_a_batch_gathers_while_others_are_under_way():
     assert gathered(plan) == [5, 6, 7, 8]
     assert sent(plan) is None
     assert plan.next_due_s() is None
-    plan.answered_batch(Position(1), [OK] * 4, 0.0, 0.5)
+    plan.complete_batch(Position(1), [OK] * 4, 0.0, 0.5)
     assert sent(plan) == [5, 6, 7, 8]
 
 
-def test_a_batch_goes_when_the_next_message_lies_past_the_window():
+def test_batch_is_sent_when_next_message_is_past_the_window():
     """A message past the window cannot be loaded until the batch completes, so waiting is futile."""
     plan = plan_of(batch=BatchBounds("bulk", 4, 100, 0))
     plan.take([*positions(1, 2), Position(WINDOW + 1)])
@@ -72,20 +72,20 @@ def test_a_batch_goes_when_the_next_message_lies_past_the_window():
     assert sent(plan) == [1, 2]
 
 
-def test_a_message_does_not_age_while_it_is_gathered():
+def test_message_does_not_age_while_waiting_in_a_batch():
     plan = BatchPlan(Rules(Backoff(1.0, 2.0, 300.0, for_s=10.0), 1, batch=BATCH), Position(0))
     plan.take(positions(1, 8))
     assert gathered(plan) == [1, 2, 3, 4]
     assert sent(plan) == [1, 2, 3, 4]
     assert gathered(plan) == [5, 6, 7, 8]
-    plan.answered_batch(Position(1), [OK] * 4, 9.0, 0.5)
+    plan.complete_batch(Position(1), [OK] * 4, 9.0, 0.5)
     assert sent(plan, 9.0) == [5, 6, 7, 8]
-    plan.answered_batch(Position(5), [Answered(500), OK, OK, OK], 18.0, 0.5)
+    plan.complete_batch(Position(5), [Answered(500), OK, OK, OK], 18.0, 0.5)
     assert not plan.endings.dead
     assert plan.waiting == 1
 
 
-def test_when_there_is_something_to_do():
+def test_next_due_is_immediate_with_new_messages_then_linger_deadline():
     plan = plan_of()
     assert plan.next_due_s() is None
     plan.take(positions(1, 2))
@@ -96,20 +96,20 @@ def test_when_there_is_something_to_do():
     assert sent(plan, 6.0) == [1, 2]
 
 
-def test_what_is_asked_holds_what_has_gathered():
+def test_retry_after_on_open_breaker_delays_a_ready_batch():
     plan = plan_of(concurrency=2, breaker=BreakerDefinition(2))
     plan.take(positions(1, 20))
     for _ in range(2):
         gathered(plan)
         sent(plan)
     gathered(plan)
-    plan.answered_batch(Position(1), [Answered(503, 30.0)] * 4, 0.0, 0.5)
+    plan.complete_batch(Position(1), [Answered(503, 30.0)] * 4, 0.0, 0.5)
     assert sent(plan) == [9, 10, 11, 12], "one request is about itself"
-    plan.answered_batch(Position(5), [Answered(503, 30.0)] * 4, 0.0, 0.5)
+    plan.complete_batch(Position(5), [Answered(503, 30.0)] * 4, 0.0, 0.5)
     assert plan.next_due_s() == 30.0
 
 
-def test_halves_and_then_alone():
+def test_rejected_batch_is_bisected_until_the_poison_message_is_alone():
     plan = plan_of(concurrency=1)
     plan.take(positions(1, 4))
     seen = []
@@ -120,47 +120,47 @@ def test_halves_and_then_alone():
             break
         seen.append(batch)
         answer = BAD if 3 in batch else OK
-        plan.answered_batch(Position(batch[0]), [answer] * len(batch), 0.0, 0.5)
+        plan.complete_batch(Position(batch[0]), [answer] * len(batch), 0.0, 0.5)
     assert seen == [[1, 2, 3, 4], [1, 2], [3, 4], [3], [4]]
     assert [(dead.position, dead.attempts) for dead in plan.endings.dead] == [(3, 3)]
 
 
-def test_one_item_delivered_is_a_sign_of_life():
+def test_partly_accepted_batch_keeps_the_breaker_closed():
     """The response accepted other items, so a 4xx item is at fault and becomes a dead letter."""
     plan = plan_of(breaker=BreakerDefinition(1))
     plan.take(positions(1, 4))
     gathered(plan)
     sent(plan)
     answers = [OK, Answered(500), Answered(429), Answered(404)]
-    outcomes = plan.answered_batch(Position(1), answers, 0.0, 0.5)
+    outcomes = plan.complete_batch(Position(1), answers, 0.0, 0.5)
     assert outcomes == [Outcome.DELIVERED, Outcome.RETRY, Outcome.RETRY, Outcome.DEAD]
     assert not plan.hold.held
     assert plan.waiting == 2
 
 
-def test_a_bulk_answer_that_takes_none_kills_none():
+def test_bulk_response_rejecting_all_items_makes_no_dead_letters():
     """If every item is rejected, the index may be at fault."""
     plan = plan_of(answers=Meanings())
     plan.take(positions(1, 4))
     gathered(plan)
     sent(plan)
-    outcomes = plan.answered_batch(Position(1), [Answered(400), *[Answered(404)] * 3], 0.0, 0.5)
+    outcomes = plan.complete_batch(Position(1), [Answered(400), *[Answered(404)] * 3], 0.0, 0.5)
     assert outcomes == [Outcome.RETRY] * 4
     assert plan.waiting == 4
 
 
-def test_items_that_hold_go_before_others():
+def test_item_status_in_answers_hold_is_the_breaker_reason():
     plan = plan_of(answers=Meanings(hold=("401",)))
     plan.take(positions(1, 2))
     gathered(plan)
     sent(plan, 1.0)
-    plan.answered_batch(Position(1), [Answered(500), Answered(401)], 1.0, 0.5)
+    plan.complete_batch(Position(1), [Answered(500), Answered(401)], 1.0, 0.5)
     assert plan.held(1.0)[0] == "answered 401"
 
 
-def test_letters_go_alone_beside_batches():
+def test_letters_are_sent_singly_between_batches():
     plan = plan_of(concurrency=1_000)
-    plan.take_letters([3, 7], 0.0)
+    plan.sync_letters([3, 7], 0.0)
     assert plan.next_letter(0.0).position == letter_place(3)
     plan.take(positions(1, 100))
     requests = 0
@@ -175,10 +175,10 @@ def test_letters_go_alone_beside_batches():
     assert list(plan.endings.concluded) == [3]
 
 
-def test_a_letter_beside_batches_ages_from_its_first_attempt_on():
+def test_letter_in_batch_plan_ages_from_its_first_attempt():
     backoff = Backoff(1.0, 2.0, 60.0, for_s=3_600.0)
     plan = plan_of(backoff=backoff, answers=Meanings(retry=("422",)))
-    plan.take_letters([3], 0.0)
+    plan.sync_letters([3], 0.0)
     assert plan.next_letter(7_200.0).position == letter_place(3)
     plan.answered(letter_place(3), REFUSED, 7_200.0, 0.5)
     assert not plan.endings.dead
@@ -187,12 +187,12 @@ def test_a_letter_beside_batches_ages_from_its_first_attempt_on():
     assert [dead.reason for dead in plan.endings.dead] == ["age"]
 
 
-def test_what_gathers_is_told_to_the_next_leader():
+def test_retry_state_includes_messages_in_the_open_batch():
     plan = plan_of()
     plan.take(positions(1, 1))
     gathered(plan)
     sent(plan, 1.0)
-    plan.answered_batch(Position(1), [Answered(500)], 1.0, 0.0)
+    plan.complete_batch(Position(1), [Answered(500)], 1.0, 0.0)
     assert gathered(plan, 2.0) == [1]
     assert [trial.position for trial in plan.remember(2.0).trials] == [1]
 
@@ -232,7 +232,7 @@ class BatchMachine(PlanMachine):
         self.plan = BatchPlan(self.rules, Position(self.watermark()), rate, self.now_s, remembered)
         if self.keys is not None and self.rules.holds_dead:
             for position in sorted(self.letters):
-                self.plan.hold_key(position, self.key(position))
+                self.plan.block_key(position, self.key(position))
 
     @rule()
     def start(self):
@@ -287,7 +287,7 @@ class BatchMachine(PlanMachine):
             several = self.in_flight.pop(first)
             answers = said[: len(several)] if whole is None else [whole] * len(several)
             died = len(self.plan.endings.dead)
-            outcomes = self.plan.answered_batch(first, answers, self.now_s, chance)
+            outcomes = self.plan.complete_batch(first, answers, self.now_s, chance)
             for position, outcome in zip(several, outcomes, strict=True):
                 if outcome is Outcome.DELIVERED:
                     self.ended.add(position)
@@ -306,7 +306,7 @@ class BatchMachine(PlanMachine):
         places = [
             [trial.position for trial in plan.backlog.waiting],
             list(plan.backlog.fresh),
-            [trial.position for trial in plan._kept_apart()],
+            [trial.position for trial in plan._unqueued_retries()],
             *self.in_flight.values(),
             [p for batch, _ in self.log for a, b in batch for p in range(a, b + 1)],
             list(plan.endings.delivered),
@@ -326,7 +326,7 @@ class BatchMachine(PlanMachine):
         for _ in range(4_000):
             for first, several in list(self.in_flight.items()):
                 del self.in_flight[first]
-                self.plan.answered_batch(first, [OK] * len(several), self.now_s, 0.5)
+                self.plan.complete_batch(first, [OK] * len(several), self.now_s, 0.5)
                 self.ended.update(several)
             self.propose()
             while self.log:
@@ -334,7 +334,7 @@ class BatchMachine(PlanMachine):
             self.apply()
             self.letters.clear()
             for position in self.plan.holding:
-                self.plan.release_key(position)
+                self.plan.unblock_key(position)
             self.take(20)
             if self.turn():
                 continue

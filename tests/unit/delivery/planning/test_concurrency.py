@@ -22,33 +22,33 @@ def asks(pace, now_s, started_s):
     pace.overloaded(now_s, started_s, asked=True)
 
 
-def run(pace, says, seconds, *, rejects_in_s=0.1, chance=None, from_s=2_000.0):
+def run(pace, succeeds, seconds, *, rejects_in_s=0.1, chance=None, from_s=2_000.0):
     """Simulate a saturated pipeline for `seconds`; return the limit after each response.
 
     `says(busy, rng)` returns whether an attempt succeeds while the consumer is processing `busy`
     others. A successful attempt takes about 0.1 s.
     """
     chance = chance or random.Random(1)
-    now_s, under_way, limits = from_s, [], []
+    now_s, in_flight, limits = from_s, [], []
     while now_s < from_s + seconds:
-        while len(under_way) < pace.limit:
-            good = says(sum(good for _, _, good in under_way), chance)
+        while len(in_flight) < pace.limit:
+            good = succeeds(sum(good for _, _, good in in_flight), chance)
             took_s = (0.1 if good else rejects_in_s) * chance.uniform(0.9, 1.1)
-            heapq.heappush(under_way, (now_s + took_s, now_s, good))
-        now_s, started_s, good = heapq.heappop(under_way)
+            heapq.heappush(in_flight, (now_s + took_s, now_s, good))
+        now_s, started_s, good = heapq.heappop(in_flight)
         if good:
-            pace.succeeded(now_s, started_s, len(under_way))
+            pace.succeeded(now_s, started_s, len(in_flight))
         else:
             pace.overloaded(now_s, started_s, asked=False)
         limits.append(pace.limit)
     return limits
 
 
-def test_it_begins_at_the_consumers_own_bound():
+def test_limit_starts_at_configured_concurrency():
     assert Concurrency(32, adaptive=True).limit == 32
 
 
-def test_overload_halves_it_once_for_all_that_began_before():
+def test_overload_halves_limit_once_per_round_of_requests():
     """Thirty 429s for concurrent requests are one overload signal, not thirty."""
     pace = Concurrency(32, adaptive=True)
     for _ in range(30):
@@ -61,7 +61,7 @@ def test_overload_halves_it_once_for_all_that_began_before():
     assert pace.limit == 1
 
 
-def test_successes_add_one_a_window():
+def test_limit_grows_by_one_per_successful_window():
     pace = Concurrency(16, adaptive=True)
     asks(pace, 1.0, 0.5)
     limits = []
@@ -71,7 +71,7 @@ def test_successes_add_one_a_window():
     assert limits == [9, 10, 11, 12, 13, 14, 15] + [16] * 13
 
 
-def test_a_limit_that_is_not_used_does_not_grow():
+def test_unused_limit_does_not_grow():
     """Low traffic is no evidence of the consumer's capacity."""
     pace = Concurrency(16, adaptive=True)
     asks(pace, 1.0, 0.5)
@@ -80,7 +80,7 @@ def test_a_limit_that_is_not_used_does_not_grow():
     assert pace.limit == 8
 
 
-def test_slow_answers_lower_it_and_a_slow_consumer_keeps_it():
+def test_rising_latency_lowers_limit_but_steady_latency_does_not():
     pace = Concurrency(32, adaptive=True)
     succeed(pace, 320, took_s=0.3)
     assert pace.limit == 32
@@ -88,7 +88,7 @@ def test_slow_answers_lower_it_and_a_slow_consumer_keeps_it():
     assert pace.limit < 20
 
 
-def test_a_consumer_that_queues_gets_about_what_it_can_serve():
+def test_limit_converges_for_a_consumer_that_queues_requests():
     """The simulated consumer serves one request at a time, in 20 ms."""
     pace = Concurrency(32, adaptive=True)
     succeed(pace, 1, took_s=0.02)
@@ -103,7 +103,7 @@ def test_a_consumer_that_queues_gets_about_what_it_can_serve():
     assert min(limits[1_000:]) >= 3
 
 
-def test_a_consumer_that_became_slow_for_good_is_believed():
+def test_limit_recovers_after_a_permanent_latency_increase():
     pace = Concurrency(16, adaptive=True)
     succeed(pace, 200, took_s=0.1)
     limits = []
@@ -114,7 +114,7 @@ def test_a_consumer_that_became_slow_for_good_is_believed():
     assert limits[-1] == 16
 
 
-def test_after_an_outage_it_starts_slowly():
+def test_limit_slow_starts_after_an_outage():
     pace = Concurrency(32, adaptive=True)
     pace.restart(10.0)
     limits = [pace.limit]
@@ -126,7 +126,7 @@ def test_after_an_outage_it_starts_slowly():
     assert limits == sorted(limits)
 
 
-def test_a_slow_start_is_made_without_adapting_too_and_ends_at_the_bound():
+def test_slow_start_also_applies_when_adaptive_is_off():
     pace = Concurrency(10, adaptive=False)
     asks(pace, 1.0, 0.9)
     succeed(pace, 100, took_s=9.0)
@@ -139,7 +139,7 @@ def test_a_slow_start_is_made_without_adapting_too_and_ends_at_the_bound():
     assert limits == [1, 2, 4, 8]
 
 
-def test_another_bound_counts_at_once():
+def test_changed_concurrency_applies_immediately():
     pace = Concurrency(10, adaptive=True)
     pace.follow(20, adaptive=True)
     assert pace.limit == 20
@@ -153,7 +153,7 @@ def test_another_bound_counts_at_once():
 @pytest.mark.long
 @settings(max_examples=30, deadline=None)
 @given(seed=st.integers(0, 10**6), bound=st.integers(2, 64), share=st.floats(0.05, 0.4))
-def test_failures_that_more_or_fewer_attempts_do_not_change_cost_no_throughput(seed, bound, share):
+def test_random_failures_do_not_reduce_the_limit(seed, bound, share):
     pace = Concurrency(bound, adaptive=True)
     limits = run(pace, lambda _, chance: chance.random() > share, 120, chance=random.Random(seed))
     assert mean(limits) >= 0.75 * bound
@@ -162,7 +162,7 @@ def test_failures_that_more_or_fewer_attempts_do_not_change_cost_no_throughput(s
 @pytest.mark.long
 @settings(max_examples=30, deadline=None)
 @given(seed=st.integers(0, 10**6), bound=st.integers(2, 64), data=st.data())
-def test_an_overload_brings_it_down_to_what_the_consumer_takes(seed, bound, data):
+def test_overload_lowers_limit_to_consumer_capacity(seed, bound, data):
     takes = data.draw(st.integers(max(1, bound // 8), bound))
     pace = Concurrency(bound, adaptive=True)
     limits = run(pace, lambda now, _: now < takes, 120, chance=random.Random(seed))
@@ -171,7 +171,7 @@ def test_an_overload_brings_it_down_to_what_the_consumer_takes(seed, bound, data
     assert max(settled) <= 2 * takes + 1
 
 
-def test_refusals_that_come_at_once_are_seen_through_too():
+def test_overload_is_detected_despite_fast_rejections():
     """Rejections return ten times faster than successes, so they dominate the responses."""
     pace = Concurrency(16, adaptive=True)
     limits = run(pace, lambda now, _: now < 8, 120, rejects_in_s=0.01)
@@ -179,7 +179,7 @@ def test_refusals_that_come_at_once_are_seen_through_too():
 
 
 @pytest.mark.parametrize("share", [0.3, 0.5])
-def test_an_overload_is_seen_beside_failures_by_chance(share):
+def test_overload_is_detected_on_top_of_random_failures(share):
     pace = Concurrency(32, adaptive=True)
     run(pace, lambda _, chance: chance.random() > share, 60)
     assert pace.limit == 32
@@ -187,7 +187,7 @@ def test_an_overload_is_seen_beside_failures_by_chance(share):
     assert mean(limits[len(limits) // 2 :]) <= 16
 
 
-def test_once_the_failures_end_it_is_at_its_bound_again_soon():
+def test_limit_returns_to_maximum_soon_after_failures_end():
     pace = Concurrency(32, adaptive=True)
     run(pace, lambda now, _: now < 4, 60)
     assert pace.limit <= 8
@@ -207,7 +207,7 @@ def test_once_the_failures_end_it_is_at_its_bound_again_soon():
         max_size=100,
     ),
 )
-def test_it_is_always_between_one_and_the_bound(bound, adaptive, events):
+def test_limit_stays_between_one_and_configured_concurrency(bound, adaptive, events):
     pace, now_s = Concurrency(bound, adaptive=adaptive), 0.0
     for event, seconds, number in events:
         now_s += seconds

@@ -5,30 +5,30 @@ from __future__ import annotations
 from crowd.delivery.planning.flood import SPAN_S, Flood
 
 
-def test_ten_within_a_minute_are_a_flood():
-    flood = Flood()
+def test_ten_dead_letters_within_a_minute_are_a_burst():
+    burst = Flood()
     counts = []
     for second in range(12):
-        flood.died(1, float(second), "answered 422")
-        counts.append(flood.count)
+        burst.died(1, float(second), "answered 422")
+        counts.append(burst.count)
     assert counts == [0] * 9 + [10, 11, 12]
-    assert (flood.since_s, flood.why) == (0.0, "answered 422")
+    assert (burst.since_s, burst.why) == (0.0, "answered 422")
 
 
-def test_a_few_now_and_then_are_none():
-    flood = Flood()
+def test_occasional_dead_letters_are_not_a_burst():
+    burst = Flood()
     for number in range(100):
-        flood.died(1, 10.0 * number, "answered 422")
-    assert (flood.count, flood.due_s()) == (0, None)
+        burst.died(1, 10.0 * number, "answered 422")
+    assert (burst.count, burst.due_s()) == (0, None)
 
 
-def test_it_is_over_a_minute_after_the_last():
-    flood = Flood()
-    flood.died(500, 5.0, "answered 422")
-    assert flood.due_s() == 5.0 + SPAN_S
-    flood.look(64.0)
-    assert flood.count == 500
-    flood.look(65.0)
-    assert flood.count == 0
-    flood.died(9, 100.0, "answered 422")
-    assert flood.count == 0, "the next one is counted anew"
+def test_burst_ends_a_minute_after_the_last_dead_letter():
+    burst = Flood()
+    burst.died(500, 5.0, "answered 422")
+    assert burst.due_s() == 5.0 + SPAN_S
+    burst.look(64.0)
+    assert burst.count == 500
+    burst.look(65.0)
+    assert burst.count == 0
+    burst.died(9, 100.0, "answered 422")
+    assert burst.count == 0, "the next one is counted anew"

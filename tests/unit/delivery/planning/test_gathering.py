@@ -16,7 +16,7 @@ def gathering(count=3, bytes_max=100, linger_us=50_000):
     return Gathering(BatchBounds("ndjson", count, bytes_max, linger_us))
 
 
-def test_a_batch_goes_when_it_has_its_count():
+def test_batch_is_ready_at_its_count_limit():
     made = gathering()
     full = [made.add(1, 7.0) and made.ready(7.0) for _ in range(3)]
     assert full == [False, False, True]
@@ -25,7 +25,7 @@ def test_a_batch_goes_when_it_has_its_count():
     assert len(made) == 3
 
 
-def test_a_batch_goes_when_its_first_has_waited():
+def test_batch_is_ready_when_its_first_message_has_lingered():
     """Later messages do not extend the deadline."""
     made = gathering()
     assert made.due_s is None
@@ -39,7 +39,7 @@ def test_a_batch_goes_when_its_first_has_waited():
     assert not made.is_full
 
 
-def test_without_linger_each_goes_as_it_comes():
+def test_zero_linger_makes_batch_ready_immediately():
     made = gathering(linger_us=0)
     assert made.add(1, 7.0)
     assert made.ready(7.0)
@@ -47,7 +47,7 @@ def test_without_linger_each_goes_as_it_comes():
     assert made.ready(7.0)
 
 
-def test_a_batch_has_its_bytes():
+def test_byte_limit_closes_batch_and_oversized_message_goes_alone():
     made = gathering()
     assert made.add(60, 7.0)
     assert not made.add(41, 7.0)
@@ -60,7 +60,7 @@ def test_a_batch_has_its_bytes():
 
 
 @given(st.lists(st.integers(0, 150), max_size=30), st.integers(1, 5))
-def test_batches_are_within_their_bounds(sizes, count):
+def test_batches_respect_limits_and_are_not_closed_early(sizes, count):
     batch = BatchBounds("json", count, 100, 10**6)
     made, batches = Gathering(batch), [[]]
     for size in sizes:

@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 from crowd.delivery.lane import LEASE_S
-from crowd.delivery.planning.backlog import LEARNT_MAX
-from crowd.delivery.planning.letter_lines import BEHIND_MAX
+from crowd.delivery.planning.backlog import LETTER_LOOKUPS_MAX
+from crowd.delivery.planning.letter_lines import QUEUED_MAX
 from crowd.delivery.planning.order import ALL, Order
 from crowd.delivery.planning.outcome import Answered
 from crowd.model.command import Replay
 from tests.unit.delivery.planning.test_plan import OK, plan_of
 from tests.unit.delivery.rig import Cluster, Node, consumer, stored
 
-COUNT = 2 * LEARNT_MAX + 1
+COUNT = 2 * LETTER_LOOKUPS_MAX + 1
 
 
-def test_none_is_attempted_before_it_is_known_which_is_the_first():
+def test_no_letter_is_attempted_until_all_are_sorted_by_position():
     """The oldest message may have the highest letter number."""
     plan = plan_of(4, order=Order("all"))
     numbers = range(1, COUNT + 1)
     position_of = lambda number: COUNT + 1 - number  # noqa: E731
     for whole in (False, False, True):
         assert plan.letter_to_open == 0
-        assert plan.take_letters(numbers, 0.0, position_of) == whole
+        assert plan.sync_letters(numbers, 0.0, position_of) == whole
     attempted = []
     while len(attempted) < COUNT:
         while plan.letter_to_open:
@@ -33,18 +33,18 @@ def test_none_is_attempted_before_it_is_known_which_is_the_first():
     assert attempted == sorted(numbers, reverse=True)
 
 
-def test_no_more_are_read_than_may_wait_for_their_turn():
+def test_letters_queued_behind_one_key_are_limited():
     plan = plan_of(4, order=Order("path"))
-    while not plan.take_letters(range(1, 2 * BEHIND_MAX), 0.0):
+    while not plan.sync_letters(range(1, 2 * QUEUED_MAX), 0.0):
         pass
     opened = 0
     while plan.letter_to_open:
         plan.open_letter(b"one key")
         opened += 1
-    assert opened == BEHIND_MAX + 1
+    assert opened == QUEUED_MAX + 1
 
 
-def test_a_letter_whose_bytes_do_not_come_holds_up_others_for_a_moment_only():
+def test_letter_with_missing_payload_delays_others_only_briefly():
     """The key of a letter is unknown until its payload is available."""
     cluster = Cluster(consumer("c", order="path"))
     node = Node(cluster, answer=lambda *_: Answered(400))

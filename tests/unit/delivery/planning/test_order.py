@@ -23,17 +23,17 @@ def same(text, one, other):
     return None if None in keys else keys[0] == keys[1]
 
 
-def test_all_are_in_one_order():
+def test_order_all_gives_every_message_one_key():
     assert Order.from_text("all").key(message()) == ALL
 
 
-def test_messages_to_one_path_are_in_order():
+def test_path_key_ignores_query_and_target_form():
     assert same("path", message(b"/a?x=1"), message(b"/a?x=2"))
     assert same("path", message(b"/a"), message(b"http://example.net/a?x"))
     assert not same("path", message(b"/a"), message(b"/a/"))
 
 
-def test_messages_with_one_header_value_are_in_order():
+def test_header_key_is_the_header_value():
     """Names are case-insensitive, repeated headers are joined, and no header means no key."""
     one = message(headers=((b"X-Shop", b"7"),))
     assert same("header:x-shop", one, message(headers=((b"x-SHOP", b"7"),)))
@@ -63,7 +63,7 @@ def test_messages_with_one_header_value_are_in_order():
         ("/-", b"[1,2]", b"[1,2]", None),
     ],
 )
-def test_messages_with_one_json_value_are_in_order(pointer, one, other, are):
+def test_json_key_is_the_value_at_the_pointer(pointer, one, other, are):
     """Invalid JSON or a missing value gives no key, so the message is unordered."""
     assert same(f"json:{pointer}", message(body=one), message(body=other)) is are
 
@@ -72,19 +72,19 @@ def test_messages_with_one_json_value_are_in_order(pointer, one, other, are):
     st.none() | st.booleans() | st.integers() | st.text(),
     lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
 ).map(lambda value: json.dumps(value).encode()), st.sampled_from(["/a", "", "/0/0", "/~0"]))  # fmt: skip
-def test_any_body_has_a_short_key_or_none(body, pointer):
+def test_any_body_has_a_fixed_size_key_or_none(body, pointer):
     key = Order.from_text(f"json:{pointer}").key(message(body=body))
     assert key is None or len(key) == KEY_BYTES
 
 
 @pytest.mark.parametrize("text", ["", "some", "path:x", "header:", "json:a", "all:all"])
-def test_what_is_no_order_is_refused(text):
+def test_invalid_order_is_rejected(text):
     with pytest.raises(ValueError, match="is no order"):
         Order.from_text(text)
 
 
 @given(st.lists(st.tuples(st.sampled_from([None, b"a", b"b", b"c"]), st.booleans()), max_size=60))
-def test_one_of_each_key_at_a_time_and_in_order(steps):
+def test_each_key_releases_one_message_at_a_time_in_order(steps):
     lines, heads, queued, seen = Lines(), [], {}, {}
     for number, (key, leaves) in enumerate(steps, 1):
         position = Position(number)

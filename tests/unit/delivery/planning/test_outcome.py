@@ -15,20 +15,20 @@ from crowd.delivery.planning.outcome import (
     Failed,
     Meanings,
     Outcome,
-    asks_for_less,
     in_words,
     is_final,
-    is_of_content,
     is_overload,
     is_there,
+    is_throttling,
     last_words,
+    may_be_content_error,
     outcome_of,
     refused_for_s,
     retry_after_s,
 )
 from crowd.delivery.reason import cause_of
 from crowd.http.client.failure import FailureKind
-from crowd.model.command import WORDS_MAX
+from crowd.model.command import DETAIL_LENGTH_MAX
 
 TABLE = """
     what happened            by default  as configured
@@ -66,7 +66,7 @@ def table():
 
 
 @pytest.mark.parametrize(("answer", "answers", "outcome"), list(table()))
-def test_the_table_of_outcomes(answer, answers, outcome):
+def test_outcome_of_each_response_by_default_and_as_configured(answer, answers, outcome):
     """The table mirrors docs/deliver.md."""
     assert outcome_of(answer, answers) is outcome
 
@@ -87,7 +87,7 @@ TRIED = {
 
 
 @pytest.mark.parametrize("status", range(300, 600))
-def test_the_manual_says_what_becomes_of_each_refusal(status):
+def test_manual_documents_handling_of_each_error_status(status):
     """Checks the retry duration and the advice of `crowd why` for each status."""
     rows = [line.split(" | ") for line in PAGE.splitlines() if line.startswith("| ")]
     rows = [row for row in rows if len(row) == 5 and "is tried again" in row[1]]
@@ -105,12 +105,12 @@ def test_the_manual_says_what_becomes_of_each_refusal(status):
         Meanings, *[st.lists(st.sampled_from(["3xx", "4xx", "5xx", "404", "503"])).map(tuple)] * 3
     ),
 )
-def test_only_a_2xx_delivers(status, answers):
+def test_only_2xx_counts_as_delivered(status, answers):
     delivered = outcome_of(Answered(status), answers) is Outcome.DELIVERED
     assert delivered == (status // 100 == 2)
 
 
-def test_a_redirect_to_a_page_of_its_own_is_done_unless_somebody_said_otherwise():
+def test_same_site_redirect_is_delivered_unless_configured_otherwise():
     """Post/Redirect/Get: the form was accepted, and the redirect names the result page."""
     done = Answered(303, leads_to="http://shop.example/thanks", is_done=True)
     assert outcome_of(done) is Outcome.DELIVERED
@@ -120,7 +120,7 @@ def test_a_redirect_to_a_page_of_its_own_is_done_unless_somebody_said_otherwise(
     assert in_words(elsewhere) == "answered 302, which leads to http://login.example/"
 
 
-def test_what_counts_as_done_can_be_said():
+def test_answers_done_marks_a_status_as_delivered():
     """Example: a consumer returns 409 for an order that it already has."""
     answers = Meanings(retry=("429",), dead=("4xx",), done=("409",))
     assert outcome_of(Answered(409), answers) is Outcome.DELIVERED
@@ -129,14 +129,14 @@ def test_what_counts_as_done_can_be_said():
     assert not is_final(Answered(409), answers)
 
 
-def test_a_bulk_request_that_is_refused_took_nothing():
+def test_answers_done_does_not_apply_to_a_rejected_bulk_request():
     """`done = ["404"]` applies to a single message, not to a missing index."""
     refused = Answered(404, takes_none=True)
     assert outcome_of(refused, Meanings(done=("4xx",))) is Outcome.RETRY
     assert outcome_of(refused, Meanings(dead=("4xx",))) is Outcome.DEAD
 
 
-def test_the_exact_status_decides_before_its_class():
+def test_exact_status_takes_precedence_over_its_class():
     answers = Meanings(retry=("409",), dead=("4xx",))
     assert outcome_of(Answered(409), answers) is Outcome.RETRY
     assert outcome_of(Answered(404), answers) is Outcome.DEAD
@@ -156,7 +156,7 @@ def test_the_exact_status_decides_before_its_class():
         (Failed(FailureKind.TIMEOUT, ""), Meanings(), None, None),
     ],
 )
-def test_how_long_a_refused_message_is_tried(answer, answers, message_s, letter_s):
+def test_retry_duration_of_a_rejected_message_by_status(answer, answers, message_s, letter_s):
     """Content errors are final after a minute; auth and routing errors after an hour.
 
     The hour covers the gap of a deployment.
@@ -165,7 +165,7 @@ def test_how_long_a_refused_message_is_tried(answer, answers, message_s, letter_
     assert refused_for_s(answer, answers, letter=True) == letter_s
 
 
-def test_which_answers_a_waiting_producer_is_given():
+def test_only_non_retryable_responses_are_final_for_a_waiting_producer():
     final = [
         status
         for status in (302, 400, 401, 404, 402, 451)
@@ -177,9 +177,11 @@ def test_which_answers_a_waiting_producer_is_given():
     assert not is_final(Answered(409), Meanings(retry=("409",)))
 
 
-def test_for_which_failures_a_batch_is_split():
+def test_batch_is_split_only_for_content_related_failures():
     """One message can cause a 400 or a 500, but not a 401 or a 503."""
-    assert all(map(is_of_content, (Answered(400), Answered(500), Failed(FailureKind.BROKEN, ""))))
+    assert all(
+        map(may_be_content_error, (Answered(400), Answered(500), Failed(FailureKind.BROKEN, "")))
+    )
     others = (
         Answered(401),
         Answered(302),
@@ -187,17 +189,17 @@ def test_for_which_failures_a_batch_is_split():
         Answered(429),
         Failed(FailureKind.TLS, ""),
     )
-    assert not any(map(is_of_content, others))
+    assert not any(map(may_be_content_error, others))
 
 
 @given(st.binary(max_size=3_000) | st.text(max_size=3_000).map(str.encode))
-def test_what_a_letter_keeps_of_an_answer_is_plain_text(piece):
+def test_stored_error_text_is_one_short_printable_line(piece):
     words = last_words(Answered(400, None, piece))
-    assert len(words) <= WORDS_MAX
+    assert len(words) <= DETAIL_LENGTH_MAX
     assert words.isprintable()
 
 
-def test_a_letter_keeps_an_answers_text():
+def test_stored_error_text_comes_from_response_body_or_failure():
     assert last_words(Answered(422, None, b'{"error":\n\t"no such \xc3\xa9tat"}\x1b[2J')) == (
         '{"error": "no such état"} [2J'
     )
@@ -220,23 +222,23 @@ def test_a_letter_keeps_an_answers_text():
         (b"Fri Dec 31 23:59:59 1999", b"Fri, 31 Dec 1999 23:59:29 GMT", 30.0),
     ],
 )
-def test_retry_after_is_seconds_or_a_date_against_the_answers_own(value, date, seconds):
+def test_retry_after_is_seconds_or_a_date_relative_to_the_date_header(value, date, seconds):
     """Clock skew on either side must not change the delay."""
     assert retry_after_s(value, date) == seconds
 
 
 @given(st.binary(max_size=60), st.binary(max_size=60))
-def test_any_retry_after_is_a_wait_or_nothing(value, date):
+def test_any_retry_after_parses_to_a_delay_or_none(value, date):
     seconds = retry_after_s(value, date)
     assert seconds is None or seconds >= 0
 
 
-def test_who_asks_for_less_and_who_only_fails():
+def test_only_429_and_503_with_retry_after_request_a_slowdown():
     """A plain 503 or a timeout may have causes that lower concurrency does not fix."""
-    assert asks_for_less(Answered(429))
-    assert asks_for_less(Answered(503, 0.0))
+    assert is_throttling(Answered(429))
+    assert is_throttling(Answered(503, 0.0))
     late = Failed(FailureKind.TIMEOUT, "late")
-    assert not any(map(asks_for_less, (Answered(503), Answered(500, 1.0), late)))
+    assert not any(map(is_throttling, (Answered(503), Answered(500, 1.0), late)))
     assert all(map(is_overload, (Answered(429), Answered(503), late)))
 
 
@@ -246,6 +248,6 @@ def test_who_asks_for_less_and_who_only_fails():
     + [(Answered(status), False) for status in (408, 425, 429, 502, 503, 504)]
     + [(Failed(kind, ""), kind is FailureKind.REFUSED) for kind in FailureKind],
 )
-def test_who_is_there(answer, there):
+def test_which_responses_show_that_the_consumer_is_up(answer, there):
     """A proxy's 502, 503 or 504 does not show that the consumer is up."""
     assert is_there(answer) is there

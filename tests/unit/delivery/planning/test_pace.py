@@ -12,7 +12,7 @@ from crowd.delivery.planning.pace import BURST_S, SHARE, TURN_S, AttemptRate, Ti
 @given(
     st.lists(st.tuples(st.floats(0, 0.01), st.floats(0, 1), st.floats(0, BURST_S)), max_size=200)
 )
-def test_work_stays_within_its_share_and_what_others_leave(steps):
+def test_work_stays_within_its_share_plus_idle_time(steps):
     """The upper limit is delivery's share, plus unused time, one burst and one final slice."""
     budget, now_s, worked_s, left_s = TimeBudget(), 0.0, 0.0, 0.0
     budget.slice_s(0.0, 1.0)
@@ -30,7 +30,7 @@ def test_work_stays_within_its_share_and_what_others_leave(steps):
 
 
 @given(st.floats(0, 1), st.floats(0, 100))
-def test_who_waits_as_told_has_a_slice_in_the_end(spent_s, now_s):
+def test_exhausted_budget_recovers_after_the_advised_wait(spent_s, now_s):
     budget = TimeBudget()
     budget.slice_s(now_s, 1.0)
     budget.work(spent_s)
@@ -39,7 +39,7 @@ def test_who_waits_as_told_has_a_slice_in_the_end(spent_s, now_s):
     assert budget.slice_s(now_s, 1.0) > 0
 
 
-def test_what_others_leave_of_a_turn_is_free():
+def test_idle_time_of_a_reactor_iteration_is_not_charged():
     budget = TimeBudget()
     budget.slice_s(0.0, 1.0)
     budget.work(3_600.0)
@@ -77,7 +77,7 @@ def test_no_window_has_more_attempts_than_the_rate_and_a_burst(per_s, burst, sta
 
 
 @given(st.floats(0.01, 5_000), st.integers(1, 30), st.floats(0, 1e7))
-def test_whoever_waits_as_told_reaches_the_rate(per_s, burst, start_s):
+def test_waiting_until_due_achieves_the_full_rate(per_s, burst, start_s):
     rate, now_s = AttemptRate(per_s, burst, start_s), start_s
     for _ in range(100):
         now_s = max(now_s, rate.due_s())
@@ -86,7 +86,7 @@ def test_whoever_waits_as_told_reaches_the_rate(per_s, burst, start_s):
     assert now_s - start_s <= 99 / per_s + 1e-6
 
 
-def test_a_rate_begins_with_one_and_saves_up_a_burst():
+def test_rate_limit_starts_with_one_token_and_accumulates_a_burst():
     rate = AttemptRate.from_text("200/s", 50.0)
 
     def burst(now_s):

@@ -16,7 +16,7 @@ from crowd.delivery.planning.backlog import (
     FRESH_MAX,
     LETTER_EVERY,
     READ_MAX,
-    REMEMBERED_MAX,
+    SAVED_RETRIES_MAX,
     WAITING_MAX,
     WINDOW,
 )
@@ -67,7 +67,7 @@ def test_at_most_concurrency_attempts_are_in_flight():
     assert started(plan) == [14]
 
 
-def test_an_attempt_that_was_aborted_hides_no_refusal():
+def test_aborted_attempt_does_not_mask_an_earlier_rejection():
     """A delivery since the last rejection still counts as evidence after an aborted attempt."""
     plan = plan_of(2, backoff=Backoff(1.0, 2.0, 300.0, attempts_max=2, is_bounded=True))
     plan.take(positions(1, 2))
@@ -85,7 +85,7 @@ def test_an_attempt_that_was_aborted_hides_no_refusal():
     assert [dead.reason for dead in plan.endings.dead] == ["attempts"]
 
 
-def test_a_failed_message_comes_back_with_the_next_number():
+def test_failed_message_is_retried_after_backoff_with_next_attempt_number():
     plan = plan_of(1, 0)
     plan.take(positions(1, 1))
     assert plan.next_attempt(0.0).number == 1
@@ -96,7 +96,7 @@ def test_a_failed_message_comes_back_with_the_next_number():
     assert (again.position, again.number) == (1, 2)
 
 
-def test_a_retry_that_is_due_goes_before_fresh_messages():
+def test_due_retry_goes_before_new_messages():
     plan = plan_of(1, 0)
     plan.take(positions(1, 5))
     started(plan)
@@ -104,7 +104,7 @@ def test_a_retry_that_is_due_goes_before_fresh_messages():
     assert started(plan) == [1]
 
 
-def test_a_fenced_attempt_was_none():
+def test_attempt_blocked_by_expired_lease_is_not_counted():
     plan = plan_of(1, 0)
     plan.take(positions(1, 1))
     for _ in range(50):
@@ -113,7 +113,7 @@ def test_a_fenced_attempt_was_none():
     assert not plan.hold.held
 
 
-def test_what_was_never_sent_has_not_aged():
+def test_unsent_message_does_not_age():
     """The lease expired while connecting; `retry.for` starts with the first real attempt."""
     plan = plan_of(1, 0)
     plan.take(positions(1, 1))
@@ -124,7 +124,7 @@ def test_what_was_never_sent_has_not_aged():
     assert flight.trial.first_s == 7.0
 
 
-def test_an_unknown_outcome_is_attempted_again():
+def test_unknown_outcome_is_retried():
     """A timeout may have been a delivery; delivery is at least once."""
     plan = plan_of(1, 0)
     plan.take(positions(1, 1))
@@ -134,7 +134,7 @@ def test_an_unknown_outcome_is_attempted_again():
     assert plan.next_attempt(0.0).number == 2
 
 
-def test_attempts_and_retries_keep_the_rate():
+def test_attempts_and_retries_respect_the_rate_limit():
     clock, taken_s = Clock(), []
     plan = plan_of(100, 0, AttemptRate(10.0, 2, 0.0))
     plan.take(positions(1, 40))
@@ -156,7 +156,7 @@ def test_attempts_and_retries_keep_the_rate():
             assert count <= 10.0 * (end - start) + 2 + 1e-6
 
 
-def test_probes_of_a_consumer_that_is_down_keep_the_rate():
+def test_probes_respect_the_rate_limit():
     breaker = BreakerDefinition(10, 2.0, 1_000_000, 1_000_000)
     plan = plan_of(4, 0, AttemptRate(0.2, 1, 0.0), breaker=breaker)
     plan.take(positions(1, 20))
@@ -172,7 +172,7 @@ def test_probes_of_a_consumer_that_is_down_keep_the_rate():
 # --- An outage ------------------------------------------------------------------------------------
 
 
-def downed(concurrency=4, **rules):
+def with_open_breaker(concurrency=4, **rules):
     """Return a scheduler whose breaker has just opened, and the current time."""
     plan = plan_of(concurrency, **rules)
     plan.take(positions(1, 200))
@@ -184,9 +184,9 @@ def downed(concurrency=4, **rules):
     return plan, now_s
 
 
-def test_a_consumer_that_is_down_is_probed_and_not_flooded():
+def test_down_consumer_is_probed_not_flooded():
     """A one-minute outage costs fifteen attempts, all with the oldest message."""
-    plan, now_s = downed()
+    plan, now_s = with_open_breaker()
     assert plan.waiting <= 13
     assert plan.next_attempt(now_s) is None
     tried = []
@@ -199,7 +199,7 @@ def test_a_consumer_that_is_down_is_probed_and_not_flooded():
     assert tried == [1] * 15
 
 
-def test_what_failed_already_probes_with_growing_pauses():
+def test_probe_interval_grows_with_the_outage():
     """The interval is a quarter of the outage so far, between a second and a minute."""
     plan = plan_of(4)
     plan.take(positions(1, 12))
@@ -215,8 +215,8 @@ def test_what_failed_already_probes_with_growing_pauses():
         assert later - earlier == pytest.approx(min(60.0, max(1.0, earlier / 4)))
 
 
-def test_a_success_has_all_that_waited_go_on_in_order():
-    plan, now_s = downed(concurrency=8, adaptive=True)
+def test_successful_probe_resumes_backlog_in_order_with_slow_start():
+    plan, now_s = with_open_breaker(concurrency=8, adaptive=True)
     now_s += 1.0
     (probe,) = started(plan, now_s)
     waited = plan.waiting
@@ -233,7 +233,7 @@ def test_a_success_has_all_that_waited_go_on_in_order():
     assert [len(wave) for wave in waves[:3]] == [2, 4, 5], "the probe was the one"
 
 
-def test_refusals_among_deliveries_hold_nobody():
+def test_rejections_among_deliveries_keep_the_breaker_closed():
     plan = plan_of(4)
     plan.take(positions(1, 250))
     for _ in range(50):
@@ -243,7 +243,7 @@ def test_refusals_among_deliveries_hold_nobody():
     assert plan.cursor == 250
 
 
-def test_one_message_that_fails_again_and_again_holds_nobody():
+def test_one_repeatedly_failing_message_keeps_the_breaker_closed():
     plan = plan_of(2)
     plan.take(positions(1, 1))
     now_s = 0.0
@@ -262,7 +262,7 @@ def test_one_message_that_fails_again_and_again_holds_nobody():
     assert len(plan.backlog.waiting) == 10
 
 
-def test_nobody_answers_is_about_the_consumer_whichever_message_meets_it():
+def test_connection_failures_of_one_message_open_the_breaker():
     """Any other message would fail to connect too."""
     plan = plan_of(2)
     plan.take(positions(1, 1))
@@ -275,7 +275,7 @@ def test_nobody_answers_is_about_the_consumer_whichever_message_meets_it():
     assert plan.hold.held
 
 
-def test_an_unreadable_secret_holds_at_once():
+def test_unreadable_secret_opens_the_breaker_immediately():
     plan = plan_of(2)
     plan.take(positions(1, 2))
     started(plan)
@@ -283,7 +283,7 @@ def test_an_unreadable_secret_holds_at_once():
     assert plan.held(0.0)[0] == "unsigned: no file"
 
 
-def test_a_held_consumer_loses_nothing_however_long():
+def test_open_breaker_makes_no_dead_letters_however_long():
     """A wrong password for a week loses no message, regardless of `attempts` and `for`."""
     backoff = Backoff(1.0, 2.0, 60.0, attempts_max=2, for_s=3_600.0, is_bounded=True)
     plan = plan_of(4, backoff=backoff)
@@ -300,7 +300,7 @@ def test_a_held_consumer_loses_nothing_however_long():
     assert not plan.hold.held
 
 
-def test_a_consumers_wish_is_for_its_message():
+def test_retry_after_delays_only_its_message_and_is_capped():
     plan = plan_of(1, backoff=Backoff(1.0, 2.0, 300.0, asked_most_s=60.0))
     plan.take(positions(1, 2))
     started(plan)
@@ -310,7 +310,7 @@ def test_a_consumers_wish_is_for_its_message():
     assert plan.next_due_s() == 60.0
 
 
-def test_a_wish_is_for_all_once_the_consumer_is_held_and_each_heard_it():
+def test_retry_after_delays_probe_only_if_every_failure_had_it():
     """A failure without Retry-After had another cause, so the probe need not wait as long."""
     for first, due_s in ((Answered(503, 30.0), 30.0), (Answered(500), 1.0)):
         plan = plan_of(2, breaker=BreakerDefinition(2))
@@ -328,7 +328,7 @@ def test_a_wish_is_for_all_once_the_consumer_is_held_and_each_heard_it():
 # --- Dead-lettering ---
 
 
-def test_a_message_dies_by_attempts():
+def test_message_is_dead_lettered_at_the_attempt_limit():
     plan = plan_of(1, backoff=Backoff(1.0, 2.0, 300.0, attempts_max=3, is_bounded=True))
     plan.take(positions(1, 1))
     for now_s in (0.0, 10.0, 20.0):
@@ -340,7 +340,7 @@ def test_a_message_dies_by_attempts():
     assert plan.next_due_s() is None
 
 
-def test_a_message_that_is_refused_for_good_dies_at_once():
+def test_status_in_answers_dead_is_dead_lettered_immediately():
     plan = plan_of(1)
     plan.take(positions(1, 2))
     started(plan)
@@ -349,14 +349,14 @@ def test_a_message_that_is_refused_for_good_dies_at_once():
     assert started(plan) == [2]
 
 
-def test_a_message_ages_only_while_its_consumer_is_attempted():
+def test_message_does_not_age_while_delivery_is_suspended():
     plan = plan_of(3, backoff=Backoff(1.0, 2.0, 60.0, for_s=3_600.0, is_bounded=True))
     plan.take(positions(1, 3))
     first, second, third = started(plan)
     plan.answered(first, REFUSED, 0.0, 0.5)
     plan.answered(second, Answered(429, 3_000.0), 0.0, 0.5)
     plan.answered(third, Answered(429, 3_000.0), 0.0, 0.5)
-    plan.begin_at(3_000.0, "waits", 0.0)
+    plan.suspend_until(3_000.0, "waits", 0.0)
     plan.set_paused(4_000.0, paused=True)  # 1,000 s old
     plan.set_paused(90_000.0, paused=False)
     now_s = 90_000.0
@@ -370,7 +370,7 @@ def test_a_message_ages_only_while_its_consumer_is_attempted():
     assert plan.aged_s(now_s) == pytest.approx(1_000 + now_s - 90_000)
 
 
-def test_attempts_of_an_outage_do_not_count():
+def test_probes_do_not_count_toward_the_attempt_limit():
     plan = plan_of(1, backoff=Backoff(0.0, 2.0, 0.0, attempts_max=2), breaker=BreakerDefinition(1))
     plan.take(positions(1, 1))
     now_s, numbers = 0.0, []
@@ -383,7 +383,7 @@ def test_attempts_of_an_outage_do_not_count():
     assert not plan.endings.dead
 
 
-def test_the_dead_do_not_gather_without_bound():
+def test_uncommitted_dead_letters_are_limited():
     """I7: attempts stop while too many dead letters are waiting to be proposed."""
     plan = plan_of(1_000)
     for _ in range(40):
@@ -392,12 +392,12 @@ def test_the_dead_do_not_gather_without_bound():
         for position in started(plan):
             plan.answered(position, BAD, 0.0, 0.5)
     assert DEAD_MAX <= len(plan.endings.dead) <= DEAD_MAX + 1_000
-    plan.endings.bury_proposed(len(plan.endings.dead), 0.0)
+    plan.endings.on_letters_proposed(len(plan.endings.dead), 0.0)
     plan.take(positions(plan.cursor + 1, plan.cursor + plan.wants()))
     assert started(plan) != []
 
 
-def test_what_finds_no_room_is_not_tried_before_its_consumer_asked():
+def test_overflow_message_respects_retry_after():
     plan = plan_of(1)
     plan.take(positions(1, 1))
     plan.answered(*started(plan), Answered(400, retry_after_s=50.0), 0.0, 0.5)
@@ -405,7 +405,7 @@ def test_what_finds_no_room_is_not_tried_before_its_consumer_asked():
     assert plan.next_due_s() == 50.0
 
 
-def test_what_finds_no_room_among_the_letters_waits_and_the_others_go_on():
+def test_overflow_messages_wait_without_blocking_others():
     """About one per second is retried; it becomes a dead letter once there is capacity."""
     plan = plan_of(1)
     plan.take(positions(1, 5))
@@ -420,14 +420,14 @@ def test_what_finds_no_room_among_the_letters_waits_and_the_others_go_on():
     assert plan.next_due_s() == 2.0
     assert started(plan, 2.0) == [1]
     plan.answered(Position(1), BAD, 2.0, 0.5)
-    plan.endings.bury_proposed(1, 2.0)
+    plan.endings.on_letters_proposed(1, 2.0)
     plan.applied(Position(1), lambda position: position == 1)
     assert plan.aside == {2, 3}
     plan.answered(*started(plan, 3.0), OK, 3.0, 0.5)
     assert plan.aside == {3}
 
 
-def test_a_message_of_its_own_trouble_dies_once_it_was_refused_often_and_for_long():
+def test_poison_message_is_dead_lettered_after_enough_rejections_and_time():
     """422: eight attempts and a minute. 404 and redirects: an hour. 402: `retry.for`."""
     for status, least_s in ((422, 60), (404, 3_600), (302, 3_600), (402, 86_400)):
         plan = plan_of(2, answers=Meanings(), backoff=Backoff(1.0, 2.0, 300.0, for_s=86_400.0))
@@ -444,7 +444,7 @@ def test_a_message_of_its_own_trouble_dies_once_it_was_refused_often_and_for_lon
         assert plan.endings.dead[0].attempts >= REFUSALS
 
 
-def test_an_answer_that_its_producer_was_given_ends_a_message():
+def test_rejection_returned_to_the_producer_is_final():
     """The producer acts on the 404, so the message must not be resent. A 500 is retried."""
     plan = plan_of(2, answers=Meanings())
     plan.take(positions(1, 2))
@@ -457,7 +457,7 @@ def test_an_answer_that_its_producer_was_given_ends_a_message():
 # --- Fairness ---
 
 
-def test_new_messages_and_retries_take_turns():
+def test_new_messages_and_retries_alternate():
     plan = plan_of(1)
     plan.take(positions(1, 100))
     for _ in range(9):
@@ -471,7 +471,7 @@ def test_new_messages_and_retries_take_turns():
     assert kinds in ([True, False] * 5, [False, True] * 5)
 
 
-def test_what_is_refused_again_and_again_takes_a_ninth_of_a_busy_consumer_at_most():
+def test_poison_messages_use_at_most_a_ninth_of_a_busy_consumer():
     plan = plan_of(1)
     plan.take(positions(1, 400))
     now_s, refusals = 0.0, []
@@ -483,10 +483,10 @@ def test_what_is_refused_again_and_again_takes_a_ninth_of_a_busy_consumer_at_mos
     assert 180 / 9 - 1 <= refusals[180:].count(True) <= 180 / 9 + 1
 
 
-def test_letters_have_their_turn_behind_the_others():
+def test_letters_get_one_attempt_in_nine_under_load():
     plan = plan_of(1)
     plan.take(positions(1, 200))
-    plan.take_letters(range(1, 6), 0.0)
+    plan.sync_letters(range(1, 6), 0.0)
     kinds = []
     for _ in range(60):
         attempt = plan.next_attempt(0.0)
@@ -498,48 +498,48 @@ def test_letters_have_their_turn_behind_the_others():
     assert list(plan.endings.concluded) == [1, 2, 3, 4, 5]
 
 
-def test_letters_that_fail_come_back_and_those_gone_do_not():
+def test_failed_letters_are_retried_and_removed_letters_are_not():
     plan = plan_of(4)
-    plan.take_letters([3, 7], 0.0)
+    plan.sync_letters([3, 7], 0.0)
     assert started(plan) == [letter_place(3), letter_place(7)]
     plan.answered(letter_place(3), DOWN, 0.0, 0.5)
     plan.answered(letter_place(7), DOWN, 0.0, 0.5)
-    plan.take_letters([7], 0.0)
+    plan.sync_letters([7], 0.0)
     assert started(plan, 1.0) == [letter_place(7)]
-    plan.take_letters([], 1.0)
+    plan.sync_letters([], 1.0)
     plan.answered(letter_place(7), OK, 1.0, 0.5)
     assert list(plan.endings.concluded) == []
 
 
-def test_in_an_outage_a_letter_goes_as_soon_as_its_bytes_are_here():
+def test_letter_probes_as_soon_as_its_payload_is_available():
     """Otherwise each letter would wait out the fetch delay and be evicted before its turn."""
     plan = plan_of(1, breaker=BreakerDefinition(failures=1, ratio=2.0))
     plan.take(positions(1, 1))
     started(plan)
     plan.answered(Position(1), DOWN, 0.0, 0.5)
-    plan.pass_over(Passed(Position(1)))
-    plan.take_letters([3, 7, 9], 0.0)
+    plan.skip_through(Passed(Position(1)))
+    plan.sync_letters([3, 7, 9], 0.0)
     assert plan.next_attempt(1.0).letter == 3
     plan.postpone(letter_place(3), 2.5)  # its payload has to be read
     assert plan.next_attempt(1.0).letter == 7
     plan.postpone(letter_place(7), 2.5)
-    plan.hasten({letter_place(7)}, 1.0)
+    plan.prioritize_letters({letter_place(7)}, 1.0)
     assert plan.next_due_s() <= 1.0
     assert plan.next_attempt(1.0).letter == 7
 
 
-def test_letters_that_are_refused_again_hold_nobody():
+def test_rejected_replays_keep_the_breaker_closed():
     plan = plan_of(4, answers=Meanings())
-    plan.take_letters(range(1, 31), 0.0)
+    plan.sync_letters(range(1, 31), 0.0)
     for position in [each for _ in range(9) for each in started(plan)]:
         plan.answered(position, Answered(422), 0.0, 0.5)
     assert not plan.hold.held
     assert {dead.reason for dead in plan.endings.dead} == {"answer"}
 
 
-def test_a_letter_ages_from_its_first_attempt_on():
+def test_letter_ages_from_its_first_attempt():
     plan = plan_of(4, backoff=Backoff(1.0, 2.0, 60.0, for_s=3_600.0))
-    plan.take_letters([3], 0.0)
+    plan.sync_letters([3], 0.0)
     assert started(plan, 7_200.0) == [letter_place(3)]
     plan.answered(letter_place(3), REFUSED, 7_200.0, 0.5)
     assert started(plan, 9_000.0) == [letter_place(3)]
@@ -548,30 +548,30 @@ def test_a_letter_ages_from_its_first_attempt_on():
     assert (dead.reason, dead.attempts, dead.first_s) == ("age", 2, 7_200.0)
 
 
-def test_a_letter_can_die_again():
+def test_replayed_letter_can_be_dead_lettered_again():
     plan = plan_of(4)
-    plan.take_letters([3], 0.0)
+    plan.sync_letters([3], 0.0)
     started(plan)
     plan.answered(letter_place(3), BAD, 0.0, 0.5)
     assert [(dead.position, dead.reason) for dead in plan.endings.dead] == [
         (letter_place(3), "answer")
     ]
-    plan.endings.bury_proposed(1, 0.0)
-    plan.take_letters([3], 0.1)
+    plan.endings.on_letters_proposed(1, 0.0)
+    plan.sync_letters([3], 0.1)
     assert (plan.endings.proposed, started(plan, 9.0)) == (0, [])
-    plan.take_letters([], 0.2)
-    plan.take_letters([4], 0.3)
+    plan.sync_letters([], 0.2)
+    plan.sync_letters([4], 0.3)
     assert started(plan, 9.0) == [letter_place(4)]
 
 
-def test_a_burial_without_effect_is_tried_again():
+def test_ignored_dead_letter_proposal_is_retried():
     """The ledger may be at its letter limit; the messages then stay in the backlog."""
     plan = plan_of(4)
     plan.take(positions(1, 3))
     started(plan)
     plan.answered(Position(1), BAD, 0.0, 0.5)
     plan.answered(Position(2), OK, 0.0, 0.5)
-    plan.endings.bury_proposed(1, 0.0)
+    plan.endings.on_letters_proposed(1, 0.0)
     plan.endings.settle_proposed()
     plan.applied(Position(0), lambda position: position == 2)
     assert [dead.position for dead in plan.endings.dead] == [1]
@@ -579,7 +579,7 @@ def test_a_burial_without_effect_is_tried_again():
     assert plan.endings.proposed == 0
 
 
-def test_the_next_leader_makes_one_more_attempt_with_what_found_no_room():
+def test_new_leader_retries_an_overflow_message():
     """The log records the attempt count, but not the decision to dead-letter."""
     backoff = Backoff(0.0, 2.0, 60.0, attempts_max=3, is_bounded=True)
     plan = plan_of(1, backoff=backoff)
@@ -588,14 +588,14 @@ def test_the_next_leader_makes_one_more_attempt_with_what_found_no_room():
         assert plan.next_attempt(0.0) is not None
         plan.answered(Position(1), REFUSED, 0.0, 0.5)
     assert [dead.attempts for dead in plan.endings.dead] == [3]
-    heir = Plan(plan.rules, Position(0), None, 5.0, plan.remember(5.0))
-    heir.take(positions(1, 1))
-    assert heir.next_attempt(5.0).number == 4
-    heir.answered(Position(1), REFUSED, 5.0, 0.5)
-    assert not heir.endings.dead, "a new leader begins without judgement"
-    assert heir.next_attempt(5.0).number == 5
-    heir.answered(Position(1), REFUSED, 5.0, 0.5)
-    (dead,) = heir.endings.dead
+    successor = Plan(plan.rules, Position(0), None, 5.0, plan.remember(5.0))
+    successor.take(positions(1, 1))
+    assert successor.next_attempt(5.0).number == 4
+    successor.answered(Position(1), REFUSED, 5.0, 0.5)
+    assert not successor.endings.dead, "a new leader begins without judgement"
+    assert successor.next_attempt(5.0).number == 5
+    successor.answered(Position(1), REFUSED, 5.0, 0.5)
+    (dead,) = successor.endings.dead
     assert (dead.reason, dead.attempts, dead.first_s) == ("attempts", 5, 0.0)
 
 
@@ -606,7 +606,7 @@ def ordered(concurrency=4, by="path", **rules):
     return plan_of(concurrency, order=Order(by), **rules)
 
 
-def test_one_at_a_time_in_the_order_of_acceptance():
+def test_order_all_delivers_one_message_at_a_time():
     plan = ordered(by="all")
     plan.take(positions(1, 4))
     assert started(plan) == [1]
@@ -617,7 +617,7 @@ def test_one_at_a_time_in_the_order_of_acceptance():
     assert started(plan, 0.5) == [2]
 
 
-def test_a_keys_trouble_holds_that_key_only():
+def test_failing_message_blocks_only_its_key():
     plan = ordered()
     plan.take(positions(1, 6), [b"a", b"b", b"a", b"b", None, None])
     assert started(plan) == [1, 2, 5, 6]
@@ -627,57 +627,57 @@ def test_a_keys_trouble_holds_that_key_only():
     assert plan.in_line == 1
 
 
-def test_a_dead_message_releases_its_key_once_it_is_a_letter():
+def test_dead_letter_unblocks_its_key_once_committed():
     """Until the letter is in the log, a new leader would attempt the message again."""
     plan = ordered()
     plan.take(positions(1, 2), [b"a", b"a"])
     started(plan)
     plan.answered(Position(1), BAD, 0.0, 0.5)
-    plan.endings.bury_proposed(1, 0.0)
+    plan.endings.on_letters_proposed(1, 0.0)
     assert started(plan) == []
     plan.applied(Position(1), lambda position: position == 1)
     assert started(plan) == [2]
 
 
-def test_a_dead_message_holds_its_key_where_that_is_wanted():
+def test_on_dead_hold_blocks_key_until_letter_is_removed():
     plan = ordered(holds_dead=True)
     plan.take(positions(1, 3), [b"a", b"a", b"b"])
     assert started(plan) == [1, 3]
     plan.answered(Position(1), BAD, 0.0, 0.5)
-    plan.endings.bury_proposed(1, 0.0)
+    plan.endings.on_letters_proposed(1, 0.0)
     plan.applied(Position(1), lambda position: position == 1)
     assert started(plan) == []
     assert list(plan.holding) == [1]
-    plan.release_key(Position(1))
+    plan.unblock_key(Position(1))
     assert started(plan) == [2]
 
 
-def test_a_key_is_held_from_before():
+def test_new_leader_blocks_keys_of_existing_dead_letters():
     plan = plan_of(4, 10, order=Order("path"), holds_dead=True)
-    plan.hold_key(Position(4), b"a")
+    plan.block_key(Position(4), b"a")
     plan.take(positions(11, 12), [b"a", b"b"])
     assert started(plan) == [12]
-    plan.release_key(Position(4))
+    plan.unblock_key(Position(4))
     assert started(plan) == [11]
 
 
-def test_a_key_is_held_until_the_last_of_its_letters_is_gone():
+def test_key_stays_blocked_until_its_last_letter_is_removed():
     """Letters created under `on_dead = "release"` can share a key."""
     plan = plan_of(4, order=Order("path"), holds_dead=True)
     for position in positions(1, 3):
-        plan.hold_key(position, b"one")
+        plan.block_key(position, b"one")
     plan.take(positions(4, 5), [b"one", b"other"])
     assert started(plan) == [5]
-    plan.release_key(Position(1))
-    plan.release_key(Position(3))
+    plan.unblock_key(Position(1))
+    plan.unblock_key(Position(3))
     assert started(plan) == []
-    plan.release_key(Position(2))
+    plan.unblock_key(Position(2))
     assert started(plan) == [3], "which is settled, and dropped when it is to be attempted"
     plan.drop(Position(3))
     assert started(plan) == [4]
 
 
-def test_i7_a_blocked_key_is_looked_behind_within_bounds(monkeypatch):
+def test_i7_read_ahead_past_a_blocked_key_is_limited(monkeypatch):
     monkeypatch.setattr(backlog, "LINES_MAX", 2_000)
     plan = ordered()
     while plan.wants():
@@ -690,7 +690,7 @@ def test_i7_a_blocked_key_is_looked_behind_within_bounds(monkeypatch):
     assert plan.held(0.0)[0] == "takes nothing new: it has 2000 messages behind others of their key"
 
 
-def test_a_hundred_thousand_messages_behind_a_key_that_fails_stop_no_other():
+def test_100k_messages_behind_a_failing_key_do_not_block_other_keys():
     plan = ordered()
     while plan.cursor < 100_032:
         plan.take(positions(plan.cursor + 1, plan.cursor + plan.wants()), [b"a"] * READ_MAX)
@@ -719,7 +719,7 @@ def test_the_cursor_stays_within_the_window():
 
 
 @pytest.mark.long
-def test_i7_a_full_window_is_small():
+def test_i7_full_window_uses_less_than_30_mb():
     """100,000 rejected messages cost the leader less than 30 MB."""
     tracemalloc.start()
     plan = plan_of(100, 0)
@@ -736,7 +736,7 @@ def test_i7_a_full_window_is_small():
     assert plan.held(0.0)[0] == "takes nothing new: it has 100000 messages that failed"
 
 
-def test_settled_in_ranges():
+def test_positions_are_merged_into_ranges():
     assert ranges_of([]) == ()
     assert ranges_of(positions(3, 5) + positions(7, 7) + positions(9, 10)) == (
         (3, 5),
@@ -745,7 +745,7 @@ def test_settled_in_ranges():
     )
 
 
-def test_one_straggler_has_the_log_keep_no_more_than_it_must(monkeypatch):
+def test_straggler_is_parked_so_the_log_can_be_compacted(monkeypatch):
     """The failing message becomes a parked letter and is still retried."""
     monkeypatch.setattr(backlog, "PARK_AT", 10_000)
     monkeypatch.setattr(backlog, "PARK_SPAN", 1_000)
@@ -758,14 +758,14 @@ def test_one_straggler_has_the_log_keep_no_more_than_it_must(monkeypatch):
     plan.park(1.0, 16)
     assert [(dead.position, dead.reason) for dead in plan.endings.dead] == [(1, "window")]
     assert plan.waiting == 2
-    plan.endings.bury_proposed(1, 0.0)
+    plan.endings.on_letters_proposed(1, 0.0)
     plan.applied(Position(4_000), lambda position: position == 1)
     plan.park(1.0, 16)
     assert not plan.endings.dead
     assert plan.wants()
 
 
-def test_what_lies_past_the_window_is_not_asked_for_again_and_again():
+def test_message_past_the_window_is_not_requested_repeatedly():
     """The window is full even though no message lies exactly at its end."""
     plan = plan_of(4)
     plan.take([*positions(1, 2), Position(WINDOW + 1)])
@@ -775,12 +775,12 @@ def test_what_lies_past_the_window_is_not_asked_for_again_and_again():
     assert not plan.wants()
     plan.park(0.5, 16)
     assert [dead.position for dead in plan.endings.dead] == [1]
-    plan.endings.bury_proposed(1, 0.5)
+    plan.endings.on_letters_proposed(1, 0.5)
     plan.applied(Position(2), lambda position: position <= 2)
     assert plan.wants()
 
 
-def test_what_finds_no_room_to_be_parked_is_not_tried_before_its_consumer_asked():
+def test_message_that_cannot_be_parked_respects_retry_after():
     plan = plan_of(4)
     plan.take([*positions(1, 2), Position(WINDOW + 1)])
     for position in started(plan):
@@ -791,7 +791,7 @@ def test_what_finds_no_room_to_be_parked_is_not_tried_before_its_consumer_asked(
     assert plan.next_due_s() == 50.0
 
 
-def test_an_outage_parks_nothing():
+def test_outage_parks_no_messages():
     plan = plan_of(4, breaker=BreakerDefinition(4))
     plan.take(positions(1, 8))
     for position in started(plan):
@@ -806,7 +806,7 @@ def test_an_outage_parks_nothing():
 # --- A new leader ---------------------------------------------------------------------------------
 
 
-def test_a_new_leader_goes_on_where_the_one_before_it_was():
+def test_new_leader_resumes_attempt_counts_and_due_times():
     backoff = Backoff(100.0, 2.0, 300.0, attempts_max=3, is_bounded=True)
     plan = plan_of(4, backoff=backoff)
     plan.take(positions(1, 4))
@@ -816,28 +816,28 @@ def test_a_new_leader_goes_on_where_the_one_before_it_was():
     told = plan.remember(6.0)
     assert [trial.position for trial in told.trials] == [1]
     assert told.aged_s == 6.0
-    heir = Plan(plan.rules, Position(0), None, 6.0, told)
-    heir.take(positions(1, 1) + positions(3, 5))
-    assert started(heir, 6.0) == [3, 4, 5]
-    assert heir.next_attempt(54.9) is None
-    attempt = heir.next_attempt(55.0)
+    successor = Plan(plan.rules, Position(0), None, 6.0, told)
+    successor.take(positions(1, 1) + positions(3, 5))
+    assert started(successor, 6.0) == [3, 4, 5]
+    assert successor.next_attempt(54.9) is None
+    attempt = successor.next_attempt(55.0)
     assert (attempt.position, attempt.number) == (1, 2)
-    heir.answered(Position(1), REFUSED, 55.0, 0.5)
+    successor.answered(Position(1), REFUSED, 55.0, 0.5)
     for now_s in (1_000.0, 2_000.0):
-        heir.next_attempt(now_s)
-        heir.answered(Position(1), REFUSED, now_s, 0.5)
-    assert [(dead.position, dead.attempts) for dead in heir.endings.dead] == [(1, 4)]
+        successor.next_attempt(now_s)
+        successor.answered(Position(1), REFUSED, now_s, 0.5)
+    assert [(dead.position, dead.attempts) for dead in successor.endings.dead] == [(1, 4)]
 
 
-def test_a_new_leader_begins_without_judgement_of_the_consumer():
-    plan, now_s = downed()
-    heir = Plan(plan.rules, Position(0), None, now_s, plan.remember(now_s))
-    heir.take(positions(1, 200))
-    assert len(started(heir, now_s)) == 4
-    assert not heir.hold.held
+def test_new_leader_starts_with_a_closed_breaker():
+    plan, now_s = with_open_breaker()
+    successor = Plan(plan.rules, Position(0), None, now_s, plan.remember(now_s))
+    successor.take(positions(1, 200))
+    assert len(started(successor, now_s)) == 4
+    assert not successor.hold.held
 
 
-def test_what_a_leader_says_is_bounded_and_new_with_each_failure():
+def test_replicated_retry_state_is_limited_and_changes_only_on_failure():
     plan = plan_of(1_000)
     for _ in range(20):
         plan.take(positions(plan.cursor + 1, plan.cursor + 250))
@@ -851,7 +851,7 @@ def test_what_a_leader_says_is_bounded_and_new_with_each_failure():
     assert plan.revision == 2_500
     told = plan.remember(0.0)
     assert [trial.position for trial in told.trials] == positions(5_001, 9_000)[::2]
-    assert len(told.trials) == REMEMBERED_MAX
+    assert len(told.trials) == SAVED_RETRIES_MAX
 
 
 class PlanMachine(RuleBasedStateMachine):
@@ -894,7 +894,7 @@ class PlanMachine(RuleBasedStateMachine):
         self.plan = Plan(self.rules, Position(self.watermark()), rate, self.now_s, remembered)
         if self.keys is not None and self.rules.holds_dead:
             for position in sorted(self.letters):
-                self.plan.hold_key(position, self.key(position))
+                self.plan.block_key(position, self.key(position))
 
     def key(self, position):
         return None if self.keys is None or position % 7 == 0 else b"%d" % (position % self.keys)
@@ -975,7 +975,7 @@ class PlanMachine(RuleBasedStateMachine):
             self.plan.endings.settle_proposed()
         if self.plan.endings.dead:
             self.log.append((tuple((d.position, d.position) for d in self.plan.endings.dead), True))
-            self.plan.endings.bury_proposed(len(self.plan.endings.dead), 0.0)
+            self.plan.endings.on_letters_proposed(len(self.plan.endings.dead), 0.0)
 
     @rule()
     def apply(self):
@@ -996,7 +996,7 @@ class PlanMachine(RuleBasedStateMachine):
         self.settled.update(range(1, through + 1))
         self.ended.update(range(1, through + 1))
         self.plan.applied(Position(self.watermark()), lambda p: p in self.settled)
-        self.plan.pass_over(Passed(Position(self.watermark()), frozenset(self.settled)))
+        self.plan.skip_through(Passed(Position(self.watermark()), frozenset(self.settled)))
 
     @rule(data=st.data())
     def erase(self, data):
@@ -1007,7 +1007,7 @@ class PlanMachine(RuleBasedStateMachine):
             self.settled |= some
             self.ended |= some
             self.plan.applied(Position(self.watermark()), lambda p: p in self.settled)
-            self.plan.pass_over(Passed(Position(self.watermark()), frozenset(self.settled)))
+            self.plan.skip_through(Passed(Position(self.watermark()), frozenset(self.settled)))
 
     @rule(data=st.data())
     def purge(self, data):
@@ -1015,7 +1015,7 @@ class PlanMachine(RuleBasedStateMachine):
             self.letters.remove(data.draw(st.sampled_from(sorted(self.letters))))
         for position in self.plan.holding:
             if position not in self.letters:
-                self.plan.release_key(position)
+                self.plan.unblock_key(position)
 
     @rule(told=st.booleans())
     def change_leader(self, told):
@@ -1036,7 +1036,7 @@ class PlanMachine(RuleBasedStateMachine):
         if plan.backlog.lines is not None:
             in_line = {p for line in plan.backlog.lines._lines.values() for p in line or ()}
             assert len(in_line) == plan.in_line
-        new = [*plan.backlog.leapt, *plan.backlog.fresh]
+        new = [*plan.backlog.probe_skipped, *plan.backlog.fresh]
         held = waiting | set(new) | set(self.in_flight) | in_line
         assert len(held) == plan.waiting + len(new) + plan.in_flight + plan.in_line, (
             "nothing is in two places"
@@ -1064,7 +1064,7 @@ class PlanMachine(RuleBasedStateMachine):
             self.apply()
             self.letters.clear()
             for position in self.plan.holding:
-                self.plan.release_key(position)
+                self.plan.unblock_key(position)
             self.take(20)
             due_s = self.plan.next_due_s()
             if due_s is None and self.watermark() == self.accepted:

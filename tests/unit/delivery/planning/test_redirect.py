@@ -55,7 +55,7 @@ def read(location, status=303, asked=None, destination=API):
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("status", [302, 303])
-def test_a_page_of_its_own_means_done(location, leads_to, status):
+def test_redirect_to_own_page_counts_as_delivered(location, leads_to, status):
     """Post/Redirect/Get, however the application spells its own address."""
     assert read(location, status) == (leads_to, "")
 
@@ -83,14 +83,14 @@ def test_a_page_of_its_own_means_done(location, leads_to, status):
         (b"http://shop.example:port/x", "", "no address"),
     ],
 )
-def test_what_leads_elsewhere_is_not_done(location, leads_to, why_not):
+def test_other_location_is_not_delivered_and_gives_a_reason(location, leads_to, why_not):
     found = read(location, 302)
     assert found.leads_to == leads_to
     assert why_not in found.why_not
 
 
 @pytest.mark.parametrize("status", [300, 301, 305, 307, 308])
-def test_other_redirects_mean_ask_there(status):
+def test_only_302_and_303_can_count_as_delivered(status):
     """301 means that the URL is wrong; 307 and 308 ask for the request to be sent elsewhere."""
     found = read(b"/thanks", status)
     assert found.leads_to == "http://10.0.0.5:8080/thanks"
@@ -107,7 +107,7 @@ def test_other_redirects_mean_ask_there(status):
         b"/?next=%2Fauth", b"/auth0", b"/api/auth.php", b"/session/new", b"/sessions/new", b"/Account/LogOn",
     ],
 )  # fmt: skip
-def test_login_pages(place):
+def test_login_pages_are_detected(place):
     assert "login" in read(place).why_not
 
 
@@ -120,7 +120,7 @@ def test_login_pages(place):
         b"/thanks?token=eyJhbGciOiJIUzI1NiJ9.x9sso4k",
     ],
 )  # fmt: skip
-def test_pages_that_only_sound_like_login_pages(place):
+def test_paths_resembling_login_pages_are_not_flagged(place):
     """A false positive would submit the order twice."""
     assert read(place).why_not == ""
 
@@ -132,7 +132,7 @@ def test_pages_that_only_sound_like_login_pages(place):
         b"/maintenance.html", b"/sorry", b"/contact?error=email", b"/status/unavailable", b"/Wartungsarbeiten",
     ],
 )  # fmt: skip
-def test_pages_that_tell_of_an_error(place):
+def test_error_pages_are_detected(place):
     """Proxies redirect there during an outage; counting that as delivered loses messages."""
     assert "error" in read(place).why_not
 
@@ -140,7 +140,7 @@ def test_pages_that_tell_of_an_error(place):
 @pytest.mark.parametrize(
     "place", [b"/orders/500", b"/thanks?order=503", b"/downloads/thanks", b"/"]
 )
-def test_pages_that_tell_of_none(place):
+def test_paths_resembling_error_pages_are_not_flagged(place):
     assert read(place).why_not == ""
 
 
@@ -151,13 +151,13 @@ def test_pages_that_tell_of_none(place):
         ("text/plain", False), ("", False),
     ],
 )  # fmt: skip
-def test_only_a_form_is_answered_with_a_page(kind, is_done):
+def test_redirect_counts_as_delivered_only_for_form_posts(kind, is_done):
     """A redirect of a JSON request comes from a proxy or a wrong URL."""
     assert (read(b"/thanks", asked=message(Content_Type=kind)).why_not == "") == is_done
 
 
 @pytest.mark.parametrize("words", [LOGIN_WORDS, ERROR_WORDS])
-def test_the_words_stand_in_the_docs(words):
+def test_login_and_error_keywords_are_documented(words):
     page = (Path(__file__).parents[4] / "docs/internals/http.md").read_text("utf-8")
     assert " ".join(f"`{word}`" for word in words) in page.splitlines()
 
@@ -170,25 +170,25 @@ def test_the_words_stand_in_the_docs(words):
         {"X_Forwarded_Host": "[::1, SHOP.example"},
     ],
 )
-def test_the_host_that_a_proxy_saw(fields):
+def test_x_forwarded_host_counts_as_own_host(fields):
     """A load balancer in front of crowd may have rewritten Host."""
     asked = message(Host="crowd.internal", **fields)
     assert read(b"https://shop.example/thanks", asked=asked).why_not == ""
 
 
-def test_https_was_asked_for():
+def test_https_upgrade_is_detected_only_for_http_requests():
     place = b"https://shop.example/order"
     assert read(place, asked=message(scheme=b"http")).why_not
     assert not read(place, asked=message(scheme=b"http", X_Forwarded_Proto="https")).why_not
 
 
-def test_ipv6():
+def test_ipv6_locations_are_resolved():
     api = parse_destination("http://[::1]:8080", None)
     assert read(b"http://[::1]/x", destination=api) == ("http://[::1]/x", "")
     assert read(b"x", destination=api) == ("http://[::1]:8080/x", "")
 
 
-def test_a_batch_is_no_form():
+def test_redirect_of_a_batch_is_not_delivered():
     assert "only a form" in read_redirect(303, [b"/thanks"], API, b"/app").why_not
 
 
@@ -197,7 +197,7 @@ def test_a_batch_is_no_form():
     st.binary(max_size=30),
     st.sampled_from([302, 307]),
 )
-def test_any_location_is_read(locations, host, status):
+def test_any_location_yields_a_short_printable_url(locations, host, status):
     asked = Message(b"POST", b"/x", ((b"Host", host),), b"", 1, b"", b"http")
     leads_to, _ = read_redirect(status, locations, API, b"/x", asked)
     assert len(leads_to) <= LEADS_TO_MAX

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from crowd.config.file import from_text
-from crowd.delivery.couriers import courier_to
+from crowd.delivery.couriers import create_sender
 from crowd.http.client.request import Naming
 from crowd.model.message import Message, Position
 
@@ -31,7 +31,7 @@ class Desk:
     def __init__(self, reactor, server):
         self.reactor, self.server = reactor, server
         self.may_send = True
-        self.couriers = []
+        self.senders = []
 
     def make(self, body="bytea"):
         """Drop and recreate the table."""
@@ -47,12 +47,12 @@ class Desk:
         """Return the distinct values recorded by `note_commits`."""
         return {how for (how,) in self.server.query("SELECT how FROM commits")}
 
-    def courier(self, more="", *, host="127.0.0.1", database="postgres", table="leads"):
+    def sender(self, more="", *, host="127.0.0.1", database="postgres", table="leads"):
         url = f"postgresql://{host}:{self.server.port}/{database}"
         text = f'[[consumer]]\nname = "a"\nurl = "{url}"\npostgresql.table = "{table}"\n{more}'
         (consumer,) = from_text(text, "file").consumers
-        made = courier_to(self.reactor, consumer, lambda: self.may_send, lambda _: None)
-        self.couriers.append(made)
+        made = create_sender(self.reactor, consumer, lambda: self.may_send, lambda _: None)
+        self.senders.append(made)
         return made
 
     def items(self, *bodies, first=1, replay=False):
@@ -64,12 +64,12 @@ class Desk:
             for number, body in enumerate(bodies, first)
         ]
 
-    def attempt(self, courier, body=BODY, **naming):
+    def attempt(self, sender, body=BODY, **naming):
         (item,) = self.items(body, **naming)
-        return self.wait(courier.attempt(*item))
+        return self.wait(sender.attempt(*item))
 
-    def attempt_batch(self, courier, *bodies):
-        return self.wait(courier.attempt_batch(self.items(*bodies)))
+    def attempt_batch(self, sender, *bodies):
+        return self.wait(sender.attempt_batch(self.items(*bodies)))
 
     def wait(self, deferred, seconds=20):
         found = []

@@ -16,7 +16,7 @@ from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
 
 from crowd.cli import main
-from crowd.delivery.couriers import courier_to
+from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED
 from crowd.delivery.queues.amqp import properties_of
 from crowd.delivery.queues.login import AGE_S
@@ -60,7 +60,7 @@ class Broker:
     def say(self, method, channel=1):
         self.protocol.dataReceived(frame.Method(channel, method).marshal())
 
-    def welcome(self):
+    def accept_login(self):
         """Accept the client's login."""
         self.read()
         properties = {"capabilities": CAPABILITIES}
@@ -71,7 +71,7 @@ class Broker:
 
     def open(self):
         """Accept the login and open the channel."""
-        self.welcome()
+        self.accept_login()
         self.say(spec.Connection.OpenOk(), 0)
         self.say(spec.Channel.OpenOk())
         return self
@@ -99,7 +99,7 @@ class Trial:
         definition = msgspec.structs.replace(
             consumer("c", options=told, **more), timeout_us=10_000_000
         )
-        self.courier = courier_to(self.reactor, definition, lambda: self.leads, lambda _: None)
+        self.sender = create_sender(self.reactor, definition, lambda: self.leads, lambda _: None)
         self.number = 0
 
     def items(self, *bodies):
@@ -110,12 +110,12 @@ class Trial:
 
     def attempt(self, body=b"{}"):
         answers = []
-        self.courier.attempt(*next(self.items(body))).addBoth(answers.append)
+        self.sender.attempt(*next(self.items(body))).addBoth(answers.append)
         return answers
 
     def batch(self, *bodies):
         answers = []
-        self.courier.attempt_batch([*self.items(*bodies)]).addBoth(answers.extend)
+        self.sender.attempt_batch([*self.items(*bodies)]).addBoth(answers.extend)
         return answers
 
     def broker(self):
@@ -143,7 +143,7 @@ def test_a_message_is_delivered_once_the_broker_confirms_it():
     assert answers == [CONFIRMED]
 
 
-def test_one_connection_carries_all_and_each_message_has_its_own_answer():
+def test_one_connection_carries_all_messages_with_separate_confirms():
     trial = Trial()
     answers = trial.batch(b"1", b"2", b"3", b"4")
     broker = trial.broker().open()
@@ -160,7 +160,7 @@ def test_one_connection_carries_all_and_each_message_has_its_own_answer():
     assert len(trial.reactor.tcpClients) == 1
 
 
-def test_a_message_for_which_there_is_no_queue_is_misplaced():
+def test_unroutable_message_fails_as_misplaced():
     trial = Trial(options={"amqp.exchange": "shop", "amqp.routing_key": "lead"})
     answers = trial.batch(b"1", b"2")
     broker = trial.broker().open()
@@ -183,7 +183,7 @@ def test_a_message_for_which_there_is_no_queue_is_misplaced():
         (541, "INTERNAL_ERROR", ["broken"] * 3),
     ],
 )
-def test_a_closed_channel_means_all_but_for_a_size_which_means_the_largest(code, text, found):
+def test_channel_close_fails_all_but_size_error_rejects_only_the_largest(code, text, found):
     trial = Trial()
     answers = trial.batch(b"1", b"2" * 100, b"3")
     broker = trial.broker().open()
@@ -197,18 +197,18 @@ def test_a_closed_channel_means_all_but_for_a_size_which_means_the_largest(code,
 @pytest.mark.parametrize(
     ("code", "found"), [(403, "misplaced"), (530, "misplaced"), (320, "connect")]
 )
-def test_what_the_broker_says_to_a_login_is_told(code, found):
+def test_login_failure_reports_the_brokers_reason(code, found):
     trial = Trial()
     answers = trial.attempt()
     broker = trial.broker()
-    broker.welcome()
+    broker.accept_login()
     broker.say(spec.Connection.Close(code, "its words", 0, 0), 0)
     broker.protocol.connectionLost(Failure(ConnectionLost()))
     assert kinds(answers) == [found]
     assert answers[0].words == "its words"
 
 
-def test_nothing_is_written_by_a_node_that_ceased_to_lead_while_it_connected():
+def test_nothing_is_published_after_leadership_is_lost_while_connecting():
     trial = Trial()
     answers = trial.attempt()
     trial.leads = False
@@ -217,7 +217,7 @@ def test_nothing_is_written_by_a_node_that_ceased_to_lead_while_it_connected():
     assert not broker.published()
 
 
-def test_a_broker_that_hangs_is_left_in_time():
+def test_unresponsive_broker_times_out():
     trial = Trial()
     answers = trial.attempt()
     trial.broker()  # never responds
@@ -232,7 +232,7 @@ def test_a_broker_that_hangs_is_left_in_time():
     assert broker.is_cut
 
 
-def test_a_lost_connection_leaves_open_whether_the_message_arrived():
+def test_lost_connection_makes_the_outcome_unknown():
     trial = Trial()
     answers = trial.attempt()
     broker = trial.broker().open()
@@ -240,7 +240,7 @@ def test_a_lost_connection_leaves_open_whether_the_message_arrived():
     assert kinds(answers) == ["broken"]
 
 
-def test_an_idle_connection_lives_on_heartbeats_and_ends_without():
+def test_idle_connection_closes_only_when_heartbeats_stop():
     trial = Trial()
     trial.attempt()
     broker = trial.broker().open()
@@ -255,7 +255,7 @@ def test_an_idle_connection_lives_on_heartbeats_and_ends_without():
     assert broker.is_cut
 
 
-def test_a_broker_short_of_memory_is_busy_and_gets_no_second_copy_on_another_connection():
+def test_blocked_broker_is_busy_and_gets_no_duplicate():
     trial = Trial()
     answers = trial.attempt(b"1")
     broker = trial.broker().open()
@@ -275,11 +275,11 @@ def test_a_broker_short_of_memory_is_busy_and_gets_no_second_copy_on_another_con
     assert len(trial.reactor.tcpClients) == 1
 
 
-def test_closing_lets_attempts_end_and_aborting_does_not():
+def test_close_drains_attempts_and_abort_fails_them():
     trial = Trial()
     answers = trial.attempt()
     broker = trial.broker().open()
-    trial.courier.close()
+    trial.sender.close()
     assert kinds(trial.attempt()) == ["stopped"]
     assert not answers
     broker.say(spec.Basic.Ack(1))
@@ -290,11 +290,11 @@ def test_closing_lets_attempts_end_and_aborting_does_not():
         answers = trial.attempt()
         if opens:
             trial.broker().open()
-        trial.courier.abort()
+        trial.sender.abort()
         assert kinds(answers) == ["stopped"]
 
 
-def test_a_login_is_read_again_for_each_connection(tmp_path):
+def test_credentials_are_reread_for_each_connection(tmp_path):
     password = tmp_path / "password"
     options = {"amqp.queue": "leads", "auth.user": "crowd", "auth.password": f"file:{password}"}
     trial = Trial(options=options)
@@ -309,7 +309,7 @@ def test_a_login_is_read_again_for_each_connection(tmp_path):
         broker.protocol.connectionLost(Failure(ConnectionLost()))
 
 
-def test_a_connection_is_used_for_a_minute_as_its_name_may_lead_elsewhere_by_then():
+def test_connection_is_replaced_after_a_minute():
     """The host name may resolve differently by then. The old connection drains first."""
     trial = Trial()
     trial.attempt(b"1")
@@ -328,7 +328,7 @@ def test_a_connection_is_used_for_a_minute_as_its_name_may_lead_elsewhere_by_the
     assert isinstance(old.read()[-1], spec.Channel.Close)
 
 
-def test_aborting_ends_what_is_under_way_on_an_older_connection_too():
+def test_abort_also_fails_attempts_on_a_draining_connection():
     trial = Trial()
     trial.attempt(b"1")
     trial.broker().open().say(spec.Basic.Ack(1))
@@ -336,11 +336,11 @@ def test_aborting_ends_what_is_under_way_on_an_older_connection_too():
     answers = [trial.attempt(b"2")]
     trial.reactor.advance(1)
     answers.append(trial.attempt(b"3"))
-    trial.courier.abort()
+    trial.sender.abort()
     assert [kinds(each) for each in answers] == [["stopped"], ["stopped"]]
 
 
-def test_an_address_out_of_reach_is_not_connected_to():
+def test_denied_address_is_not_connected_to():
     trial = Trial(reach=Reach(deny=("127.0.0.0/8",)))
     answers = trial.attempt()
     assert kinds(answers) == ["connect"]
@@ -348,13 +348,13 @@ def test_an_address_out_of_reach_is_not_connected_to():
     assert not trial.reactor.tcpClients
 
 
-def parcel(*headers, key=None, replay=False):
+def queue_record(*headers, key=None, replay=False):
     return Parcel("id", Position(7), key, headers, b"", replay)
 
 
-def test_headers_have_the_key_and_what_passes_on():
+def test_headers_carry_the_key_and_passed_headers():
     headers = ("X-Forwarded-For", "a"), ("x-forwarded-for", "b"), ("Ce-Type", "t")
-    properties = properties_of(parcel(*headers, key="Zoë".encode(), replay=True))
+    properties = properties_of(queue_record(*headers, key="Zoë".encode(), replay=True))
     assert properties.headers == {
         "x-forwarded-for": "a, b",
         "cloudEvents_type": "t",
@@ -362,19 +362,21 @@ def test_headers_have_the_key_and_what_passes_on():
         "crowd-replay": 1,
         "crowd-key": "Zoë",
     }
-    keys = {properties_of(parcel(key=b"k" * size)).headers["crowd-key"] for size in (256, 257)}
+    keys = {
+        properties_of(queue_record(key=b"k" * size)).headers["crowd-key"] for size in (256, 257)
+    }
     assert {len(key) for key in keys} == {128}
     assert len(keys) == 2
 
 
-def test_what_is_too_long_or_no_text_for_a_property_has_room_all_the_same():
-    properties = properties_of(parcel(("Content-Type", "a" * 256), key=b"\xff"))
+def test_oversized_or_binary_values_are_encodable_as_headers():
+    properties = properties_of(queue_record(("Content-Type", "a" * 256), key=b"\xff"))
     assert properties.headers["content-type"] == "a" * 256
     assert properties.headers["crowd-key"] == "\\xff"
     assert properties.encode()
 
 
-def test_a_node_without_the_client_says_what_to_install(monkeypatch, tmp_path, capsys):
+def test_missing_pika_error_names_the_package_to_install(monkeypatch, tmp_path, capsys):
     monkeypatch.setitem(sys.modules, "pika", None)  # simulate a missing package
     lack = "found no pika for RabbitMQ; pip install 'crowd-door[amqp]'"
     with pytest.raises(ValueError, match=re.escape(lack)):

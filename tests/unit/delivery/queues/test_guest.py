@@ -7,13 +7,13 @@ import time
 
 from twisted.internet.defer import CancelledError
 
-from crowd.delivery.queues.guest import guest_of, run
+from crowd.delivery.queues.guest import asyncio_loop_for, run
 
 
 def outcome(reactor, coroutine, seconds=5):
     """Run a coroutine on the bridge; return its result or raise its exception."""
     found = []
-    deferred = run(guest_of(reactor), coroutine)
+    deferred = run(asyncio_loop_for(reactor), coroutine)
     deferred.addBoth(found.append)
     spin(reactor, lambda: bool(found), seconds)
     result = found[0]
@@ -48,7 +48,7 @@ def test_sockets_timers_and_name_lookups_work(reactor):
     assert outcome(reactor, talk()) == b"hello\n"
 
 
-def test_timers_run_in_their_order_and_cancelled_ones_never(reactor):
+def test_timers_run_in_order_and_cancelled_timers_do_not(reactor):
     order = []
 
     async def wait():
@@ -62,7 +62,7 @@ def test_timers_run_in_their_order_and_cancelled_ones_never(reactor):
     assert order == ["first", "second"]
 
 
-def test_a_timeout_ends_what_hangs(reactor):
+def test_wait_for_times_out(reactor):
     async def hang():
         try:
             await asyncio.wait_for(asyncio.Event().wait(), 0.05)
@@ -81,25 +81,25 @@ def test_cancelling_the_deferred_cancels_the_work(reactor):
         finally:
             ended.append(True)
 
-    deferred = run(guest_of(reactor), hang())
+    deferred = run(asyncio_loop_for(reactor), hang())
     deferred.addErrback(lambda failure: failure.trap(CancelledError, asyncio.CancelledError))
     reactor.iterate(0.01)
     deferred.cancel()
     spin(reactor, lambda: bool(ended), 2)
 
 
-def test_a_guest_says_what_it_takes_of_the_reactors_time(reactor):
+def test_bridge_reports_the_reactor_time_it_uses(reactor):
     async def work():
         time.sleep(0.05)  # noqa: ASYNC251  simulates a large batch
 
     told = []
-    guest_of(reactor).spent = told.append
+    asyncio_loop_for(reactor).spent = told.append
     outcome(reactor, work())
     assert 0.05 <= sum(told) < 0.5
 
 
-def test_an_idle_guest_has_no_turns(reactor):
-    loop = guest_of(reactor)
+def test_idle_bridge_does_not_poll(reactor):
+    loop = asyncio_loop_for(reactor)
     outcome(reactor, asyncio.sleep(0))
     turns = []
     turn, loop._turn = loop._turn, lambda: (turns.append(1), turn())

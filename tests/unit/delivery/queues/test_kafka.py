@@ -16,7 +16,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartiti
 
 from crowd.cli import main
 from crowd.config.file import read_consumer
-from crowd.delivery.couriers import courier_to
+from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED
 from crowd.delivery.queues.kafka import KafkaCourier, record_of
 from crowd.delivery.queues.parcel import Parcel
@@ -42,7 +42,7 @@ def brokers():
 
 
 @pytest.fixture
-def courier(reactor, brokers):
+def sender(reactor, brokers):
     """Return a factory of senders, which are aborted when the test ends."""
     made = []
 
@@ -73,7 +73,7 @@ def until(reactor, condition, seconds=15):
         reactor.iterate(0.02)
 
 
-def attempt(reactor, courier, *bodies):
+def attempt(reactor, sender, *bodies):
     """Run one attempt and return its result, or a list of results if `bodies` are given."""
     found = []
     if bodies:
@@ -81,9 +81,9 @@ def attempt(reactor, courier, *bodies):
             (msgspec.structs.replace(MESSAGE, body=body), naming(number))
             for number, body in enumerate(bodies, 1)
         ]
-        courier.attempt_batch(items).addBoth(found.append)
+        sender.attempt_batch(items).addBoth(found.append)
     else:
-        courier.attempt(MESSAGE, naming()).addBoth(found.append)
+        sender.attempt(MESSAGE, naming()).addBoth(found.append)
     until(reactor, lambda: found)
     return found[0]
 
@@ -98,10 +98,8 @@ def records(address, count, seconds=15):
         consumer.close()
 
 
-def test_a_record_is_the_message_with_its_key_and_the_headers_that_pass_on(
-    reactor, brokers, courier
-):
-    sent = courier(order="json:/shop", options=[("pass_headers", '["X-Shop"]')])
+def test_record_has_the_body_key_and_passed_headers(reactor, brokers, sender):
+    sent = sender(order="json:/shop", options=[("pass_headers", '["X-Shop"]')])
     assert attempt(reactor, sent) is CONFIRMED
     (record,) = records(brokers.address, 1)
     assert (record.value(), record.key()) == (MESSAGE.body, b"7")
@@ -110,8 +108,8 @@ def test_a_record_is_the_message_with_its_key_and_the_headers_that_pass_on(
     ]  # fmt: skip
 
 
-def test_an_event_has_its_attributes_as_cloudevents_names_them_in_kafka(reactor, brokers, courier):
-    assert attempt(reactor, courier(form="cloudevents-binary")) is CONFIRMED
+def test_event_attributes_follow_the_cloudevents_kafka_binding(reactor, brokers, sender):
+    assert attempt(reactor, sender(form="cloudevents-binary")) is CONFIRMED
     (record,) = records(brokers.address, 1)
     headers = dict(record.headers())
     assert record.key() is None
@@ -119,14 +117,14 @@ def test_an_event_has_its_attributes_as_cloudevents_names_them_in_kafka(reactor,
     assert headers["content-type"] == b"application/json"
 
 
-def test_what_an_operator_has_delivered_again_says_so():
-    parcel = Parcel("0123abcd-9", Position(9), None, (), b"", replay=True)
-    assert ("crowd-replay", b"1") in record_of(parcel).headers
+def test_replayed_record_has_crowd_replay_header():
+    queue_record = Parcel("0123abcd-9", Position(9), None, (), b"", replay=True)
+    assert ("crowd-replay", b"1") in record_of(queue_record).headers
 
 
-def test_an_empty_body_is_an_empty_value_and_no_tombstone(reactor, brokers, courier):
+def test_empty_body_is_an_empty_value_not_a_tombstone(reactor, brokers, sender):
     """In a compacted topic, a record without a value deletes its key."""
-    assert attempt(reactor, courier(order="all"), b"") == [CONFIRMED]
+    assert attempt(reactor, sender(order="all"), b"") == [CONFIRMED]
     (record,) = records(brokers.address, 1)
     assert (record.value(), record.key()) == (b"", b"all")
 
@@ -140,8 +138,8 @@ def test_an_empty_body_is_an_empty_value_and_no_tombstone(reactor, brokers, cour
         (KafkaError.REQUEST_TIMED_OUT, FailureKind.TIMEOUT),
     ],
 )
-def test_what_a_broker_says_no_with_decides_what_follows(reactor, brokers, courier, error, kind):
-    sent = courier()
+def test_broker_error_maps_to_failure_kind(reactor, brokers, sender, error, kind):
+    sent = sender()
     brokers.refuse(error)
     answer = attempt(reactor, sent)
     assert answer.kind is kind
@@ -150,9 +148,9 @@ def test_what_a_broker_says_no_with_decides_what_follows(reactor, brokers, couri
 
 
 @pytest.mark.parametrize("error", [KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.INVALID_RECORD])
-def test_one_record_that_is_refused_takes_no_other_with_it(reactor, brokers, courier, error):
+def test_rejected_record_does_not_fail_the_rest_of_its_batch(reactor, brokers, sender, error):
     """The broker rejects the whole batch, and each record is then resent alone."""
-    sent = courier()
+    sent = sender()
     assert attempt(reactor, sent) is CONFIRMED  # connect first, so the next records share a batch
     brokers.refuse(error)
     bodies = [b"%d" % number for number in range(20)]
@@ -161,13 +159,13 @@ def test_one_record_that_is_refused_takes_no_other_with_it(reactor, brokers, cou
     assert sorted(found) == sorted([MESSAGE.body, *bodies])
 
 
-def test_a_record_that_is_refused_alone_is_never_taken(reactor, brokers, courier):
+def test_record_rejected_alone_fails_as_refused(reactor, brokers, sender):
     brokers.refuse(KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.MSG_SIZE_TOO_LARGE)
-    assert attempt(reactor, courier()).kind is FailureKind.REFUSED
+    assert attempt(reactor, sender()).kind is FailureKind.REFUSED
 
 
-def test_a_topic_that_is_not_there_is_not_made_and_is_found_once_it_is(reactor, brokers, courier):
-    sent = courier(options=[("kafka.topic", '"later"')])
+def test_missing_topic_is_not_created_and_works_once_it_exists(reactor, brokers, sender):
+    sent = sender(options=[("kafka.topic", '"later"')])
     answer = attempt(reactor, sent)
     assert answer.kind is FailureKind.MISPLACED
     assert answer.words == "topic later: Unknown topic or partition"
@@ -175,8 +173,8 @@ def test_a_topic_that_is_not_there_is_not_made_and_is_found_once_it_is(reactor, 
     assert attempt(reactor, sent) is CONFIRMED
 
 
-def test_who_is_not_there_is_told_soon_and_tried_anew(reactor, brokers, courier):
-    sent = courier()
+def test_down_broker_fails_fast_and_is_reconnected(reactor, brokers, sender):
+    sent = sender()
     brokers.set_down(1)
     began_s = reactor.seconds()
     answer = attempt(reactor, sent)
@@ -190,28 +188,26 @@ def test_who_is_not_there_is_told_soon_and_tried_anew(reactor, brokers, courier)
     assert attempt(reactor, sent) is CONFIRMED
 
 
-def test_one_of_several_addresses_is_enough(reactor, brokers, courier):
+def test_one_reachable_bootstrap_address_is_enough(reactor, brokers, sender):
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))  # bound but not listening
         gone = f"127.0.0.1:{nobody.getsockname()[1]}"
-        assert attempt(reactor, courier(f"{gone},{brokers.address}")) is CONFIRMED
+        assert attempt(reactor, sender(f"{gone},{brokers.address}")) is CONFIRMED
 
 
-def test_an_address_that_reach_denies_is_not_connected_to(reactor, courier):
-    answer = attempt(reactor, courier(reach=Reach(deny=("127.0.0.0/8",))))
+def test_denied_address_is_not_connected_to(reactor, sender):
+    answer = attempt(reactor, sender(reach=Reach(deny=("127.0.0.0/8",))))
     assert answer.kind is FailureKind.CONNECT
     assert "127.0.0.0/8 of reach.deny" in answer.words
 
 
-def test_nothing_is_written_once_this_node_may_not_lead(reactor, brokers, courier):
-    assert attempt(reactor, courier(may_send=lambda: False)).kind is FailureKind.FENCED
+def test_nothing_is_written_without_a_lease(reactor, brokers, sender):
+    assert attempt(reactor, sender(may_send=lambda: False)).kind is FailureKind.FENCED
 
 
-def test_what_still_waits_is_never_written_once_this_node_may_not_lead_any_more(
-    reactor, brokers, courier
-):
+def test_queued_records_are_dropped_when_the_lease_expires(reactor, brokers, sender):
     leads = [True]
-    sent, found = courier(may_send=lambda: leads[0]), []
+    sent, found = sender(may_send=lambda: leads[0]), []
     brokers.delay(500)
     sent.attempt(MESSAGE, naming()).addBoth(found.append)
     until(reactor, lambda: sent._lines[False]._producer)
@@ -224,8 +220,8 @@ def test_what_still_waits_is_never_written_once_this_node_may_not_lead_any_more(
     assert [record.value() for record in records(brokers.address, 2, seconds=2)] == [b"later"]
 
 
-def test_without_the_client_the_consumer_is_held_and_check_says_what_to_install(
-    reactor, courier, tmp_path, monkeypatch, capfd
+def test_missing_client_error_names_the_package_to_install(
+    reactor, sender, tmp_path, monkeypatch, capfd
 ):
     assert main(["init", "--nodes", "1", str(tmp_path / "cluster")]) == 0
     file = next(tmp_path.rglob("*.toml"))
@@ -239,11 +235,11 @@ def test_without_the_client_the_consumer_is_held_and_check_says_what_to_install(
         {"name": "k", "url": "kafka://k1", "kafka": {"topic": "a"}}, "t", None
     )
     with pytest.raises(ValueError, match=re.escape(words)):  # this error halts the pipeline
-        courier_to(reactor, definition, lambda: True, lambda _: None)
+        create_sender(reactor, definition, lambda: True, lambda _: None)
 
 
-def test_aborting_ends_what_is_under_way(reactor, brokers, courier):
-    sent, found = courier(), []
+def test_abort_ends_attempts_in_flight(reactor, brokers, sender):
+    sent, found = sender(), []
     sent.attempt(MESSAGE, naming()).addBoth(found.append)
     sent.abort()
     until(reactor, lambda: found, seconds=2)
@@ -265,11 +261,11 @@ def door(brokers):
         each.server_close()
 
 
-def test_a_password_that_is_refused_and_one_that_changes(reactor, courier, door, tmp_path):
+def test_wrong_password_fails_and_changed_password_is_reloaded(reactor, sender, door, tmp_path):
     secret = tmp_path / "password"
     secret.write_text("wrong\n")
     options = [("auth.user", '"alice"'), ("auth.password", f'"file:{secret}"')]
-    sent = courier(door(login=(b"alice", b"right")), options=options)
+    sent = sender(door(login=(b"alice", b"right")), options=options)
     answer = attempt(reactor, sent)
     assert answer.kind is FailureKind.MISPLACED
     assert "authentication" in answer.words.lower()
@@ -283,7 +279,7 @@ def test_a_password_that_is_refused_and_one_that_changes(reactor, courier, door,
 
 
 @pytest.mark.parametrize("mechanism", ["SCRAM-SHA-256", "SCRAM-SHA-512"])
-def test_a_login_by_scram_needs_the_right_password(reactor, courier, door, monkeypatch, mechanism):
+def test_scram_login_needs_the_right_password(reactor, sender, door, monkeypatch, mechanism):
     options = [
         ("auth.password", '"env:CROWD_TEST_SCRAM"'),
         ("auth.user", '"alice"'),
@@ -291,16 +287,16 @@ def test_a_login_by_scram_needs_the_right_password(reactor, courier, door, monke
     ]
     address = door(login=(b"alice", b"right"))
     monkeypatch.setenv("CROWD_TEST_SCRAM", "wrong")
-    assert attempt(reactor, courier(address, options=options)).kind is FailureKind.MISPLACED
+    assert attempt(reactor, sender(address, options=options)).kind is FailureKind.MISPLACED
     monkeypatch.setenv("CROWD_TEST_SCRAM", "right")
-    assert attempt(reactor, courier(address, options=options)) is CONFIRMED
+    assert attempt(reactor, sender(address, options=options)) is CONFIRMED
 
 
-def test_a_client_is_used_for_a_while_only(reactor, brokers, courier, door, monkeypatch):
+def test_client_is_replaced_after_its_maximum_age(reactor, brokers, sender, door, monkeypatch):
     """Otherwise it would miss new certificates and DNS changes while any broker responds."""
     monkeypatch.setattr("crowd.delivery.queues.kafka.AGE_S", 0.0)
     before = brokers.address
-    sent = courier(door())
+    sent = sender(door())
     for number in range(3):
         sent.attempt(MESSAGE, naming(number))
         assert attempt(reactor, sent) is CONFIRMED
@@ -318,20 +314,20 @@ def test_a_client_is_used_for_a_while_only(reactor, brokers, courier, door, monk
         ("kafka+ssl", "no TLS at that port"),
     ],
 )
-def test_who_ends_connections_without_a_word_may_want_more_or_less(
-    reactor, courier, door, tmp_path, scheme, words
+def test_silent_disconnect_suggests_a_tls_or_login_mismatch(
+    reactor, sender, door, tmp_path, scheme, words
 ):
     made = make_node(*make_authority("inside"), "inside", "broker", ["127.0.0.1"])
     (tmp_path / "broker.pem").write_bytes(b"".join(made))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "broker.pem")
     address = door(context=context if scheme == "kafka" else None)
-    answer = attempt(reactor, courier(address, scheme=scheme))
+    answer = attempt(reactor, sender(address, scheme=scheme))
     assert answer.kind is FailureKind.CONNECT
     assert words in answer.words
 
 
-def test_tls_with_the_right_authority_and_with_another(reactor, courier, door, tmp_path):
+def test_tls_requires_the_right_ca(reactor, sender, door, tmp_path):
     """SASL authentication runs over the TLS connection."""
     authority, other = make_authority("inside"), make_authority("elsewhere")
     (tmp_path / "ca.pem").write_bytes(authority[0])
@@ -346,7 +342,7 @@ def test_tls_with_the_right_authority_and_with_another(reactor, courier, door, t
 
     def tried(file):
         proof = Proof(authority=str(tmp_path / file))
-        sent = courier(address, scheme="kafka+ssl", options=options, proof=proof)
+        sent = sender(address, scheme="kafka+ssl", options=options, proof=proof)
         return attempt(reactor, sent)
 
     assert tried("ca.pem") is CONFIRMED
@@ -358,11 +354,11 @@ def test_tls_with_the_right_authority_and_with_another(reactor, courier, door, t
     assert "ssl.ca.location" in missing.words
 
 
-def test_one_of_three_brokers_that_is_away_holds_up_only_what_it_leads(reactor, courier):
+def test_one_down_broker_of_three_delays_only_its_partitions(reactor, sender):
     brokers = Brokers(3)
     try:
         brokers.make("leads")
-        sent, found = courier(brokers.address, order="json:/n"), []
+        sent, found = sender(brokers.address, order="json:/n"), []
         assert attempt(reactor, sent) is CONFIRMED
         brokers.set_down(1)
         for number in range(60):

@@ -46,33 +46,33 @@ def pooled(reactor, server, tmp_path, monkeypatch):
 
     yield start
     for desk in desks:
-        for courier in desk.couriers:
-            courier.abort()
+        for sender in desk.senders:
+            sender.abort()
         desk.server.close()
     reactor.getThreadPool().stop()
 
 
-def confirmed(desk, courier, count, first=1):
+def confirmed(desk, sender, count, first=1):
     """Send `count` messages concurrently; assert that all are confirmed and stored."""
-    under_way = [courier.attempt(*item) for item in desk.items(*[BODY] * count, first=first)]
-    answers = {desk.wait(each) for each in under_way}
+    in_flight = [sender.attempt(*item) for item in desk.items(*[BODY] * count, first=first)]
+    answers = {desk.wait(each) for each in in_flight}
     assert answers == {CONFIRMED}
     there = {name for (name,) in desk.rows()}
     assert {item[1].id for item in desk.items(*[BODY] * count, first=first)} <= there
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_messages_arrive_whatever_the_pooler_lends_connections_for(pooled, mode):
+def test_messages_are_stored_in_every_pool_mode(pooled, mode):
     desk = pooled(pool_mode=mode)
     desk.note_commits()
-    courier = desk.courier(AUTH)
-    confirmed(desk, courier, 60)
-    assert desk.attempt_batch(courier, *[BODY] * 80) == [CONFIRMED] * 80
+    sender = desk.sender(AUTH)
+    confirmed(desk, sender, 60)
+    assert desk.attempt_batch(sender, *[BODY] * 80) == [CONFIRMED] * 80
     assert len(desk.rows()) == 80
     assert desk.commits() == {"on"}, "although the role would not wait for the disk"
 
 
-def test_a_message_gets_to_no_table_of_another_process(pooled, monkeypatch):
+def test_stale_prepared_statement_does_not_insert_into_the_wrong_table(pooled, monkeypatch):
     """Prepared statements outlive a process, and the next process reuses their names."""
     desk = pooled(pool_mode="transaction")
     desk.server.query("DROP TABLE IF EXISTS orders")
@@ -80,49 +80,49 @@ def test_a_message_gets_to_no_table_of_another_process(pooled, monkeypatch):
     desk.server.query("GRANT INSERT, SELECT (id) ON orders TO pooled")
     for table in ("orders", "leads"):
         monkeypatch.setattr("asyncpg.connection._uid", 0)
-        courier = desk.courier(AUTH, table=table)
+        sender = desk.sender(AUTH, table=table)
         waiting = desk.items(*[BODY] * 40)
         while waiting:
-            under_way = [(item, courier.attempt(*item)) for item in waiting]
-            waiting = [item for item, answered in under_way if desk.wait(answered) != CONFIRMED]
-        courier.close()
+            in_flight = [(item, sender.attempt(*item)) for item in waiting]
+            waiting = [item for item, answered in in_flight if desk.wait(answered) != CONFIRMED]
+        sender.close()
     assert len(desk.rows()) == len(desk.server.query("SELECT id FROM orders")) == 40
 
 
-def test_a_login_or_a_database_that_the_pooler_refuses_holds_the_consumer(pooled, monkeypatch):
+def test_rejected_login_or_database_fails_as_misplaced(pooled, monkeypatch):
     desk = pooled()
-    answer = desk.attempt(desk.courier(AUTH, database="none"))
+    answer = desk.attempt(desk.sender(AUTH, database="none"))
     assert answer == Failed(FailureKind.MISPLACED, 'database "none" does not exist (08P01)')
     monkeypatch.setenv("CROWD_TEST_POOLED", "wrong")
-    answer = desk.attempt(desk.courier(AUTH))
+    answer = desk.attempt(desk.sender(AUTH))
     assert answer == Failed(FailureKind.MISPLACED, "SASL authentication failed (08P01)")
 
 
-def test_no_message_dies_while_the_pooler_lacks_its_server(pooled):
+def test_pooler_without_its_server_is_a_connect_failure(pooled):
     """Nothing reaches the server, whether the pooler returns an error or makes clients wait."""
     desk = pooled(pool_mode="transaction", query_wait_timeout=1, server_login_retry=0.2)
     server = desk.server.server
-    courier = desk.courier(AUTH)
-    assert desk.attempt(courier) is CONFIRMED
+    sender = desk.sender(AUTH)
+    assert desk.attempt(sender) is CONFIRMED
     server.interrupt()
     try:
-        desk.attempt(courier, first=2)  # may use a connection that is closing
-        answers = [desk.attempt(courier, first=number) for number in (2, 3)]
+        desk.attempt(sender, first=2)  # may use a connection that is closing
+        answers = [desk.attempt(sender, first=number) for number in (2, 3)]
         assert {answer.kind for answer in answers} == {FailureKind.CONNECT}, answers
         desk.server.configure(query_wait_timeout=60)
-        short = desk.courier(f'{AUTH}timeout = "500 ms"')
+        short = desk.sender(f'{AUTH}timeout = "500 ms"')
         assert desk.attempt(short, first=2).kind is FailureKind.CONNECT
     finally:
         server.start()
-    desk.until(lambda: desk.attempt(courier, first=2) is CONFIRMED)
+    desk.until(lambda: desk.attempt(sender, first=2) is CONFIRMED)
 
 
-def test_a_pooler_that_is_restarted_goes_on(pooled):
+def test_delivery_resumes_after_pooler_restart(pooled):
     desk = pooled(pool_mode="transaction")
-    courier = desk.courier(AUTH)
-    confirmed(desk, courier, 10)
+    sender = desk.sender(AUTH)
+    confirmed(desk, sender, 10)
     desk.server.interrupt()
-    desk.attempt(courier, first=11)  # uses a closed connection
-    assert desk.attempt(courier, first=11) == Failed(FailureKind.CONNECT, "Connection refused")
+    desk.attempt(sender, first=11)  # uses a closed connection
+    assert desk.attempt(sender, first=11) == Failed(FailureKind.CONNECT, "Connection refused")
     desk.server.start()
-    confirmed(desk, courier, 10, first=11)
+    confirmed(desk, sender, 10, first=11)

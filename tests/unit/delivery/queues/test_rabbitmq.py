@@ -7,7 +7,7 @@ import time
 import pytest
 
 from crowd.config.file import from_text
-from crowd.delivery.couriers import courier_to
+from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED
 from crowd.http.client.request import Naming
 from crowd.model.message import Message, Position
@@ -46,21 +46,21 @@ class Trial:
     def __init__(self, reactor, server):
         self.reactor, self.server = reactor, server
 
-    def courier(self, lines, *, url=None):
+    def sender(self, lines, *, url=None):
         url = url or f"amqp://127.0.0.1:{self.server.port}"
         text = f'[[consumer]]\nname = "a"\nurl = "{url}"\n{lines}'
         (consumer,) = from_text(text, "file").consumers
-        return courier_to(self.reactor, consumer, lambda: True, lambda _: None)
+        return create_sender(self.reactor, consumer, lambda: True, lambda _: None)
 
-    def answer(self, lines, body=b"{}", *, url=None, courier=None):
-        made = courier or self.courier(lines, url=url)
+    def answer(self, lines, body=b"{}", *, url=None, sender=None):
+        made = sender or self.sender(lines, url=url)
         answers = []
         message = Message(b"POST", b"/leads", (), body, 1, b"192.0.2.1", b"http")
         made.attempt(message, Naming("0123abcd-0000000000000001", Position(1), 1)).addBoth(
             answers.append
         )
         self.wait(lambda: answers)
-        if courier is None:
+        if sender is None:
             made.abort()
         return answers[0]
 
@@ -83,7 +83,7 @@ def told(answer):
     return "ok" if answer is CONFIRMED else f"{answer.kind}: {answer.words}"
 
 
-def test_a_login_is_refused_or_taken(trial, server, monkeypatch):
+def test_login_requires_the_right_password(trial, server, monkeypatch):
     server.make("leads")
     login = f'{QUEUE}\nauth = {{ user = "guest", password = "env:WORD" }}'
     monkeypatch.setenv("WORD", "wrong")
@@ -92,7 +92,7 @@ def test_a_login_is_refused_or_taken(trial, server, monkeypatch):
     assert told(trial.answer(login)) == "ok"
 
 
-def test_tls_takes_the_right_authority_and_the_right_name(trial, server):
+def test_tls_requires_the_right_ca_and_host_name(trial, server):
     server.make("leads")
     port = server.port - 1
 
@@ -107,7 +107,7 @@ def test_tls_takes_the_right_authority_and_the_right_name(trial, server):
     assert told(plain).startswith("tls: ")
 
 
-def test_what_is_not_there_is_misplaced_in_the_brokers_words(trial, server):
+def test_missing_queue_exchange_or_vhost_fails_as_misplaced(trial, server):
     assert told(trial.answer('amqp.queue = "none"')) == "misplaced: there is no queue 'none'"
     assert "no exchange 'none'" in told(trial.answer('amqp.exchange = "none"'))
     unbound = trial.answer('amqp = { exchange = "amq.topic", routing_key = "a" }')
@@ -116,13 +116,13 @@ def test_what_is_not_there_is_misplaced_in_the_brokers_words(trial, server):
     assert "vhost none not found" in told(trial.answer(QUEUE, url=elsewhere))
 
 
-def test_a_message_over_the_brokers_bound_is_refused_and_the_next_one_is_taken(trial, server):
+def test_oversized_message_is_rejected_and_the_next_is_accepted(trial, server):
     server.make("leads")
-    courier = trial.courier(QUEUE)
-    large = trial.answer("", b"x" * 1_000_001, courier=courier)
+    sender = trial.sender(QUEUE)
+    large = trial.answer("", b"x" * 1_000_001, sender=sender)
     assert told(large).startswith("refused: PRECONDITION_FAILED - message size 1000001")
-    assert told(trial.answer("", courier=courier)) == "ok"
-    courier.abort()
+    assert told(trial.answer("", sender=sender)) == "ok"
+    sender.abort()
 
 
 def test_a_full_queue_is_busy(trial, server):
@@ -145,10 +145,10 @@ def test_a_consistent_hash_keeps_each_key_in_one_queue(trial, server):
         for queue in ("one", "two"):
             server.make(queue)
             channel.queue_bind(queue, "spread", "1")
-    courier = trial.courier('amqp.exchange = "spread"\norder = "json:/shop"')
+    sender = trial.sender('amqp.exchange = "spread"\norder = "json:/shop"')
     for shop in [*range(20)] * 2:
-        assert told(trial.answer("", b'{"shop": %d}' % shop, courier=courier)) == "ok"
-    courier.abort()
+        assert told(trial.answer("", b'{"shop": %d}' % shop, sender=sender)) == "ok"
+    sender.abort()
     one, two = ([had.key for had in server.had(queue)] for queue in ("one", "two"))
     assert sorted(one + two) == sorted([str(shop) for shop in range(20)] * 2)
     assert set(one)
@@ -156,17 +156,17 @@ def test_a_consistent_hash_keeps_each_key_in_one_queue(trial, server):
     assert set(one).isdisjoint(two)
 
 
-def test_a_broker_that_is_short_of_memory_is_busy_in_time_and_then_goes_on(trial, server):
+def test_memory_alarm_makes_broker_busy_until_it_clears(trial, server):
     server.make("leads")
-    courier = trial.courier(f'{QUEUE}\ntimeout = "2 s"')
-    assert told(trial.answer("", courier=courier)) == "ok"
+    sender = trial.sender(f'{QUEUE}\ntimeout = "2 s"')
+    assert told(trial.answer("", sender=sender)) == "ok"
     server.control("set_vm_memory_high_watermark", "0.00001")
     try:
-        first = told(trial.answer("", courier=courier))
+        first = told(trial.answer("", sender=sender))
         assert first.startswith("timeout: not confirmed within 2 s: the broker takes nothing")
-        second = told(trial.answer("", courier=courier))
+        second = told(trial.answer("", sender=sender))
         assert second == "busy: the broker takes nothing: low on memory"
     finally:
         server.control("set_vm_memory_high_watermark", "0.4")
-    trial.wait(lambda: told(trial.answer("", courier=courier)) == "ok")
-    courier.abort()
+    trial.wait(lambda: told(trial.answer("", sender=sender)) == "ok")
+    sender.abort()

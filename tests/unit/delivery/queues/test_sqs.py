@@ -11,11 +11,11 @@ from twisted.internet.protocol import Factory
 from twisted.internet.task import Clock
 
 from crowd.config.file import from_text
-from crowd.delivery.couriers import courier_to
+from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED, Failed
 from crowd.delivery.queues.aws import AccessKey
 from crowd.delivery.queues.parcel import Parcel
-from crowd.delivery.queues.sqs import BYTES_MAX, Entry, entry_of, failure_of, requests_of
+from crowd.delivery.queues.sqs import BYTES_MAX, Entry, entry_of, failure_of, split_requests
 from crowd.delivery.secrets import READ_EVERY_S
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import Naming
@@ -46,7 +46,7 @@ def secret(monkeypatch):
 # --- Signatures -----------------------------------------------------------------------------------
 
 
-def test_a_signature_is_that_of_awss_test_suite():
+def test_signature_matches_aws_test_suite():
     """The test case is post-vanilla."""
     key = AccessKey(consumer_of(), None, Clock().seconds)
     signed = key.sign("us-east-1", "service", AT_S, "/", FIELDS, b"")
@@ -57,7 +57,7 @@ def test_a_signature_is_that_of_awss_test_suite():
     )
 
 
-def test_a_signature_is_botocores():
+def test_signature_matches_botocore():
     auth = pytest.importorskip("botocore.auth")
     from botocore.awsrequest import AWSRequest
     from botocore.credentials import Credentials
@@ -103,13 +103,13 @@ def test_a_changed_key_is_used_a_minute_later(tmp_path):
 
 
 def entry(body=b"{}", key=None, headers=(), *, replay=False, is_fifo=True):
-    parcel = Parcel(ID, Position(9), key, headers, body, replay)
-    made = entry_of(parcel, is_fifo=is_fifo, replay="leads-replay")
+    queue_record = Parcel(ID, Position(9), key, headers, body, replay)
+    made = entry_of(queue_record, is_fifo=is_fifo, replay="leads-replay")
     attributes = made.fields["MessageAttributes"]
     return made.fields, {name: value["StringValue"] for name, value in attributes.items()}
 
 
-def test_text_goes_as_it_is():
+def test_text_body_is_sent_unchanged():
     fields, attributes = entry("\ufeff<b>\r\n\t漢字 𝄞".encode(), headers=(("Content-Type", "a/b"),))
     assert fields["MessageBody"] == "\ufeff<b>\r\n\t漢字 𝄞"
     assert attributes == {
@@ -118,14 +118,14 @@ def test_text_goes_as_it_is():
 
 
 @pytest.mark.parametrize("body", [b"\xff\x00", b"a\x00b", b"\x1b[0m", "\uffff".encode(), b""])
-def test_what_sqs_takes_for_no_text_goes_as_base64(body):
+def test_body_that_is_not_valid_sqs_text_is_base64_encoded(body):
     fields, attributes = entry(body)
     assert attributes["crowd-encoding"] == "base64"
     assert fields["MessageBody"]
     assert b64decode(fields["MessageBody"]) == body
 
 
-def test_a_header_is_one_attribute_however_often_it_was_sent():
+def test_repeated_header_becomes_one_attribute():
     _, attributes = entry(headers=(("X-Shop", "a"), ("x-shop", "b")))
     assert attributes["x-shop"] == "a, b"
 
@@ -134,22 +134,22 @@ def test_a_header_is_one_attribute_however_often_it_was_sent():
     ("octets", "text"),
     [("Zoë".encode(), "Zoë"), (b"Zo\xeb", "Zoë"), ("a\uffff".encode(), "a\ufffd")],
 )
-def test_a_header_is_text_whatever_its_octets_are(octets, text):
+def test_header_bytes_are_sent_as_text(octets, text):
     assert entry(headers=(("X-Name", octets.decode("latin-1")),))[1]["x-name"] == text
 
 
-def test_a_header_without_a_value_is_none():
+def test_empty_header_is_omitted():
     _, attributes = entry(headers=(("X-None", ""),))
     assert "x-none" not in attributes
 
 
-def test_only_fifo_queues_hear_of_groups():
+def test_only_fifo_entries_have_group_and_deduplication_ids():
     assert entry(key=b"all")[0].keys() - entry(is_fifo=False)[0].keys() == {
         "MessageDeduplicationId", "MessageGroupId",
     }  # fmt: skip
 
 
-def test_a_group_is_the_key_as_far_as_it_may_be():
+def test_group_id_is_the_key_or_its_hash_if_invalid():
     assert entry()[0]["MessageGroupId"] == ID
     assert entry(key=b'"shop-1"')[0]["MessageGroupId"] == '"shop-1"'
     for key in (b"", b"a b", "Zoë".encode(), b"x" * 129):
@@ -162,18 +162,18 @@ def test_a_group_is_the_key_as_far_as_it_may_be():
         )
 
 
-def test_what_is_wanted_again_is_not_dropped_as_known():
+def test_replay_has_a_distinct_deduplication_id():
     assert entry()[0]["MessageDeduplicationId"] == ID
     fields, attributes = entry(replay=True)
     assert fields["MessageDeduplicationId"] == f"{ID}-leads-replay"
     assert attributes["crowd-replay"] == "1"
 
 
-def test_requests_hold_ten_messages_and_a_mebibyte():
+def test_requests_are_limited_to_ten_messages_and_one_mib():
     def sizes(*entries):
         return [
             [one.size for one in request]
-            for request in requests_of([Entry({}, size) for size in entries])
+            for request in split_requests([Entry({}, size) for size in entries])
         ]
 
     assert list(map(len, sizes(*[1] * 25))) == [10, 10, 5]
@@ -208,11 +208,11 @@ def test_requests_hold_ten_messages_and_a_mebibyte():
         (503, "", FailureKind.BUSY),
     ],
 )  # fmt: skip
-def test_what_failures_mean(status, code, kind):
+def test_error_code_maps_to_failure_kind(status, code, kind):
     assert failure_of(status, code, "").kind is kind
 
 
-def test_a_failure_says_what_sqs_says_but_not_what_was_signed():
+def test_error_text_omits_the_signed_request():
     words = "The signature does not match.\n\nThe Canonical String should have been\nx-amz-security-token:hush"
     assert failure_of(403, "a#SignatureDoesNotMatch", words).words == (
         "SignatureDoesNotMatch: The signature does not match"
@@ -256,21 +256,21 @@ def error(code):
 def send(reactor, sqs, *bodies, more="", may_send=lambda: True):
     """Send messages in one attempt; return their results."""
     definition = consumer_of(f'timeout = "1 s"\nsqs.endpoint = "{sqs.url}"\n{more}')
-    courier = courier_to(reactor, definition, may_send, lambda _: None)
+    sender = create_sender(reactor, definition, may_send, lambda _: None)
     items = [
         (Message(b"POST", b"/leads", (), body, 1, b"192.0.2.1", b"http"), Naming(f"{ID}{n}", Position(9 + n), 1))
         for n, body in enumerate(bodies)
     ]  # fmt: skip
     answered = []
     if len(items) == 1:
-        courier.attempt(*items[0]).addBoth(lambda answer: answered.append([answer]))
+        sender.attempt(*items[0]).addBoth(lambda answer: answered.append([answer]))
     else:
-        courier.attempt_batch(items).addBoth(answered.append)
+        sender.attempt_batch(items).addBoth(answered.append)
     late_s = time.monotonic() + 60
     while not answered:
         assert time.monotonic() < late_s, "no answer"
         reactor.iterate(0.02)
-    courier.abort()
+    sender.abort()
     return answered[0]
 
 
@@ -278,7 +278,7 @@ def kinds(answers):
     return [answer.kind if isinstance(answer, Failed) else answer for answer in answers]
 
 
-def test_a_request_is_what_sqs_asks_for(reactor, sqs):
+def test_request_follows_the_send_message_batch_api(reactor, sqs):
     assert send(reactor, sqs, b"{}") == [CONFIRMED]
     ((line, headers, body),) = sqs.read
     assert line == b"POST /"
@@ -288,7 +288,7 @@ def test_a_request_is_what_sqs_asks_for(reactor, sqs):
     assert json.loads(body)["QueueUrl"] == f"{sqs.url}/123456789012/leads.fifo"
 
 
-def test_many_messages_go_in_tens_and_each_has_its_own_answer(reactor, sqs):
+def test_batch_is_split_into_tens_with_per_message_results(reactor, sqs):
     sqs.answers = lambda body: (200, taken(body, (1, "InvalidMessageContents")))
     answers = kinds(send(reactor, sqs, *[b"{}"] * 12))
     assert sorted(len(body["Entries"]) for body in sqs.bodies()) == [2, 10]
@@ -296,7 +296,7 @@ def test_many_messages_go_in_tens_and_each_has_its_own_answer(reactor, sqs):
     assert answers == [CONFIRMED, refused, *[CONFIRMED] * 9, refused]
 
 
-def test_what_is_refused_together_is_sent_alone(reactor, sqs):
+def test_entries_of_a_rejected_request_are_resent_singly(reactor, sqs):
     """A queue can have a lower size limit than SQS, which applies to the whole request."""
 
     def answers(body):
@@ -315,7 +315,7 @@ def test_what_is_refused_together_is_sent_alone(reactor, sqs):
     assert [len(body["Entries"]) for body in sqs.bodies()] == [3, 1, 1, 1]
 
 
-def test_what_is_about_the_queue_is_everyones(reactor, sqs):
+def test_queue_error_applies_to_all_messages(reactor, sqs):
     sqs.answers = lambda _: error("QueueDoesNotExist")
     first, second = send(reactor, sqs, b"1", b"2")
     assert first is second
@@ -323,7 +323,7 @@ def test_what_is_about_the_queue_is_everyones(reactor, sqs):
     assert len(sqs.read) == 1
 
 
-def test_what_is_too_large_is_not_sent(reactor, sqs):
+def test_oversized_message_is_not_sent(reactor, sqs):
     (answer,) = send(reactor, sqs, b"x" * BYTES_MAX)
     assert answer.kind is FailureKind.REFUSED
     assert "SQS takes 1048576" in answer.words
@@ -339,7 +339,7 @@ def test_what_is_too_large_is_not_sent(reactor, sqs):
         ((502, b"<html>"), FailureKind.BUSY),
     ],
 )
-def test_what_is_no_answer_of_sqs_confirms_nothing(reactor, sqs, answer, kind):
+def test_non_sqs_response_confirms_nothing(reactor, sqs, answer, kind):
     sqs.answers = lambda _: answer
     assert kinds(send(reactor, sqs, b"{}")) == [kind]
 
@@ -351,6 +351,6 @@ def test_nothing_is_sent_without_a_key_or_leadership(reactor, sqs, monkeypatch):
     assert not sqs.read
 
 
-def test_reach_holds_here_too(reactor, sqs):
+def test_egress_filter_applies_to_sqs(reactor, sqs):
     answers = send(reactor, sqs, b"{}", more='reach.allow = ["10.0.0.0/8"]')
     assert kinds(answers) == [FailureKind.CONNECT]

@@ -133,7 +133,7 @@ class Rig:
         ]
 
 
-def exchanged(rig):
+def complete_exchange(rig):
     """Complete one exchange on a new connection and return its idle transport."""
     rig.request()
     transport = rig.endpoint.succeed()
@@ -141,17 +141,17 @@ def exchanged(rig):
     return transport
 
 
-def test_the_bytes_are_sent_as_they_are():
+def test_request_bytes_are_sent_unchanged():
     rig = Rig()
-    transport = exchanged(rig)
+    transport = complete_exchange(rig)
     assert transport.written == WIRE
     assert rig.kinds == [200]
 
 
-def test_an_old_connection_is_given_up_after_its_exchange():
+def test_connection_past_max_age_is_closed_after_its_exchange():
     """Under steady traffic a connection never idles out, but its DNS record may change."""
     rig = Rig()
-    transport = exchanged(rig)
+    transport = complete_exchange(rig)
     for _ in range(round(AGE_S) - 1):
         rig.pass_s(1)
         rig.request()
@@ -162,14 +162,14 @@ def test_an_old_connection_is_given_up_after_its_exchange():
     assert not transport.aborted
     transport.answer(OK)
     assert transport.aborted
-    exchanged(rig)
+    complete_exchange(rig)
     assert len(rig.endpoint.transports) == 2
     assert set(rig.kinds) == {200}
 
 
-def test_a_connection_is_used_again():
+def test_keep_alive_connection_is_reused():
     rig = Rig()
-    transport = exchanged(rig)
+    transport = complete_exchange(rig)
     rig.request()
     transport.answer(OK)
     assert transport.written == WIRE * 2
@@ -177,7 +177,7 @@ def test_a_connection_is_used_again():
     assert len(rig.endpoint.transports) == 1
 
 
-def test_while_few_are_under_way_a_request_is_written_at_once():
+def test_request_is_written_immediately_when_few_are_in_flight():
     """Beyond `AT_ONCE_MAX` in flight, writes are batched until the next reactor iteration."""
     rig = Rig(make=lambda: Eager(10_000))
     for _ in range(AT_ONCE_MAX + 2):
@@ -193,7 +193,7 @@ def test_while_few_are_under_way_a_request_is_written_at_once():
     assert [transport.at_once for transport in transports] == [WIRE] * len(transports)
 
 
-def test_a_request_whose_connection_ends_before_its_turn_goes_on_a_new_one():
+def test_deferred_write_moves_to_new_connection_if_old_one_closes():
     """The request is sent once, and nothing is written to the old connection."""
     rig = Rig(make=lambda: Eager(10_000))
     for _ in range(AT_ONCE_MAX + 1):
@@ -213,7 +213,7 @@ def test_a_request_whose_connection_ends_before_its_turn_goes_on_a_new_one():
     assert rig.results[-1].code == 200
 
 
-def test_an_answer_that_comes_before_its_request_was_sent_is_none():
+def test_response_before_request_is_written_is_discarded():
     """The connection is aborted and the request uses a new one, so no message is lost."""
     rig = Rig(make=lambda: Eager(10_000))
     for _ in range(AT_ONCE_MAX + 1):
@@ -232,7 +232,7 @@ def test_an_answer_that_comes_before_its_request_was_sent_is_none():
     assert rig.endpoint.succeed().at_once == WIRE
 
 
-def test_a_request_that_waits_for_its_turn_is_not_sent_once_this_node_may_not_lead():
+def test_deferred_write_is_not_sent_after_lease_is_lost():
     """The lease is checked immediately before the bytes are written."""
     may_send = [True]
     rig = Rig(make=lambda: Eager(10_000), may_send=lambda: may_send[0])
@@ -250,10 +250,10 @@ def test_a_request_that_waits_for_its_turn_is_not_sent_once_this_node_may_not_le
     assert rig.kinds[-1] == "fenced"
 
 
-def test_an_answer_like_the_last_one_means_the_same():
+def test_repeated_response_is_parsed_consistently():
     """Also when it is fragmented, arrives on another connection or has trailing bytes."""
     rig = Rig()
-    first = exchanged(rig)
+    first = complete_exchange(rig)
     for pieces in ([OK], [OK[:20], OK[20:]], [OK]):
         rig.request()
         for piece in pieces:
@@ -270,10 +270,10 @@ def test_an_answer_like_the_last_one_means_the_same():
 
 
 @pytest.mark.parametrize("takes", [0, 5, ConnectionDone()])
-def test_what_cannot_be_written_at_once_goes_through_the_buffer_in_its_order(takes):
+def test_partial_direct_write_continues_through_buffer_in_order(takes):
     """Later writes use the buffer too; a write error recurs there and is reported."""
     rig = Rig(make=lambda: Eager(takes))
-    transport = exchanged(rig)
+    transport = complete_exchange(rig)
     rig.request()
     transport.answer(OK)
     taken = transport.at_once
@@ -281,7 +281,7 @@ def test_what_cannot_be_written_at_once_goes_through_the_buffer_in_its_order(tak
     assert transport.written == WIRE[len(taken) :] + WIRE
 
 
-def test_exchanges_at_once_have_a_connection_each():
+def test_concurrent_exchanges_use_separate_connections():
     """Requests are not pipelined, so a slow response delays no other."""
     rig = Rig()
     rig.request()
@@ -303,7 +303,7 @@ def test_exchanges_at_once_have_a_connection_each():
         OK + b"garbage",
     ],
 )
-def test_a_connection_that_cannot_be_trusted_is_not_used_again(answer):
+def test_unsafe_connection_is_not_reused(answer):
     """Leftover bytes of one exchange must never become another's response."""
     rig = Rig()
     rig.request()
@@ -315,7 +315,7 @@ def test_a_connection_that_cannot_be_trusted_is_not_used_again(answer):
     assert len(rig.endpoint.asked) == 1
 
 
-def test_a_request_can_be_its_connections_last():
+def test_request_with_connection_close_closes_connection():
     """The connection closes regardless of the consumer's response."""
     rig = Rig()
     last = Delivery(b"POST / HTTP/1.1\r\nConnection: close\r\n\r\n", b"")
@@ -325,14 +325,14 @@ def test_a_request_can_be_its_connections_last():
     assert transport.aborted
 
 
-def test_bytes_that_nobody_asked_for_end_an_idle_connection():
+def test_unsolicited_bytes_close_idle_connection():
     rig = Rig()
-    transport = exchanged(rig)
+    transport = complete_exchange(rig)
     transport.answer(OK)
     assert transport.aborted
 
 
-def test_interim_answers_are_passed_over():
+def test_interim_responses_are_skipped():
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -343,7 +343,7 @@ def test_interim_answers_are_passed_over():
     assert rig.results[0].headers.getRawHeaders(b"retry-after") is None
 
 
-def test_an_interim_answers_length_is_not_the_answers():
+def test_interim_content_length_does_not_apply_to_final_response():
     """A response without its own length ends when the connection closes."""
     rig = Rig()
     rig.request()
@@ -360,13 +360,13 @@ def test_an_interim_answers_length_is_not_the_answers():
         b"Transfer-Encoding: chunked\r\n\r\n2\r\nno\r\n0\r\nRetry-After: 99\r\n\r\n",
     ],
 )
-def test_what_follows_an_answers_head_says_nothing_of_when(body):
+def test_retry_after_is_read_only_from_response_head(body):
     """Trailers (RFC 9110, 6.5.1) and a surplus response are ignored."""
     answer = told(Rig(), b"HTTP/1.1 503 No\r\nRetry-After: 7\r\n" + body)
     assert answer.headers.getRawHeaders(b"retry-after") == [b"7"]
 
 
-def test_an_answer_byte_by_byte():
+def test_response_is_parsed_byte_by_byte():
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -376,7 +376,7 @@ def test_an_answer_byte_by_byte():
     assert rig.kinds == [200]
 
 
-def test_a_body_that_ends_with_the_connection():
+def test_http_1_0_body_without_length_ends_at_connection_close():
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -396,7 +396,7 @@ def test_a_body_that_ends_with_the_connection():
         (b"HTTP/1.1 100 Continue\r\n\r\n", ConnectionDone()),
     ],
 )
-def test_without_a_whole_head_there_is_no_answer(answer, error):
+def test_incomplete_response_head_fails_as_broken(answer, error):
     """The status alone is not used, because the missing headers could change its meaning."""
     rig = Rig()
     rig.request()
@@ -421,7 +421,7 @@ def test_without_a_whole_head_there_is_no_answer(answer, error):
         b"HTTP/1.1 099 Odd\r\n\r\n" + OK,
     ],
 )
-def test_what_is_no_answer(answer):
+def test_malformed_response_fails_and_closes_connection(answer):
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -442,7 +442,7 @@ CUT = [
 @pytest.mark.parametrize("error", [ConnectionDone(), ConnectionLost()])
 @pytest.mark.parametrize("status", [200, 303, 404, 503])
 @pytest.mark.parametrize("rest", CUT)
-def test_an_answers_head_counts_however_its_body_ends(rest, status, error):
+def test_status_counts_even_if_body_is_truncated(rest, status, error):
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -453,7 +453,7 @@ def test_an_answers_head_counts_however_its_body_ends(rest, status, error):
     assert len(rig.endpoint.asked) == 0
 
 
-def test_broken_framing_after_the_head():
+def test_broken_framing_after_head_keeps_status_and_closes_connection():
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -463,7 +463,7 @@ def test_broken_framing_after_the_head():
 
 
 @pytest.mark.parametrize("status", [200, 303])
-def test_a_body_that_trickles_is_waited_for_by_nobody(status):
+def test_slow_body_does_not_delay_result(status):
     """The result comes within one sweep; the body is drained, as the consumer may still work."""
     rig = Rig(timeout_s=10.0)
     rig.request()
@@ -481,7 +481,7 @@ def test_a_body_that_trickles_is_waited_for_by_nobody(status):
     assert rig.kinds == [status]
 
 
-def test_a_tail_is_not_the_next_answer():
+def test_draining_body_is_not_parsed_as_next_response():
     """The next exchange uses another connection; the first is reused once its body ends."""
     rig = Rig()
     rig.request()
@@ -499,7 +499,7 @@ def test_a_tail_is_not_the_next_answer():
     assert first.written == second.written == WIRE * 2
 
 
-def test_a_consumer_that_still_writes_is_busy():
+def test_draining_responses_count_toward_concurrency():
     """With `concurrency` 2, a third request is queued until one response body ends."""
     rig = Rig(timeout_s=10.0, at_once_max=2)
     for _ in range(2):
@@ -507,10 +507,10 @@ def test_a_consumer_that_still_writes_is_busy():
         rig.endpoint.succeed().answer(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n")
     rig.pass_s(1)
     assert rig.kinds == [200, 200]
-    given_up = rig.request()
+    abandoned = rig.request()
     rig.request()
     rig.request()
-    given_up.cancel()
+    abandoned.cancel()
     assert rig.endpoint.asked == []
     first, second = rig.endpoint.transports
     first.answer(b"ok")
@@ -525,7 +525,7 @@ def test_a_consumer_that_still_writes_is_busy():
     assert rig.kinds[3:] == [200, 200]
 
 
-def test_what_waits_for_a_tail_ends_with_the_pool():
+def test_abort_fails_request_queued_behind_draining_response():
     """No timer remains, and a request that already has a status keeps it."""
     rig = Rig(at_once_max=1)
     rig.request()
@@ -537,7 +537,7 @@ def test_what_waits_for_a_tail_ends_with_the_pool():
     assert rig.clock.getDelayedCalls() == []
 
 
-def test_what_waits_for_a_tail_when_a_consumer_is_redefined():
+def test_close_still_sends_request_queued_behind_draining_response():
     """Redefining a consumer closes its pool; queued requests use the old definition."""
     rig = Rig(at_once_max=1)
     rig.request()
@@ -551,7 +551,7 @@ def test_what_waits_for_a_tail_when_a_consumer_is_redefined():
     assert rig.kinds == [200, 200]
 
 
-def test_stopping_right_after_a_head():
+def test_abort_after_response_head_keeps_status():
     rig = Rig()
     rig.request()
     rig.endpoint.succeed().answer(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n")
@@ -559,27 +559,27 @@ def test_stopping_right_after_a_head():
     assert rig.kinds == [200]
 
 
-def test_an_answer_that_comes_before_the_request_went_out():
+def test_early_response_does_not_truncate_request():
     """The unsent remainder is still written, before any other request."""
     rig = Rig(make=lambda: Eager(5))
-    transport = exchanged(rig)
+    transport = complete_exchange(rig)
     rig.request()
     transport.answer(OK)
     assert rig.kinds == [200, 200]
     assert transport.at_once + transport.written[len(WIRE) :] == WIRE
 
 
-WANTED = Delivery(REQUEST.head, REQUEST.body, 1_000)
-WAITED_FOR = Delivery(REQUEST.head, REQUEST.body, 1_000, awaited=True)
+BODY_REQUIRED = Delivery(REQUEST.head, REQUEST.body, 1_000)
+AWAITED = Delivery(REQUEST.head, REQUEST.body, 1_000, awaited=True)
 
 
 @pytest.mark.parametrize("rest", CUT)
 @pytest.mark.parametrize("end", ["lost", "silent"])
-def test_a_body_that_says_what_was_done_must_be_whole(rest, end):
+def test_required_body_must_be_complete(rest, end):
     """A partial 200 body for a bulk request is unusable; a 503 counts regardless of its body."""
     rig = Rig(timeout_s=5.0)
     for status in (200, 503):
-        rig.request(WANTED)
+        rig.request(BODY_REQUIRED)
         transport = rig.endpoint.succeed()
         transport.answer(b"HTTP/1.1 %d x\r\n" % status + rest)
         rig.pass_s(3)
@@ -591,10 +591,10 @@ def test_a_body_that_says_what_was_done_must_be_whole(rest, end):
 
 
 @pytest.mark.parametrize("end", ["whole", "lost", "silent"])
-def test_who_waits_has_the_body_if_it_comes_in_time(end):
+def test_awaited_response_includes_body_if_it_arrives_in_time(end):
     """The status is returned in every case."""
     rig = Rig(timeout_s=5.0)
-    rig.request(WAITED_FOR)
+    rig.request(AWAITED)
     transport = rig.endpoint.succeed()
     transport.answer(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nsto")
     rig.pass_s(4)
@@ -608,7 +608,7 @@ def test_who_waits_has_the_body_if_it_comes_in_time(end):
     assert rig.results[0].whole == (end == "whole")
 
 
-ODD = [
+LENIENT_HEADS = [
     b"HTTP/1.1 200 OK\r\nX: a\r\n b\r\nContent-Length: 2\r\n\r\nok",
     b"HTTP/1.1 200 OK\r\nX : a\r\nContent-Length: 2\r\n\r\nok",
     b"HTTP/1.1 200 OK\nContent-Length: 2\n\nok",
@@ -619,10 +619,10 @@ ODD = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("answer", ODD)
+@pytest.mark.parametrize("answer", LENIENT_HEADS)
 @pytest.mark.parametrize("step", [1, 7, 1_000])
-@pytest.mark.parametrize("prepared", [REQUEST, WANTED, WAITED_FOR])
-def test_an_odd_head_is_a_head(answer, step, prepared):
+@pytest.mark.parametrize("prepared", [REQUEST, BODY_REQUIRED, AWAITED])
+def test_nonconforming_head_is_accepted_but_connection_is_not_reused(answer, step, prepared):
     """Other HTTP clients accept these heads too."""
     rig = Rig()
     rig.request(prepared)
@@ -635,7 +635,7 @@ def test_an_odd_head_is_a_head(answer, step, prepared):
     assert rig.results[0].body == (b"ok" if prepared.body_max else b"")
 
 
-def test_an_endless_body_is_cut_off():
+def test_oversized_body_is_cut_off():
     """I7: at most 64 KiB of a response is read; its status still counts."""
     rig = Rig()
     rig.request()
@@ -656,7 +656,7 @@ def told(rig, answer, body_max=0):
     return rig.results[-1]
 
 
-def test_of_a_good_answer_nothing_is_kept():
+def test_body_of_2xx_response_is_discarded():
     answer = told(Rig(), OK)
     assert (answer.body, answer.whole, answer.length) == (b"", False, 0)
 
@@ -673,7 +673,7 @@ def test_of_a_good_answer_nothing_is_kept():
     ],
 )
 @pytest.mark.parametrize("status", [b"302 Go", b"400 No", b"503 No"])
-def test_a_piece_of_a_bad_answer_is_kept(status, body, piece, whole):
+def test_start_of_error_response_body_is_kept(status, body, piece, whole):
     """A dead letter can show the first 1,024 bytes of the consumer's response."""
     answer = told(Rig(), b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 " + status + b"\r\n" + body)
     assert (answer.body, answer.whole) == (piece, whole)
@@ -681,7 +681,7 @@ def test_a_piece_of_a_bad_answer_is_kept(status, body, piece, whole):
 
 
 @pytest.mark.parametrize("size", [0, 5, 100_000, 1 << 20])
-def test_a_body_that_is_wanted_is_kept(size):
+def test_required_body_is_kept_in_full(size):
     """A response that reports on each item is needed in full, regardless of its status."""
     body = b"y" * size
     answer = told(Rig(), b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size + body, 1 << 20)
@@ -689,21 +689,21 @@ def test_a_body_that_is_wanted_is_kept(size):
 
 
 @pytest.mark.parametrize("size", [(1 << 17) + 1, 1 << 20])
-def test_a_wanted_body_has_its_bound(size):
+def test_required_body_is_truncated_at_body_max(size):
     """I7: the first `body_max` bytes are kept, and the body is marked incomplete."""
     body = b"y" * size
     answer = told(Rig(), b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % size + body, 1 << 17)
     assert (answer.code, answer.body, answer.whole) == (200, body[: 1 << 17], False)
 
 
-def test_what_is_kept_is_delivered_as_a_body():
+def test_kept_body_is_readable_with_read_body():
     answer = told(Rig(), b"HTTP/1.1 400 No\r\nContent-Length: 3\r\n\r\nwhy")
     read = []
     readBody(answer).addCallback(read.append)
     assert read == [b"why"]
 
 
-def test_one_answers_body_is_not_in_the_next():
+def test_response_body_does_not_leak_into_next_exchange():
     rig = Rig()
     rig.request()
     transport = rig.endpoint.succeed()
@@ -714,7 +714,7 @@ def test_one_answers_body_is_not_in_the_next():
         assert rig.results[-1].body == body
 
 
-def test_the_whole_attempt_has_one_deadline():
+def test_trickling_bytes_do_not_extend_attempt_deadline():
     rig = Rig(timeout_s=10.0)
     rig.request()
     transport = rig.endpoint.succeed()
@@ -728,7 +728,7 @@ def test_the_whole_attempt_has_one_deadline():
     assert transport.aborted
 
 
-def test_connecting_has_its_own_deadline():
+def test_connect_timeout_is_separate_from_attempt_timeout():
     """An unresponsive host blocks an attempt for five seconds, not for its full timeout."""
     rig = Rig(timeout_s=60.0)
     rig.request()
@@ -737,17 +737,17 @@ def test_connecting_has_its_own_deadline():
     assert rig.endpoint.cancelled == 1
 
 
-def test_a_refused_connection():
+def test_refused_connection_fails_immediately():
     rig = Rig()
     rig.request()
     rig.endpoint.fail()
     assert rig.kinds == ["connect"]
 
 
-def test_an_idle_connection_is_closed_before_the_consumer_does():
+def test_idle_connection_is_closed_after_idle_timeout():
     """The timeout is four seconds, so that crowd closes before the consumer does."""
     rig = Rig()
-    transport = exchanged(rig)
+    transport = complete_exchange(rig)
     rig.pass_s(IDLE_S + 1)
     assert transport.aborted
     transport.lose()
@@ -757,15 +757,15 @@ def test_an_idle_connection_is_closed_before_the_consumer_does():
 
 def test_no_timer_runs_without_a_connection():
     rig = Rig()
-    exchanged(rig).lose()
+    complete_exchange(rig).lose()
     rig.pass_s(2)
     assert rig.clock.getDelayedCalls() == []
 
 
-def test_a_stale_connection_is_replaced_once():
+def test_stale_connection_is_replaced_once():
     """A consumer closing an idle connection must not cause a failed attempt and a backoff."""
     rig = Rig()
-    first = exchanged(rig)
+    first = complete_exchange(rig)
     rig.request()
     first.lose()
     assert rig.kinds == [200]
@@ -775,10 +775,10 @@ def test_a_stale_connection_is_replaced_once():
     assert rig.kinds == [200, "broken"]
 
 
-def test_a_connection_that_began_to_answer_is_not_replaced():
+def test_request_is_not_resent_after_partial_response():
     """The request may have taken effect, so the scheduler retries it and counts the attempt."""
     rig = Rig()
-    first = exchanged(rig)
+    first = complete_exchange(rig)
     rig.request()
     first.answer(b"HTTP/1.1 200")
     first.lose()
@@ -786,7 +786,7 @@ def test_a_connection_that_began_to_answer_is_not_replaced():
     assert rig.endpoint.asked == []
 
 
-def test_fenced_while_connecting():
+def test_nothing_is_sent_if_lease_is_lost_while_connecting():
     rig = Rig(may_send=lambda: False)
     rig.request()
     transport = rig.endpoint.succeed()
@@ -795,7 +795,7 @@ def test_fenced_while_connecting():
     assert rig.kinds == ["fenced"]
 
 
-def test_tls_comes_before_the_request():
+def test_request_is_sent_only_after_tls_handshake():
     rig = Rig(secure=True)
     rig.request()
     transport = rig.endpoint.succeed()
@@ -807,7 +807,7 @@ def test_tls_comes_before_the_request():
 
 
 @pytest.mark.parametrize("end", ["lost", "silent"])
-def test_tls_that_does_not_come_about(end):
+def test_failed_tls_handshake_is_reported_as_tls_failure(end):
     rig = Rig(secure=True)
     rig.request()
     transport = rig.endpoint.succeed()
@@ -819,10 +819,10 @@ def test_tls_that_does_not_come_about(end):
     assert transport.written == b""
 
 
-def test_closing_lets_exchanges_end():
+def test_close_lets_in_flight_exchanges_finish():
     """A consumer that is redefined sees no broken connection."""
     rig = Rig()
-    idle = exchanged(rig)
+    idle = complete_exchange(rig)
     rig.request()
     rig.request()
     busy = rig.endpoint.succeed()
@@ -837,7 +837,7 @@ def test_closing_lets_exchanges_end():
     assert rig.kinds[-1] == "stopped"
 
 
-def test_aborting_ends_everything():
+def test_abort_leaves_no_connection_or_timer():
     rig = Rig()
     rig.request()
     rig.request()
@@ -850,7 +850,7 @@ def test_aborting_ends_everything():
 
 
 @pytest.mark.parametrize("connected", [True, False])
-def test_cancelling_ends_the_exchange(connected):
+def test_cancel_aborts_exchange(connected):
     rig = Rig()
     asked = rig.request()
     transport = rig.endpoint.succeed() if connected else None
@@ -862,7 +862,7 @@ def test_cancelling_ends_the_exchange(connected):
         assert rig.endpoint.cancelled == 1
 
 
-def test_only_exchanges_are_carried():
+def test_pool_rejects_request_that_is_not_an_exchange():
     """A request built by treq would differ from the one that the producer sent."""
     with pytest.raises(TypeError, match="Exchange"):
         Rig().pool.request(b"GET", b"http://h/", None, None)
@@ -875,7 +875,7 @@ PIECES = st.sampled_from(
 
 
 @given(st.lists(st.binary(max_size=30) | PIECES, max_size=12), st.booleans())
-def test_any_bytes_are_an_answer_or_a_failure(pieces, lose):
+def test_arbitrary_response_bytes_yield_exactly_one_result(pieces, lose):
     rig = Rig(timeout_s=2.0)
     rig.request()
     transport = rig.endpoint.succeed()

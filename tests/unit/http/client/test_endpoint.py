@@ -19,13 +19,13 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.protocols.tls import TLSMemoryBIOFactory
 from zope.interface import implementer
 
-from crowd.delivery.courier import make_courier
+from crowd.delivery.courier import make_sender
 from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.http.client.endpoint import ReachingEndpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.reach import ReachNetworks
 from crowd.http.client.request import Naming
-from crowd.http.client.tls import FILE_BYTES_MAX, LOOK_AGAIN_S
+from crowd.http.client.tls import FILE_BYTES_MAX, RELOAD_CHECK_S
 from crowd.model.definition import ConsumerDefinition, Proof, Reach, Retry, RouteDefinition
 from crowd.model.message import Message, Position
 from crowd.producers.upstream import Upstreams
@@ -99,19 +99,19 @@ def consumer(reactor):
     return factory
 
 
-def courier_to(reactor, url, *, proof=None, reach=None):
+def create_sender(reactor, url, *, proof=None, reach=None):
     retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
     definition = ConsumerDefinition(
         "c", url, None, (), 4, None, 5_000_000, "none", "now", retry, 10**9, "refuse",
         proof=proof or Proof(), reach=reach or Reach(),
     )  # fmt: skip
-    return make_courier(reactor, definition, lambda: True, lambda _: None)
+    return make_sender(reactor, definition, lambda: True, lambda _: None)
 
 
-def attempts(reactor, courier, count=1):
+def attempts(reactor, sender, count=1):
     answers = []
     for _ in range(count):
-        courier.attempt(MESSAGE, NAMING).addBoth(answers.append)
+        sender.attempt(MESSAGE, NAMING).addBoth(answers.append)
     until = time.monotonic() + 120
     while len(answers) < count:
         assert time.monotonic() < until, "no answer"
@@ -120,7 +120,7 @@ def attempts(reactor, courier, count=1):
 
 
 def attempt(reactor, url, **fields):
-    return attempts(reactor, courier_to(reactor, url, **fields))[0]
+    return attempts(reactor, create_sender(reactor, url, **fields))[0]
 
 
 # --- Addresses ----------------------------------------------------------------------------------
@@ -134,14 +134,14 @@ def attempt(reactor, url, **fields):
         ("[::1]", "::1 is in ::1/128 of reach.deny"),
     ],
 )
-def test_an_address_in_figures_is_judged(reactor, host, named):
+def test_denied_ip_literal_fails_with_reason(reactor, host, named):
     answer = attempt(reactor, f"http://{host}:1", reach=DENIED)
     assert isinstance(answer, Failed)
     assert answer.kind is FailureKind.CONNECT
     assert named in answer.words
 
 
-def test_a_name_is_judged_by_its_addresses(reactor, names):
+def test_hostname_resolving_to_denied_addresses_is_rejected(reactor, names):
     """The error names the host, each address and the rule."""
     names.known["api.internal"] = [["127.9.1.1", "::1"]]
     answer = attempt(reactor, "http://api.internal:1", reach=DENIED)
@@ -151,14 +151,14 @@ def test_a_name_is_judged_by_its_addresses(reactor, names):
     )
 
 
-def test_a_name_with_many_denied_addresses(reactor, names):
+def test_error_text_is_truncated_for_many_denied_addresses(reactor, names):
     names.known["api.internal"] = [[f"127.9.1.{n}" for n in range(200)]]
     answer = attempt(reactor, "http://api.internal:1", reach=DENIED)
     assert answer.words.endswith(" of reach.deny; and 196 more")
     assert len(answer.words) < 400
 
 
-def test_only_what_allow_names(reactor, names, consumer):
+def test_allow_list_restricts_resolved_addresses(reactor, names, consumer):
     names.known["api.internal"] = [[HERE]]
     url = f"http://api.internal:{consumer.port}"
     assert attempt(reactor, url, reach=Reach(allow=("127.0.0.1/32",))) == Answered(200)
@@ -168,13 +168,13 @@ def test_only_what_allow_names(reactor, names, consumer):
     )
 
 
-def test_a_name_that_changes_its_address_is_caught(reactor, names, consumer):
+def test_dns_rebinding_cannot_bypass_egress_filter(reactor, names, consumer):
     """The connection uses the checked address; the name is not resolved a second time."""
     names.known["api.internal"] = [[HERE], ["127.9.0.1"]]
-    courier = courier_to(reactor, f"http://api.internal:{consumer.port}", reach=DENIED)
-    assert attempts(reactor, courier) == [Answered(200)]
+    sender = create_sender(reactor, f"http://api.internal:{consumer.port}", reach=DENIED)
+    assert attempts(reactor, sender) == [Answered(200)]
     assert names.asked == ["api.internal"]
-    courier.close()
+    sender.close()
     answer = attempt(reactor, f"http://api.internal:{consumer.port}", reach=DENIED)
     assert isinstance(answer, Failed)
     assert "127.9.0.1" in answer.words
@@ -182,7 +182,7 @@ def test_a_name_that_changes_its_address_is_caught(reactor, names, consumer):
 
 
 @pytest.mark.parametrize("reads", [False, True])
-def test_a_name_that_moves_is_followed_under_steady_traffic(reactor, names, consumer, reads):
+def test_dns_change_is_followed_under_steady_traffic(reactor, names, consumer, reads):
     """It takes at most a minute, even if no connection idles and the old address still works."""
     moved = Factory.forProtocol(Consumer)
     moved.noisy, moved.read, moved.called, moved.shown = False, b"", [], []
@@ -193,12 +193,12 @@ def test_a_name_that_moves_is_followed_under_steady_traffic(reactor, names, cons
     if reads:
         upstream = Upstreams(reactor, 9).of(RouteDefinition("/a", (), "proxy", url))
     else:
-        courier = courier_to(reactor, url)
+        sender = create_sender(reactor, url)
 
     def ask():
         now_s[0] += 1
         if not reads:
-            assert attempts(reactor, courier) == [Answered(200)]
+            assert attempts(reactor, sender) == [Answered(200)]
             return
         read = []
         upstream.ask(MESSAGE, [b"node"]).addCallback(treq.content).addBoth(read.append)
@@ -218,7 +218,7 @@ def test_a_name_that_moves_is_followed_under_steady_traffic(reactor, names, cons
     assert consumer.read == before
 
 
-def test_denied_addresses_of_a_name_are_left_out(reactor, names, consumer):
+def test_denied_addresses_of_hostname_are_skipped(reactor, names, consumer):
     """The permitted addresses are tried in turn."""
     names.known["api.internal"] = [["127.9.1.1", "::ffff:127.9.1.1", ELSEWHERE, HERE]]
     url = f"http://api.internal:{consumer.port}"
@@ -226,13 +226,13 @@ def test_denied_addresses_of_a_name_are_left_out(reactor, names, consumer):
 
 
 @pytest.mark.parametrize("name", ["my_api", "api", "xn--bcher-kva.internal", "127.1"])
-def test_names_of_all_kinds(reactor, names, consumer, name):
+def test_unusual_hostnames_are_resolved(reactor, names, consumer, name):
     """Includes names with underscores, as in Compose files, and shorthand IPv4 notation."""
     names.known[name] = [[HERE]]
     assert attempt(reactor, f"http://{name}:{consumer.port}") == Answered(200)
 
 
-def test_an_ipv6_address(reactor, consumer):
+def test_bracketed_ipv6_url_connects(reactor, consumer):
     try:
         port = reactor.listenTCP(0, consumer, interface="::1").getHost().port
     except CannotListenError:
@@ -241,22 +241,22 @@ def test_an_ipv6_address(reactor, consumer):
     assert b"\r\nHost: [::1]:%d\r\n" % port in consumer.read
 
 
-def test_a_name_without_an_address(reactor, names):
+def test_unresolvable_hostname_fails_with_reason(reactor, names):
     answer = attempt(reactor, "http://nowhere.internal:1")
     assert answer == Failed(FailureKind.CONNECT, "nowhere.internal: no address for that name")
 
 
-def test_connections_share_a_lookup(reactor, names, consumer):
+def test_concurrent_connections_share_one_dns_lookup(reactor, names, consumer):
     """A slow name server occupies one thread per consumer, however many attempts wait."""
     names.known["api.internal"] = [[HERE]]
     names.holding = []
-    courier = courier_to(reactor, f"http://api.internal:{consumer.port}")
+    sender = create_sender(reactor, f"http://api.internal:{consumer.port}")
     reactor.callLater(0.05, lambda: [tell() for tell in names.holding])
-    assert attempts(reactor, courier, 4) == [Answered(200)] * 4
+    assert attempts(reactor, sender, 4) == [Answered(200)] * 4
     assert names.asked == ["api.internal"]
 
 
-def test_who_gives_up_waiting_for_a_lookup_disturbs_nobody(reactor, names, consumer):
+def test_cancelling_one_connect_does_not_cancel_shared_lookup(reactor, names, consumer):
     names.known["api.internal"] = [[HERE]]
     names.holding = []
     endpoint = ReachingEndpoint(reactor, "api.internal", consumer.port, ReachNetworks(Reach()))
@@ -278,7 +278,7 @@ def test_who_gives_up_waiting_for_a_lookup_disturbs_nobody(reactor, names, consu
     ("host", "found"),
     [("api.internal", [HERE]), (HERE, [HERE]), ("127.9.0.1", None), ("bad.internal", None)],
 )
-def test_clients_that_connect_by_themselves_get_judged_addresses(reactor, names, host, found):
+def test_addresses_returns_only_permitted_addresses(reactor, names, host, found):
     """Clients that open their own connections use this; it fails if no address remains."""
     names.known = {"api.internal": [["127.9.1.1", HERE]], "bad.internal": [["127.9.1.1"]]}
     ended = []
@@ -289,7 +289,7 @@ def test_clients_that_connect_by_themselves_get_judged_addresses(reactor, names,
         assert ended == [found]
 
 
-def test_only_names_are_looked_up(reactor, names, consumer):
+def test_ip_literal_is_not_resolved(reactor, names, consumer):
     assert attempt(reactor, f"http://{HERE}:{consumer.port}") == Answered(200)
     assert names.asked == []
 
@@ -302,9 +302,9 @@ def test_only_names_are_looked_up(reactor, names, consumer):
         ("http://a", Reach(allow=("x",))),
     ],
 )
-def test_what_makes_no_sense_is_told_at_once(reactor, url, reach):
+def test_invalid_hostname_or_network_raises_value_error(reactor, url, reach):
     with pytest.raises(ValueError, match=r"label|network|DNS-ID"):
-        courier_to(reactor, url, reach=reach)
+        create_sender(reactor, url, reach=reach)
 
 
 # --- TLS ----------------------------------------------------------------------------------------
@@ -347,7 +347,7 @@ def listen(reactor, consumer, options):
     return reactor.listenTCP(0, factory, interface=HERE).getHost().port
 
 
-def test_a_consumer_that_proves_its_name(reactor, names, files, consumer):
+def test_tls_verifies_hostname_and_sends_sni(reactor, names, files, consumer):
     """SNI and verification use the URL's hostname, although the connection is to an address."""
     names.known["api.internal"] = [[HERE]]
     port = listen(reactor, consumer, files.server_options())
@@ -357,14 +357,14 @@ def test_a_consumer_that_proves_its_name(reactor, names, files, consumer):
     assert consumer.read.startswith(b"POST /leads HTTP/1.1\r\nHost: api.internal:")
 
 
-def test_a_consumer_that_proves_its_address(reactor, files, consumer):
+def test_tls_verifies_ip_address_without_sni(reactor, files, consumer):
     port = listen(reactor, consumer, files.server_options())
     assert attempt(reactor, f"https://{HERE}:{port}", proof=Proof(files.authority)) == Answered(200)
     assert consumer.called == [None]
 
 
-AGO = datetime(2010, 1, 1, tzinfo=UTC)
-LATER = datetime(2040, 1, 1, tzinfo=UTC)
+PAST = datetime(2010, 1, 1, tzinfo=UTC)
+FUTURE = datetime(2040, 1, 1, tzinfo=UTC)
 
 
 @pytest.mark.parametrize(
@@ -372,12 +372,14 @@ LATER = datetime(2040, 1, 1, tzinfo=UTC)
     [
         (HERE, {"hosts": ("127.0.0.9", "api.internal")}, "the certificate is not for 127.0.0.1"),
         ("api.internal", {"hosts": (HERE, "api.other")}, "the certificate is not for api.internal"),
-        (HERE, {"now": AGO}, "the certificate has expired"),
-        (HERE, {"now": LATER}, "the certificate is not valid yet, by this machine's clock"),
+        (HERE, {"now": PAST}, "the certificate has expired"),
+        (HERE, {"now": FUTURE}, "the certificate is not valid yet, by this machine's clock"),
         (HERE, {"authority": "theirs"}, "the certificate is not of an authority that is trusted"),
     ],
 )
-def test_a_consumer_that_proves_nothing(reactor, names, files, consumer, host, options, words):
+def test_invalid_server_certificate_fails_before_sending(
+    reactor, names, files, consumer, host, options, words
+):
     names.known["api.internal"] = [[HERE]]
     if "authority" in options:
         options = {"authority": files.theirs}
@@ -390,10 +392,10 @@ def test_a_consumer_that_proves_nothing(reactor, names, files, consumer, host, o
 def signed(files, *extensions):
     """Return TLS options for a certificate with common name `HERE` and `extensions`."""
     key = ec.generate_private_key(ec.SECP256R1())
-    return make_options([certified(files, key, *extensions)], key)
+    return make_options([make_certificate(files, key, *extensions)], key)
 
 
-def certified(files, key, *extensions):
+def make_certificate(files, key, *extensions):
     """Return a certificate signed by the trusted authority."""
     issuer = x509.load_pem_x509_certificate(files.ours[0])
     signer = serialization.load_pem_private_key(files.ours[1], None)
@@ -423,7 +425,7 @@ def certified(files, key, *extensions):
     ],
 )
 @pytest.mark.parametrize("host", [HERE, "api.internal"])
-def test_a_certificate_whose_names_prove_nothing(
+def test_certificate_without_usable_subject_alt_name_is_rejected(
     reactor, names, files, consumer, host, names_in_it
 ):
     """The common name is ignored (RFC 6125, 6.4.4).
@@ -441,7 +443,7 @@ def test_a_certificate_whose_names_prove_nothing(
 
 
 @pytest.mark.parametrize("name", ["api.shop.internal", "API.shop.internal", "api.shop.internal."])
-def test_a_wildcard(reactor, names, files, consumer, name):
+def test_wildcard_certificate_matches_one_label(reactor, names, files, consumer, name):
     """Case and a trailing dot are ignored."""
     names.known[name.lower()] = [[HERE]]
     star = x509.SubjectAlternativeName([x509.DNSName("*.shop.internal")])
@@ -450,7 +452,7 @@ def test_a_wildcard(reactor, names, files, consumer, name):
     assert consumer.called == [b"api.shop.internal"]
 
 
-def test_no_tls_at_that_port(reactor, consumer):
+def test_https_url_to_plaintext_port_fails_with_tls_error(reactor, consumer):
     answer = attempt(reactor, f"https://{HERE}:{consumer.port}")
     assert isinstance(answer, Failed)
     assert answer.kind is FailureKind.TLS
@@ -459,14 +461,14 @@ def test_no_tls_at_that_port(reactor, consumer):
     assert answer.words in {"no TLS: wrong version number", "no TLS: packet length too long"}
 
 
-def test_without_an_authority_it_is_the_systems(reactor, files, consumer):
+def test_private_authority_is_not_trusted_by_default(reactor, files, consumer):
     port = listen(reactor, consumer, files.server_options())
     answer = attempt(reactor, f"https://{HERE}:{port}")
     assert isinstance(answer, Failed)
     assert answer.kind is FailureKind.TLS
 
 
-def test_several_authorities(reactor, files, consumer):
+def test_all_authorities_in_bundle_are_trusted(reactor, files, consumer):
     """This allows one certificate authority to be replaced by another."""
     both = files.write("both.pem", files.theirs[0] + files.ours[0])
     for authority in (files.ours, files.theirs):
@@ -474,7 +476,7 @@ def test_several_authorities(reactor, files, consumer):
         assert attempt(reactor, f"https://{HERE}:{port}", proof=Proof(both)) == Answered(200)
 
 
-def test_our_certificate_is_shown(reactor, files, consumer):
+def test_client_certificate_is_presented(reactor, files, consumer):
     port = listen(reactor, consumer, files.server_options(asks=True))
     proof = files.client()
     assert attempt(reactor, f"https://{HERE}:{port}", proof=proof) == Answered(200)
@@ -482,7 +484,7 @@ def test_our_certificate_is_shown(reactor, files, consumer):
 
 
 @pytest.mark.parametrize("shown", ["none", "another authority's"])
-def test_a_consumer_that_refuses_us(reactor, files, consumer, shown):
+def test_rejected_client_certificate_is_reported_as_tls_failure(reactor, files, consumer, shown):
     """In TLS 1.3 the rejection arrives only after the client has completed its handshake."""
     port = listen(reactor, consumer, files.server_options(asks=True))
     proof = Proof(files.authority) if shown == "none" else files.client(files.theirs)
@@ -495,7 +497,7 @@ def test_a_consumer_that_refuses_us(reactor, files, consumer, shown):
 
 @pytest.mark.parametrize("which", ["authority", "certificate", "private_key"])
 @pytest.mark.parametrize("flaw", ["missing", "garbage", "directory", "huge"])
-def test_a_file_of_no_use(reactor, files, consumer, which, flaw):
+def test_unusable_tls_file_fails_until_it_is_restored(reactor, files, consumer, which, flaw):
     """The error names the option and the file."""
     port = listen(reactor, consumer, files.server_options())
     proof = files.client()
@@ -506,18 +508,18 @@ def test_a_file_of_no_use(reactor, files, consumer, which, flaw):
         path.mkdir()
     elif flaw != "missing":
         path.write_bytes(b"x" * (FILE_BYTES_MAX + 1 if flaw == "huge" else 9))
-    courier = courier_to(reactor, f"https://{HERE}:{port}", proof=proof)
-    (answer,) = attempts(reactor, courier)
+    sender = create_sender(reactor, f"https://{HERE}:{port}", proof=proof)
+    (answer,) = attempts(reactor, sender)
     assert isinstance(answer, Failed)
     assert answer.kind is FailureKind.TLS
     assert answer.words.startswith(f"tls.{which} {path}: ")
     if flaw == "directory":
         path.rmdir()
     path.write_bytes(good)
-    assert attempts(reactor, courier) == [Answered(200)]
+    assert attempts(reactor, sender) == [Answered(200)]
 
 
-def test_a_key_of_another_certificate(reactor, files, consumer):
+def test_mismatched_private_key_fails_before_connecting(reactor, files, consumer):
     proof = files.client()
     files.write("client.key", make_node(*files.ours, "ours", "other")[1])
     answer = attempt(reactor, f"https://{HERE}:1", proof=proof)
@@ -525,9 +527,9 @@ def test_a_key_of_another_certificate(reactor, files, consumer):
     assert answer.words.endswith("found another key; expected the one of tls.certificate")
 
 
-def test_a_certificate_of_ours_that_openssl_refuses(reactor, files):
+def test_client_certificate_rejected_by_openssl_names_the_file(reactor, files):
     weak = rsa.generate_private_key(65537, 1024)
-    own = certified(files, weak).public_bytes(serialization.Encoding.PEM)
+    own = make_certificate(files, weak).public_bytes(serialization.Encoding.PEM)
     private = weak.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -539,15 +541,15 @@ def test_a_certificate_of_ours_that_openssl_refuses(reactor, files):
     assert "weak.pem: found one that OpenSSL refuses (ee key too small)" in answer.words
 
 
-def test_a_renewed_certificate_is_shown(reactor, files, consumer):
+def test_renewed_client_certificate_is_reloaded(reactor, files, consumer):
     """New connections use it automatically within about a minute."""
     passed = [0.0]
     reactor.seconds = lambda: time.monotonic() + passed[0]
     port = listen(reactor, consumer, files.server_options(asks=True))
-    courier = courier_to(reactor, f"https://{HERE}:{port}", proof=files.client())
-    assert attempts(reactor, courier) == [Answered(200)]
+    sender = create_sender(reactor, f"https://{HERE}:{port}", proof=files.client())
+    assert attempts(reactor, sender) == [Answered(200)]
     files.client()  # the same paths, another certificate
-    passed[0] += LOOK_AGAIN_S + 1  # also expires the idle connection
+    passed[0] += RELOAD_CHECK_S + 1  # also expires the idle connection
     reactor.iterate(0.6)
-    assert attempts(reactor, courier) == [Answered(200)]
+    assert attempts(reactor, sender) == [Answered(200)]
     assert len(set(consumer.shown)) == 2

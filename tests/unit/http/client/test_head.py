@@ -10,10 +10,10 @@ from crowd.http.client.failure import FailureKind
 from crowd.http.client.head import (
     FIELDS_MAX,
     HEAD_BYTES_MAX,
-    answer_head,
-    came_through,
-    one_hop_less,
+    decrement_max_forwards,
     read_head,
+    response_head,
+    traversed_nodes,
 )
 from crowd.http.client.request import parse_destination
 from crowd.model.errors import AttemptFailedError
@@ -27,11 +27,11 @@ def read(*headers, method=b"GET", target=b"/leads?a=%2f", body=b""):
     return read_head(message, UPSTREAM, (b"other", b"this"))
 
 
-def passed_on(*headers, status=200, phrase=b"OK", asked_head=False):
-    return answer_head(status, phrase, "1.1", list(headers), asked_head=asked_head)
+def forwarded_lines(*headers, status=200, phrase=b"OK", is_head_request=False):
+    return response_head(status, phrase, "1.1", list(headers), is_head_request=is_head_request)
 
 
-def test_a_read_reaches_the_upstream_as_it_came():
+def test_proxied_request_keeps_header_order_and_case():
     """It gets the same forwarding headers as a delivery, and no Content-Length if it had none."""
     head = read(
         (b"Host", b"crowd.test"), (b"x-UPPER", b"1"), (b"Range", b"bytes=0-9"),
@@ -53,16 +53,16 @@ def test_a_read_reaches_the_upstream_as_it_came():
     )
 
 
-def test_a_body_has_its_length():
+def test_proxied_body_gets_content_length():
     """The original framing does not matter."""
     assert b"\r\nContent-Length: 3\r\n" in read(body=b"abc")
     assert b"\r\ncontent-length: 0\r\n" in read((b"content-length", b"0"))
 
 
-def test_what_a_read_came_through_is_one_list():
+def test_crowd_through_headers_are_combined_into_one_list():
     """Several headers with one name form one list (RFC 9110, 5.3)."""
     headers = [(b"crowd-THROUGH", b"a, b"), (b"X", b"y"), (b"Crowd-Through", b" c,,")]
-    assert came_through(headers) == [b"a", b"b", b"c"]
+    assert traversed_nodes(headers) == [b"a", b"b", b"c"]
 
 
 @pytest.mark.parametrize(
@@ -81,19 +81,19 @@ def test_what_a_read_came_through_is_one_list():
         ([b"0", b"0"], [b"0", b"0"]),
     ],
 )
-def test_each_hop_takes_one_from_max_forwards(came, goes):
+def test_max_forwards_is_decremented(came, goes):
     """RFC 9110, 7.6.2. Non-numeric values are forwarded unchanged."""
     fields = ((b"A", b"1"), *((b"max-Forwards", value) for value in came), (b"B", b"2"))
-    left = one_hop_less(fields)
+    left = decrement_max_forwards(fields)
     if goes is None:
         assert left is None
     else:
         assert left == ((b"A", b"1"), *((b"max-Forwards", value) for value in goes), (b"B", b"2"))
 
 
-def test_an_answers_fields_keep_their_order_and_case():
+def test_response_headers_keep_order_and_case():
     """The only change is that crowd appends itself to Via."""
-    head = passed_on(
+    head = forwarded_lines(
         (b"server", b"x"), (b"Set-Cookie", b"a=1"), (b"ETag", b'W/"1"'), (b"Set-Cookie", b"b=2"),
         (b"Date", b"then"), (b"Content-Length", b"7"), (b"Location", b"/elsewhere"),
     )  # fmt: skip
@@ -112,15 +112,15 @@ def test_an_answers_fields_keep_their_order_and_case():
         ([b""], [b"1.1 crowd"]),
     ],
 )
-def test_via_grows_at_its_end(came, goes):
+def test_crowd_is_appended_to_last_via_header(came, goes):
     """RFC 9110, 7.6.3."""
-    head = passed_on(*((b"via", value) for value in came))
+    head = forwarded_lines(*((b"via", value) for value in came))
     assert [value for _, value in head.fields] == goes
 
 
-def test_what_is_for_this_hop_ends_here():
+def test_hop_by_hop_response_headers_are_removed():
     """This includes the headers that Connection names."""
-    head = passed_on(
+    head = forwarded_lines(
         (b"Connection", b"close, X-Hop"), (b"X-Hop", b"1"), (b"Keep-Alive", b"timeout=5"),
         (b"Transfer-Encoding", b"chunked"), (b"Trailer", b"X-T"), (b"Upgrade", b"h2c"),
         (b"Proxy-Authenticate", b"Basic"), (b"connection", b"content-length"),
@@ -140,16 +140,16 @@ def test_what_is_for_this_hop_ends_here():
         (b"OK\n", b""),
     ],
 )
-def test_a_reason_phrase_is_text(came, goes):
+def test_reason_phrase_with_control_characters_is_dropped(came, goes):
     """RFC 9112, 4. Nothing depends on the phrase, so dropping it is safe."""
-    assert passed_on(phrase=came).phrase == goes
+    assert forwarded_lines(phrase=came).phrase == goes
 
 
-def test_no_length_in_a_204():
+def test_content_length_is_removed_from_204_but_not_304():
     """RFC 9110, 8.6 forbids it in a 204; in a 304 it describes the cached response."""
-    none = passed_on((b"Content-Length", b"0"), status=204)
+    none = forwarded_lines((b"Content-Length", b"0"), status=204)
     assert (none.length, none.bodiless) == (None, True)
-    assert passed_on((b"Content-Length", b"9"), status=304).length == 9
+    assert forwarded_lines((b"Content-Length", b"9"), status=304).length == 9
 
 
 @pytest.mark.parametrize(
@@ -163,9 +163,9 @@ def test_no_length_in_a_204():
         ("1.1", [(b"A", b"b" * HEAD_BYTES_MAX)], FailureKind.LARGE),
     ],
 )
-def test_what_cannot_be_passed_on(version, headers, kind):
+def test_ambiguous_or_oversized_response_head_is_rejected(version, headers, kind):
     with pytest.raises(AttemptFailedError) as caught:
-        answer_head(200, b"OK", version, headers, asked_head=False)
+        response_head(200, b"OK", version, headers, is_head_request=False)
     assert caught.value.kind is kind
 
 
@@ -173,7 +173,7 @@ NAMES = st.sampled_from([b"Via", b"via", b"Connection", b"X-A", b"Date", b"TE", 
 
 
 @given(st.lists(st.tuples(NAMES, st.sampled_from([b"", b"x-a", b"close", b"1", b"x, via"]))))
-def test_what_is_passed_on_is_what_came_but_for_the_rules(headers):
+def test_end_to_end_response_headers_are_forwarded_unchanged(headers):
     named = {
         token.strip()
         for name, value in headers
@@ -182,7 +182,7 @@ def test_what_is_passed_on_is_what_came_but_for_the_rules(headers):
     } - {b"via"}
     gone = {b"connection", b"te", b"upgrade"} | named
     expected = [(name, value) for name, value in headers if name.lower() not in {*gone, b"via"}]
-    fields = passed_on(*headers).fields
+    fields = forwarded_lines(*headers).fields
     assert [field for field in fields if field[0].lower() != b"via"] == expected
     vias = b", ".join(value for name, value in fields if name.lower() == b"via")
     assert vias.endswith(b"1.1 crowd")

@@ -28,25 +28,25 @@ from crowd.http.client.odd_head import mended
     ],
 )
 @pytest.mark.parametrize("end", [b"\r\n", b"\n"])
-def test_a_head_is_written_anew(odd, strict, end):
+def test_nonconforming_head_is_normalized(odd, strict, end):
     lines = [b"HTTP/1.1 201 Made", *odd.split(b"\r\n"), b"", b"body"]
     assert mended(end.join(lines)) == b"HTTP/1.1 201 -\r\n" + strict + b"\r\nbody"
 
 
 @pytest.mark.parametrize("end", [b"\r\n", b"\n"])
-def test_a_head_without_headers(end):
+def test_head_without_headers_is_normalized(end):
     assert mended(b"HTTP/1.0 200" + end + end) == b"HTTP/1.0 200 -\r\n\r\n"
 
 
 @pytest.mark.parametrize("begun", [b"", b"HT", b"HTTP/1.1 2", b"\r\nHTTP/1.1 200 OK\nX: a\n"])
-def test_more_is_to_come(begun):
+def test_incomplete_head_returns_none(begun):
     assert mended(begun) is None
 
 
 @pytest.mark.parametrize(
     "other", [b"SSH", b"HTTP/1.1 20\n", b"HTTP/1.1 2000 OK\r\n", b"HTTP/2\n", b"<"]
 )
-def test_another_protocol(other):
+def test_invalid_status_line_raises_value_error(other):
     with pytest.raises(ValueError, match="status line"):
         mended(other)
 
@@ -58,7 +58,7 @@ PIECES = st.sampled_from(
 
 
 @given(st.lists(st.binary(max_size=10) | PIECES, max_size=20))
-def test_llhttp_takes_every_head_that_was_written_anew(pieces):
+def test_llhttp_accepts_every_normalized_head(pieces):
     """Otherwise a consumer's 200 would be treated as a failure."""
 
     class Notes:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.http.client.reach import ReachNetworks, numeric
+from crowd.http.client.reach import ReachNetworks, parse_ip
 from crowd.model.definition import Reach
 
 DEFAULT = ReachNetworks(Reach())
@@ -40,7 +40,7 @@ def refusal(bounds, text):
         "2001:0:808:808:0:0:5601:5601",  # Teredo client address, stored inverted
     ],
 )
-def test_by_default_no_machine_is_asked_about_itself(address):
+def test_link_local_and_metadata_addresses_are_denied_by_default(address):
     assert " of reach.deny" in refusal(DEFAULT, address)
 
 
@@ -49,13 +49,13 @@ def test_by_default_no_machine_is_asked_about_itself(address):
     ["127.0.0.1", "10.1.2.3", "192.168.0.1", "8.8.8.8", "::1", "fd12::1", "2001:db8::1",
      "::ffff:10.0.0.1", "64:ff9b::8.8.8.8", "2002:808:808::1", "169.253.255.255", "169.255.0.0"],
 )  # fmt: skip
-def test_by_default_anything_else_is_allowed(address):
+def test_other_addresses_are_allowed_by_default(address):
     """Consumers usually run in private networks."""
     assert refusal(DEFAULT, address) is None
 
 
 @pytest.mark.parametrize("address", ["10.0.0.0", "10.255.255.255", "fd12::5", "::ffff:10.1.2.3"])
-def test_what_allow_names(address):
+def test_address_in_allow_list_is_permitted(address):
     """An IPv4-mapped address is treated as that IPv4 address."""
     assert refusal(INSIDE, address) is None
 
@@ -65,64 +65,69 @@ def test_what_allow_names(address):
     ["11.0.0.0", "127.0.0.1", "fd13::1", "::1", "64:ff9b::10.0.0.1", "2002:a00:1::", "::10.0.0.1",
      "::ffff:11.0.0.1"],
 )  # fmt: skip
-def test_what_allow_does_not_name(address):
+def test_address_outside_allow_list_is_denied(address):
     """This includes translated and tunnelled forms of an allowed address."""
     assert refusal(INSIDE, address) == f"{ip_address(address)} is in no network of reach.allow"
 
 
-def test_allow_decides_alone():
+def test_allow_list_overrides_default_deny_list():
     bounds = ReachNetworks(Reach(allow=("169.254.7.0/24",)))
     assert refusal(bounds, "169.254.7.7") is None
     assert refusal(bounds, "169.254.8.8") is not None
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0", "::", "127.0.0.1", "::1", "::ffff:0.0.0.0"])
-def test_this_machine_has_other_names(address):
+def test_denying_loopback_also_denies_unspecified_address(address):
     """The unspecified address also connects to the local machine."""
     bounds = ReachNetworks(Reach(deny=("127.0.0.0/8", "::1/128")))
     assert refusal(bounds, address) is not None
 
 
-def test_without_any_rule():
+def test_empty_deny_list_allows_everything():
     assert refusal(ReachNetworks(Reach(deny=())), "169.254.169.254") is None
 
 
-def test_the_words_name_address_and_rule():
+def test_denial_names_address_and_rule():
     assert refusal(DEFAULT, "169.254.0.9") == "169.254.0.9 is in 169.254.0.0/16 of reach.deny"
     words = refusal(DEFAULT, "64:ff9b::a9fe:9")
     assert words == "64:ff9b::a9fe:9 (as 169.254.0.9) is in 169.254.0.0/16 of reach.deny"
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.1", "0x7f000001", "2130706433", "1.2.3.4.", ""])
-def test_what_is_not_in_figures_is_a_name(host):
+def test_nonstandard_ip_notation_is_treated_as_hostname(host):
     """The resolver interprets these, and its result is filtered."""
-    assert numeric(host) is None
+    assert parse_ip(host) is None
 
 
-def test_networks_that_are_none():
+def test_invalid_network_raises_value_error():
     """A definition may not have come from a validated configuration file."""
     with pytest.raises(ValueError, match="network"):
         ReachNetworks(Reach(deny=("not-a-network",)))
 
 
 @given(st.integers(0, 2**32 - 1).map(IPv4Address), st.integers(0, 32))
-def test_an_ipv4_address_is_judged_alike_in_every_dress(address, length):
+def test_denied_ipv4_address_is_denied_in_every_ipv6_encoding(address, length):
     network = ip_network((address, length), strict=False)
     denying, allowing = (
         ReachNetworks(Reach(deny=(str(network),))),
         ReachNetworks(Reach(allow=(str(network),))),
     )
-    dresses = [
+    encodings = [
         address,
         IPv6Address(0xFFFF << 32 | int(address)),
         IPv6Address(0x64FF9B << 96 | int(address)),
         IPv6Address(0x2002 << 112 | int(address) << 80),
     ]
-    assert all(denying.refusal(dress) is not None for dress in dresses)
-    assert [allowing.refusal(dress) is None for dress in dresses] == [True, True, False, False]
+    assert all(denying.refusal(encoding) is not None for encoding in encodings)
+    assert [allowing.refusal(encoding) is None for encoding in encodings] == [
+        True,
+        True,
+        False,
+        False,
+    ]
 
 
 @given(st.ip_addresses())
-def test_any_address_has_a_verdict(address):
+def test_any_address_is_allowed_or_denied_with_reason(address):
     words = DEFAULT.refusal(address)
     assert words is None or words.startswith(str(address))

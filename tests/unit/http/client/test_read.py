@@ -76,56 +76,56 @@ class Rig:
 
     def take(self):
         """Start reading the last response's body and return its collector."""
-        taker = Taker()
-        self.results[-1].deliverBody(taker)
-        return taker
+        collector = Taker()
+        self.results[-1].deliverBody(collector)
+        return collector
 
 
-def test_an_answer_is_there_with_its_head_and_its_body_waits():
+def test_response_is_returned_at_head_and_body_waits_for_reader():
     rig = Rig()
     upstream = rig.asked()
     assert upstream.written == GET.head
     upstream.says(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nabc")
     assert rig.kinds == [200]
     assert upstream.paused
-    taker = rig.take()
-    assert (taker.body, taker.end, upstream.paused) == (b"abc", None, False)
+    collector = rig.take()
+    assert (collector.body, collector.end, upstream.paused) == (b"abc", None, False)
     upstream.says(b"def")
-    assert (taker.body, taker.end) == (b"abcdef", ResponseDone)
+    assert (collector.body, collector.end) == (b"abcdef", ResponseDone)
 
 
-def test_who_takes_a_body_can_pause_it():
+def test_reader_can_pause_response_body():
     """Backpressure: while paused, the connection is not read and no timeout runs."""
     rig = Rig(timeout_s=5.0)
     upstream = rig.asked()
     upstream.says(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nabc")
-    taker = rig.take()
-    taker.transport.pauseProducing()
+    collector = rig.take()
+    collector.transport.pauseProducing()
     assert upstream.paused
     rig.pass_s(100)
-    assert (taker.end, upstream.aborted) == (None, False)
-    taker.transport.resumeProducing()
+    assert (collector.end, upstream.aborted) == (None, False)
+    collector.transport.resumeProducing()
     assert not upstream.paused
     rig.pass_s(4)
     upstream.says(b"d")
     rig.pass_s(4)
-    assert taker.end is None
+    assert collector.end is None
     rig.pass_s(2)
-    assert (taker.body, taker.end, upstream.aborted) == (b"abcd", "timeout", True)
+    assert (collector.body, collector.end, upstream.aborted) == (b"abcd", "timeout", True)
 
 
-def test_a_whole_answer_lets_its_connection_go_before_it_is_taken():
+def test_complete_response_frees_connection_before_body_is_read():
     rig = Rig()
     upstream = rig.asked()
     upstream.says(OK)
     rig.ask()
     assert upstream.written == GET.head * 2
     assert rig.pool.connections == 1
-    taker = rig.take()
-    assert (taker.body, taker.end) == (b"ok", ResponseDone)
+    collector = rig.take()
+    assert (collector.body, collector.end) == (b"ok", ResponseDone)
 
 
-def test_reads_at_once_have_a_connection_each_and_no_more_than_reads():
+def test_pool_size_equals_number_of_concurrent_requests():
     rig = Rig()
     first, second = rig.asked(), rig.asked()
     second.says(OK)
@@ -150,14 +150,14 @@ def test_reads_at_once_have_a_connection_each_and_no_more_than_reads():
         ),
     ],
 )
-def test_an_answer_to_head_ends_with_its_head(answer, status):
+def test_response_to_head_request_ends_after_headers(answer, status):
     """Content-Length is ignored (RFC 9110, 9.3.2), and the connection is reused."""
     rig = Rig()
     upstream = rig.asked(HEAD)
     upstream.says(answer)
     assert rig.kinds == [status]
-    taker = rig.take()
-    assert (taker.body, taker.end) == (b"", ResponseDone)
+    collector = rig.take()
+    assert (collector.body, collector.end) == (b"", ResponseDone)
     rig.ask()
     upstream.says(OK)
     assert rig.kinds == [status, 200]
@@ -173,7 +173,7 @@ def test_an_answer_to_head_ends_with_its_head(answer, status):
         b"HTTP/1.1 200 OK\r\n\r\n",
     ],
 )
-def test_a_body_in_an_answer_to_head_ends_the_connection(answer):
+def test_body_in_response_to_head_request_closes_connection(answer):
     """Leftover bytes of one response must never become part of another."""
     rig = Rig()
     upstream = rig.asked(HEAD)
@@ -191,7 +191,7 @@ def test_a_body_in_an_answer_to_head_ends_the_connection(answer):
         b"HTTP/1.1 301 Moved\r\nLocation: /b\r\nContent-Length: 0\r\n\r\n",
     ],
 )
-def test_answers_without_a_body(head):
+def test_bodiless_response_completes_and_connection_is_reused(head):
     rig = Rig()
     upstream = rig.asked()
     upstream.says(head)
@@ -200,20 +200,20 @@ def test_answers_without_a_body(head):
     assert upstream.written == GET.head * 2
 
 
-def test_interim_answers_and_trailers_go_nowhere():
+def test_interim_responses_and_trailers_are_dropped():
     rig = Rig()
     upstream = rig.asked()
     upstream.says(b"HTTP/1.1 100 Continue\r\nX: 1\r\nContent-Length: 0\r\n\r\n" + CHUNKED)
     upstream_fields = rig.results[0].head.fields
-    taker = rig.take()
+    collector = rig.take()
     upstream.says(b"3;ext=1\r\nabc\r\n0\r\nX-Trailer: 1\r\n\r\n")
-    assert (taker.body, taker.end) == (b"abc", ResponseDone)
+    assert (collector.body, collector.end) == (b"abc", ResponseDone)
     assert upstream_fields == [(b"Via", b"1.1 crowd")]
     assert not upstream.aborted
 
 
 @pytest.mark.parametrize("size", [SENT_BYTES_MAX, SENT_BYTES_MAX + 1])
-def test_a_large_request_is_its_connections_last(size):
+def test_connection_is_not_reused_after_large_request(size):
     """An early response (413) would leave the next request waiting behind the unsent bytes."""
     rig = Rig()
     upstream = rig.asked(Read(GET.head, b"x" * (size - len(GET.head))))
@@ -224,7 +224,7 @@ def test_a_large_request_is_its_connections_last(size):
 
 
 @pytest.mark.parametrize("tail", [b"garbage", OK])
-def test_more_than_an_answer_ends_the_connection(tail):
+def test_bytes_after_response_close_connection(tail):
     rig = Rig()
     upstream = rig.asked()
     upstream.says(OK + tail)
@@ -245,26 +245,26 @@ def test_more_than_an_answer_ends_the_connection(tail):
 @pytest.mark.parametrize(
     "tail", [b"!", b"HTTP/1.1 200 Evil\r\nContent-Length: 4\r\nX: y\r\n\r\nevil"]
 )
-def test_what_follows_an_answer_takes_nothing_from_it(head, body, tail):
+def test_bytes_after_response_do_not_alter_it(head, body, tail):
     rig = Rig()
     upstream = rig.asked()
     upstream.says(b"HTTP/1.1 " + head + b"\r\n\r\n" + body + tail)
     answer = rig.results[0].head
     assert (answer.phrase, (b"ETag", b"x") in answer.fields) == (b"Fine", True)
     assert b"X" not in [name for name, _ in answer.fields]
-    taker = rig.take()
-    assert (taker.body, taker.end) == (b"ok" if body else b"", ResponseDone)
+    collector = rig.take()
+    assert (collector.body, collector.end) == (b"ok" if body else b"", ResponseDone)
     assert upstream.aborted
 
 
-def test_a_body_that_ends_with_the_connection():
+def test_http_1_0_body_without_length_ends_at_connection_close():
     rig = Rig()
     upstream = rig.asked()
     upstream.says(b"HTTP/1.0 200 OK\r\n\r\nsome")
-    taker = rig.take()
+    collector = rig.take()
     upstream.says(b" more")
     upstream.lose()
-    assert (taker.body, taker.end) == (b"some more", ResponseDone)
+    assert (collector.body, collector.end) == (b"some more", ResponseDone)
 
 
 @pytest.mark.parametrize(
@@ -275,17 +275,17 @@ def test_a_body_that_ends_with_the_connection():
         (b"HTTP/1.1 200 OK\r\n\r\nsome", ConnectionLost()),
     ],
 )
-def test_a_body_that_is_cut_short_is_said_to_be(answer, error):
+def test_truncated_body_is_reported_as_broken(answer, error):
     rig = Rig()
     upstream = rig.asked()
     upstream.says(answer)
-    taker = rig.take()
+    collector = rig.take()
     upstream.lose(error)
-    assert (taker.body, taker.end) == (b"some", "broken")
+    assert (collector.body, collector.end) == (b"some", "broken")
 
 
 @pytest.mark.parametrize("before", [b"", b"HTTP/1.1 200 OK\r\nContent-Le"])
-def test_no_answer_at_all(before):
+def test_close_before_complete_head_is_reported_as_broken(before):
     rig = Rig()
     upstream = rig.asked()
     if before:
@@ -321,7 +321,7 @@ def test_no_answer_at_all(before):
         (b"HTTP/1.1 103 Early\r\n\r\n" * 4_000, "large"),
     ],
 )
-def test_what_is_no_answer(answer, kind):
+def test_invalid_response_fails_and_closes_connection(answer, kind):
     rig = Rig()
     upstream = rig.asked()
     upstream.says(answer)
@@ -329,16 +329,16 @@ def test_what_is_no_answer(answer, kind):
     assert upstream.aborted
 
 
-def test_a_body_that_goes_wrong():
+def test_invalid_chunk_aborts_body():
     rig = Rig()
     upstream = rig.asked()
     upstream.says(CHUNKED + b"3\r\nabc\r\n")
-    taker = rig.take()
+    collector = rig.take()
     upstream.says(b"no number\r\n")
-    assert (taker.body, taker.end, upstream.aborted) == (b"abc", "malformed", True)
+    assert (collector.body, collector.end, upstream.aborted) == (b"abc", "malformed", True)
 
 
-def test_the_heads_deadline_is_absolute():
+def test_trickling_bytes_do_not_extend_head_deadline():
     rig = Rig(timeout_s=10.0)
     upstream = rig.asked()
     for byte in b"HTTP/1.1 200 OK\r\nX-Very: long head":
@@ -351,50 +351,50 @@ def test_the_heads_deadline_is_absolute():
     assert upstream.aborted
 
 
-def test_framing_is_no_progress():
+def test_chunk_extensions_do_not_reset_body_timeout():
     rig = Rig(timeout_s=5.0)
     upstream = rig.asked()
     upstream.says(CHUNKED)
-    taker = rig.take()
+    collector = rig.take()
     upstream.says(b"3;")
     for _ in range(80):
         rig.pass_s(0.1)
-        if taker.end is None:
+        if collector.end is None:
             upstream.says(b"x" * 100)
-    assert (taker.end, upstream.aborted) == ("timeout", True)
+    assert (collector.end, upstream.aborted) == ("timeout", True)
 
 
 @pytest.mark.parametrize(
     "before", [b"0\r\nX-Trailer: ", b"3;x=", b"0" * 15, b"0\r\n" + b"A: b\r\n" * 9]
 )
-def test_what_is_no_body_has_a_bound(before):
+def test_trailers_and_chunk_extensions_are_size_limited(before):
     """I7: framing bytes are not read without limit."""
     rig = Rig()
     upstream = rig.asked()
     upstream.says(CHUNKED + b"5\r\nhello\r\n")
-    taker = rig.take()
+    collector = rig.take()
     upstream.says(before)
     for _ in range(HEAD_BYTES_MAX // 1_000):
-        assert taker.end is None
+        assert collector.end is None
         upstream.says(b"0" * 1_000)
     upstream.says(b"0" * 1_000)
-    assert (taker.body, taker.end, upstream.aborted) == (b"hello", "malformed", True)
+    assert (collector.body, collector.end, upstream.aborted) == (b"hello", "malformed", True)
 
 
-def test_a_body_in_small_pieces_has_no_bound():
+def test_framing_limit_resets_after_each_chunk():
     rig = Rig()
     upstream = rig.asked()
     upstream.says(CHUNKED)
-    taker = rig.take()
+    collector = rig.take()
     for _ in range(3):
         upstream.says(b"1;" + b"x" * (HEAD_BYTES_MAX - 100) + b"\r\na\r\n")
     upstream.says(b"0\r\nT: " + b"x" * (HEAD_BYTES_MAX - 100))
-    assert taker.end is None
+    assert collector.end is None
     upstream.says(b"\r\n\r\n")
-    assert (taker.body, taker.end, upstream.aborted) == (b"aaa", ResponseDone, False)
+    assert (collector.body, collector.end, upstream.aborted) == (b"aaa", ResponseDone, False)
 
 
-def test_connecting_has_its_own_deadline():
+def test_connect_timeout_is_separate_from_request_timeout():
     """An unresponsive host blocks a request for five seconds."""
     rig = Rig()
     rig.ask()
@@ -403,14 +403,14 @@ def test_connecting_has_its_own_deadline():
     assert rig.endpoint.cancelled == 1
 
 
-def test_a_refused_connection():
+def test_refused_connection_is_reported_as_connect_failure():
     rig = Rig()
     rig.ask()
     rig.endpoint.fail()
     assert rig.kinds == ["connect"]
 
 
-def test_a_handshake_that_does_not_end():
+def test_tls_handshake_is_subject_to_connect_timeout():
     rig = Rig(secure=True)
     upstream = rig.asked()
     assert upstream.written == b""
@@ -419,7 +419,7 @@ def test_a_handshake_that_does_not_end():
     assert upstream.aborted
 
 
-def test_a_handshake_that_ends():
+def test_request_is_sent_only_after_tls_handshake():
     rig = Rig(secure=True)
     upstream = rig.asked()
     upstream.protocol.handshakeCompleted()
@@ -428,7 +428,7 @@ def test_a_handshake_that_ends():
     assert rig.kinds == [200]
 
 
-def test_a_stale_connection_is_replaced_once():
+def test_stale_connection_is_replaced_once():
     """The upstream closed the idle connection, and a read is safe to repeat."""
     rig = Rig()
     first = rig.asked()
@@ -442,7 +442,7 @@ def test_a_stale_connection_is_replaced_once():
     assert rig.kinds == [200, "broken"]
 
 
-def test_a_connection_that_began_to_answer_is_not_replaced():
+def test_request_is_not_resent_after_partial_response():
     """The request may have been expensive for the upstream."""
     rig = Rig()
     first = rig.asked()
@@ -454,7 +454,7 @@ def test_a_connection_that_began_to_answer_is_not_replaced():
     assert rig.endpoint.asked == []
 
 
-def test_an_idle_connection_is_closed_and_no_timer_is_left():
+def test_idle_connection_is_closed_and_leaves_no_timer():
     rig = Rig()
     upstream = rig.asked()
     upstream.says(OK)
@@ -468,22 +468,22 @@ def test_an_idle_connection_is_closed_and_no_timer_is_left():
 REFUSED = b"HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: NTLM TlRM\r\nContent-Length: 0\r\n\r\n"
 
 
-def step_of(reader):
+def login_request(reader):
     return Read(GET.head, b"", reader)
 
 
-def test_a_login_shares_its_connection_with_nobody():
+def test_ntlm_login_uses_dedicated_connection():
     """All steps of the login use one connection, which is neither reused nor shared."""
     rig = Rig()
     shared = rig.asked()
     shared.says(OK)
-    first = rig.asked(step_of("a"))
+    first = rig.asked(login_request("a"))
     first.says(REFUSED)
-    other = rig.asked(step_of("b"))
+    other = rig.asked(login_request("b"))
     rig.ask()
     shared.says(OK)
     assert (len(shared.taken()), len(other.taken())) == (2 * len(GET.head), len(GET.head))
-    rig.ask(step_of("a"))
+    rig.ask(login_request("a"))
     assert first.taken() == 2 * GET.head
     first.says(OK)
     assert first.aborted
@@ -491,12 +491,12 @@ def test_a_login_shares_its_connection_with_nobody():
     assert not shared.aborted
 
 
-def test_a_login_that_does_not_go_on():
+def test_abandoned_login_connections_are_evicted_or_idle_out():
     """Beyond `LOGINS_MAX`, the oldest are closed first."""
     rig = Rig()
     begun = []
     for number in range(LOGINS_MAX + 1):
-        begun.append(rig.asked(step_of(number)))
+        begun.append(rig.asked(login_request(number)))
         begun[-1].says(REFUSED)
     assert [each.aborted for each in begun[:3]] == [True, False, False]
     rig.pass_s(IDLE_S + 1)
@@ -506,9 +506,9 @@ def test_a_login_that_does_not_go_on():
     assert rig.clock.getDelayedCalls() == []
 
 
-def test_two_steps_at_once_of_one_reader():
+def test_concurrent_login_steps_of_one_client_keep_one_connection():
     rig = Rig()
-    sides = [rig.asked(step_of("a")) for _ in range(2)]
+    sides = [rig.asked(login_request("a")) for _ in range(2)]
     for side in sides:
         side.says(REFUSED)
     assert [side.aborted for side in sides] == [False, True]
@@ -516,7 +516,7 @@ def test_two_steps_at_once_of_one_reader():
     assert sides[0].aborted
 
 
-def test_chunks_from_http_1_0_end_the_connection():
+def test_chunked_http_1_0_response_closes_connection():
     """Its framing is unreliable, so later bytes could belong to its body."""
     rig = Rig()
     upstream = rig.asked()
@@ -528,7 +528,7 @@ def test_chunks_from_http_1_0_end_the_connection():
     assert (rig.kinds, upstream.aborted) == ([200], True)
 
 
-def test_an_upstream_that_speaks_unasked_is_not_listened_to():
+def test_unsolicited_response_closes_connection():
     rig = Rig()
     upstream = rig.asked()
     upstream.says(OK)
@@ -538,7 +538,7 @@ def test_an_upstream_that_speaks_unasked_is_not_listened_to():
 
 
 @pytest.mark.parametrize("step", ["connecting", "asked", "taking"])
-def test_a_read_that_nobody_wants_any_more(step):
+def test_cancelled_request_closes_connection(step):
     rig = Rig()
     asked = rig.ask()
     if step == "connecting":
@@ -556,16 +556,16 @@ def test_a_read_that_nobody_wants_any_more(step):
     upstream.lose()
 
 
-def test_the_end_of_a_node():
+def test_abort_fails_in_flight_and_later_requests():
     rig = Rig()
     first = rig.asked()
     first.says(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n")
-    taker = rig.take()
+    collector = rig.take()
     second = rig.asked()
     rig.ask()
     rig.pool.abort()
     rig.ask()
-    assert taker.end == "stopped"
+    assert collector.end == "stopped"
     assert rig.kinds[1:] == ["stopped"] * 3
     assert first.aborted
     assert second.aborted
@@ -581,29 +581,29 @@ ANSWERS = st.sampled_from([
 
 
 @given(ANSWERS, st.lists(st.integers(1, 9), max_size=80), st.data())
-def test_however_an_answer_is_cut_into_pieces_it_is_one_answer(answer, cuts, data):
+def test_fragmenting_and_pausing_do_not_change_response(answer, cuts, data):
     wire, body, end = answer
     rig = Rig()
     upstream = rig.asked()
-    taker = None
+    collector = None
     while wire:
         size = cuts.pop() if cuts else len(wire)
         piece, wire = wire[:size], wire[size:]
         upstream.says(piece)
-        if rig.results and taker is None:
-            taker = rig.take()
-        if taker is not None and taker.end is None and data.draw(st.booleans()):
-            taker.transport.pauseProducing()
+        if rig.results and collector is None:
+            collector = rig.take()
+        if collector is not None and collector.end is None and data.draw(st.booleans()):
+            collector.transport.pauseProducing()
             assert upstream.paused
-            taker.transport.resumeProducing()
-        if taker is not None and taker.end is not None:
+            collector.transport.resumeProducing()
+        if collector is not None and collector.end is not None:
             break
-    assert taker is not None
-    assert (taker.body, taker.end) == (body, end)
+    assert collector is not None
+    assert (collector.body, collector.end) == (body, end)
 
 
 @given(st.binary(max_size=200), st.sampled_from([b"", b"HTTP/1.1 200 OK\r\n", CHUNKED, OK[:-2]]))
-def test_whatever_comes_is_an_answer_or_a_failure(junk, before):
+def test_arbitrary_response_bytes_yield_exactly_one_result(junk, before):
     rig = Rig()
     upstream = rig.asked()
     upstream.protocol.dataReceived(before + junk)

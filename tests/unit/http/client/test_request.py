@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.http.client.request import Naming, parse_destination, request_head, target_at
-from crowd.model.message import CAME_BY_1_0, Message, Position
+from crowd.model.message import HTTP_1_0_MARK, Message, Position
 
 NAMING = Naming("0123abcd-0000000000000007", Position(7), 2)
 
@@ -21,7 +21,7 @@ def head(stored, url="http://api.internal:8080", path=None):
     return request_head(stored, parse_destination(url, path), NAMING)
 
 
-def test_the_seeds_example_byte_for_byte():
+def test_reference_request_is_serialized_byte_for_byte():
     """The original headers come first, followed by those that crowd adds."""
     stored = message(
         [
@@ -56,7 +56,7 @@ def test_the_seeds_example_byte_for_byte():
     )
 
 
-def test_a_replayed_message_says_so():
+def test_replayed_message_has_crowd_replay_header():
     """A consumer may need to handle replayed messages differently."""
     destination = parse_destination("http://api.internal:8080", None)
     naming = Naming("0123abcd-0000000000000007", Position(7), 1, replay=True)
@@ -64,7 +64,7 @@ def test_a_replayed_message_says_so():
     assert b"Crowd-Replay" not in request_head(message(), destination, NAMING)
 
 
-def test_a_consumer_may_see_the_host_that_was_asked_for():
+def test_keeps_host_forwards_original_host_header():
     """The consumer's host is used if an HTTP/1.0 producer sent none."""
     destination = parse_destination("http://api.internal:8080", None, keeps_host=True)
     asked = message([(b"X-A", b"1"), (b"host", b"shop-a.example")])
@@ -73,7 +73,7 @@ def test_a_consumer_may_see_the_host_that_was_asked_for():
         assert [line for line in lines if line.lower().startswith(b"host:")] == [b"Host: " + host]
 
 
-def test_lists_of_proxies_are_continued_where_they_stand():
+def test_existing_forwarding_headers_are_extended_in_place():
     stored = message(
         [
             (b"x-forwarded-for", b"198.51.100.1"),
@@ -97,14 +97,14 @@ def test_lists_of_proxies_are_continued_where_they_stand():
     assert sum(line.lower().startswith(b"x-forwarded-") for line in lines) == 4
 
 
-def test_an_ipv6_producer():
+def test_ipv6_client_address_is_formatted_per_header():
     """RFC 7239 requires brackets and quotes; X-Forwarded-For conventionally has neither."""
     text = head(message(client=b"2001:db8::1"))
     assert b"X-Forwarded-For: 2001:db8::1\r\n" in text
     assert b'Forwarded: for="[2001:db8::1]";proto=http\r\n' in text
 
 
-def test_framing_is_made_for_the_body_that_is_sent():
+def test_framing_headers_are_regenerated_for_stored_body():
     """The producer's framing headers must not desynchronize the consumer's connection."""
     stored = message(
         [
@@ -120,7 +120,7 @@ def test_framing_is_made_for_the_body_that_is_sent():
     assert b"\r\ncontent-length: 4\r\n" in text
 
 
-def test_an_empty_body_has_a_length():
+def test_empty_body_has_content_length_zero():
     assert b"\r\nContent-Length: 0\r\n" in head(message(body=b""))
 
 
@@ -141,7 +141,7 @@ def test_an_empty_body_has_a_length():
         ("http://h", None, b"http://leads.example", b"/"),
     ],
 )
-def test_targets(url, path, target, expected):
+def test_original_target_is_appended_to_consumer_path(url, path, target, expected):
     assert target_at(parse_destination(url, path), target) == expected
 
 
@@ -154,7 +154,7 @@ def test_targets(url, path, target, expected):
         ("http://[::1]:8080", "::1", 8080, b"[::1]:8080"),
     ],
 )
-def test_where_a_consumer_is(url, host, port, authority):
+def test_consumer_url_is_parsed_into_host_port_and_authority(url, host, port, authority):
     destination = parse_destination(url, None)
     assert (destination.host, destination.port, destination.authority) == (host, port, authority)
 
@@ -164,7 +164,7 @@ def test_where_a_consumer_is(url, host, port, authority):
     ["ftp://h", "h:8080", "http://", "http://u:p@h", "http://h?q", "http://h#f", "http://h/ä",
      "http://h/a b", "http://h/a\r\nX: y", "http://h:port"],
 )  # fmt: skip
-def test_what_is_no_consumer(url):
+def test_invalid_consumer_url_raises_value_error(url):
     with pytest.raises(ValueError, match=r"expected|[Pp]ort"):
         parse_destination(url, None)
 
@@ -178,7 +178,7 @@ LISTS = (b"x-forwarded-for", b"forwarded", b"via")
 
 
 @given(st.lists(st.tuples(NAMES, VALUES), max_size=20), st.binary(max_size=64))
-def test_every_header_arrives_in_its_order_and_case(headers, body):
+def test_headers_keep_order_and_case(headers, body):
     """I9: the consumer's parser sees the original headers unchanged and contiguous."""
     headers = [h for h in headers if h[0].lower() not in (*OURS, *LISTS)]
     seen, bodies = [], []
@@ -195,9 +195,9 @@ def test_every_header_arrives_in_its_order_and_case(headers, body):
     assert b"".join(bodies) == body
 
 
-def test_via_has_the_version_that_the_message_came_by():
+def test_via_uses_http_version_of_original_request():
     """RFC 9110, 7.6.3. The internal header that stores the version is not sent."""
-    stored = message([(b"Via", b"1.1 edge"), CAME_BY_1_0])
+    stored = message([(b"Via", b"1.1 edge"), HTTP_1_0_MARK])
     lines = head(stored).split(b"\r\n")
     assert b"Via: 1.1 edge, 1.0 crowd" in lines
     assert not [line for line in lines if line.startswith(b"Crowd-Version")]
@@ -206,7 +206,7 @@ def test_via_has_the_version_that_the_message_came_by():
 @pytest.mark.parametrize(
     ("value", "is_last"), [(b"NTLM x", True), (b"Negotiate x", True), (b"Basic TlRMTQ==", False)]
 )
-def test_a_login_of_a_connection_is_its_last_message(value, is_last):
+def test_connection_based_authentication_adds_connection_close(value, is_last):
     """Later requests on that connection would be authenticated as the same user."""
     text = head(message([(b"authorization", value)]))
     assert (b"\r\nConnection: close\r\n" in text) is is_last

@@ -41,7 +41,7 @@ class Parsed:
         self.refusals.append(reply.status)
 
 
-def crowds(pieces: list[bytes]) -> tuple[list[Seen], list[int]]:
+def parse_with_crowd(pieces: list[bytes]) -> tuple[list[Seen], list[int]]:
     """Return the requests that crowd parses, and the status with which it rejects the rest."""
     receiver = Parsed()
     request_parser = RequestParser(LIMITS, receiver)
@@ -60,15 +60,15 @@ def is_comparable(data: bytes) -> bool:
     return b"0" * 15 not in data and re.search(rb"[0-9A-Fa-f][ \t]+;", data) is None
 
 
-def h11s(data: bytes) -> tuple[list[Seen], bool]:
+def parse_with_h11(data: bytes) -> tuple[list[Seen], bool]:
     """Return the requests that h11 parses, and whether it rejects the rest.
 
     Harmless irregularities are normalized first (docs/internals/decisions/0012-strict-requests.md).
     """
     found: list[Seen] = []
     while True:
-        line, data = _plain(data.lstrip(b"\r\n"))
-        request, data, goes_on = _h11s_first(data)
+        line, data = _normalize(data.lstrip(b"\r\n"))
+        request, data, goes_on = _parse_first_with_h11(data)
         if request is None:
             return found, not goes_on
         found.append(request if line is None else Seen(*line, request.body))
@@ -79,7 +79,7 @@ def h11s(data: bytes) -> tuple[list[Seen], bool]:
 _LINE = re.compile(rb"([^\s:/\"(),]+)[ \t]+([!-\xff]+)[ \t]+HTTP/1\.([0-9]{1,2}) *\r\n")
 
 
-def _plain(data: bytes) -> tuple[tuple[bytes, bytes] | None, bytes]:
+def _normalize(data: bytes) -> tuple[tuple[bytes, bytes] | None, bytes]:
     """Return the method and target, and `data` normalized for h11.
 
     The normalized head has a plain request line, one Host and no control characters.
@@ -94,7 +94,7 @@ def _plain(data: bytes) -> tuple[tuple[bytes, bytes] | None, bytes]:
     return (line[1], line[2]), b"POST / HTTP/%s\r\nHost: a%s%s%s" % (version, head, end, rest)
 
 
-def _h11s_first(data: bytes) -> tuple[Seen | None, bytes, bool]:
+def _parse_first_with_h11(data: bytes) -> tuple[Seen | None, bytes, bool]:
     """Return the first request in `data` or None, the remaining bytes, and whether to continue."""
     connection = h11.Connection(h11.SERVER, max_incomplete_event_size=1 << 20)
     connection.receive_data(data)

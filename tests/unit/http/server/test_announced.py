@@ -55,14 +55,14 @@ V6 = bytes(range(32)) + (1).to_bytes(2) + (2).to_bytes(2)
         (binary(0x21, 0x31, bytes(216)), ProxyHeader(232)),
     ],
 )
-def test_headers(data, header):
+def test_valid_header_is_parsed(data, header):
     """Trailing bytes are ignored, and every incomplete prefix returns None."""
     assert read_header(data + POST) == header
     assert read_header(data) == header
     assert all(read_header(data[:size]) is None for size in range(len(data)))
 
 
-def test_addresses_of_ip_6():
+def test_v2_header_with_ipv6_addresses_is_parsed():
     header = read_header(binary(0x21, 0x21, V6))
     assert header.source == ("1:203:405:607:809:a0b:c0d:e0f", 1)
     assert header.destination[1] == 2
@@ -82,7 +82,7 @@ def test_addresses_of_ip_6():
         binary(more=b"\x20"), b"\x16\x03\x01\x02\x00",
     ],
 )  # fmt: skip
-def test_what_is_no_header(data):
+def test_malformed_header_is_rejected(data):
     with pytest.raises(MalformedHeaderError):
         read_header(data)
 
@@ -94,7 +94,7 @@ def test_what_is_no_header(data):
         st.binary(max_size=60).map(lambda tail: b"PROXY " + tail),
     )
 )
-def test_any_bytes_are_a_header_or_its_error(data):
+def test_arbitrary_bytes_raise_only_malformed_header_error(data):
     try:
         header = read_header(data)
     except MalformedHeaderError:
@@ -126,7 +126,7 @@ class Balancer:
 
 
 @pytest.mark.parametrize("size", [1, 5, 1000])
-def test_the_producer_is_whom_the_balancer_names(door, size):
+def test_message_has_client_address_and_scheme_from_proxy_header(door, size):
     balancer = Balancer(door)
     data = binary(more=TLS) + POST
     for at in range(0, len(data), size):
@@ -138,13 +138,13 @@ def test_the_producer_is_whom_the_balancer_names(door, size):
     assert balancer.factory.pending == 0
 
 
-def test_a_balancers_own_connection_is_its_own(door):
+def test_local_command_uses_balancer_address(door):
     balancer = Balancer(door)
     balancer.protocol.dataReceived(binary(0x20, 0x00, b"") + POST)
     assert door.message_log.messages[0].client == b"192.0.2.7"
 
 
-def test_whoever_sends_no_header_is_refused(door):
+def test_missing_late_or_untrusted_proxy_header_is_rejected(door):
     plain = Balancer(door)
     plain.protocol.dataReceived(POST)
     plain.protocol.dataReceived(LINE + POST)
@@ -161,14 +161,14 @@ def test_whoever_sends_no_header_is_refused(door):
     assert Balancer(door, IPv4Address("TCP", "::ffff:192.0.2.8", 1)).protocol is not None
 
 
-def test_a_second_header_is_no_request(door):
+def test_second_proxy_header_gets_400(door):
     balancer = Balancer(door)
     balancer.protocol.dataReceived(LINE + LINE + POST)
     assert balancer.statuses == [400]
     assert door.message_log.offered == []
 
 
-def test_ends_are_handed_on(door):
+def test_connection_close_is_propagated_to_wrapped_protocol(door):
     from twisted.internet.error import ConnectionDone
     from twisted.python.failure import Failure
 

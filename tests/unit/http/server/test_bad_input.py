@@ -69,7 +69,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_bad_requests_are_refused(door, post, case):
+def test_bad_request_gets_problem_response_and_is_not_stored(door, post, case):
     data, status = BAD[case]
     producer = door.connect()
     producer.send(data)
@@ -93,7 +93,7 @@ def test_bad_requests_are_refused(door, post, case):
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_bad_requests_cost_no_earlier_answer(door, post, case):
+def test_bad_request_does_not_affect_earlier_pipelined_request(door, post, case):
     data, status = BAD[case]
     producer = door.connect()
     producer.send(post(b"/leads", b"good") + data)
@@ -120,7 +120,7 @@ def test_bad_requests_cost_no_earlier_answer(door, post, case):
         (b"POST /leads#fragment", 404),
     ],
 )
-def test_requests_that_no_route_takes(door, line, status):
+def test_unrouted_request_gets_404_or_405(door, line, status):
     producer = door.connect()
     producer.send(line + b" HTTP/1.1\r\nHost: a\r\n\r\n")
     data = producer.taken()
@@ -145,7 +145,7 @@ def test_requests_that_no_route_takes(door, line, status):
         (b"GET /leads HTTP/1.1\r\nHost: a\r\n\r\nHEAD /leads HTTP/1.1\r\nHost: a b\r\n\r\n", 400),
     ],
 )  # fmt: skip
-def test_a_refusal_of_head_has_no_body(door, data, status):
+def test_error_response_to_head_request_has_no_body(door, data, status):
     """RFC 9110, 9.3.2: the client would parse a body as the next response."""
     producer = door.connect()
     producer.send(data)
@@ -156,7 +156,7 @@ def test_a_refusal_of_head_has_no_body(door, data, status):
     assert producer.is_ending
 
 
-def test_a_refusal_of_what_follows_head_has_its_body(door):
+def test_error_response_to_request_after_head_has_body(door):
     for rest in (
         b"GET /leads HTTP/1.1\r\nHost: a b\r\n\r\n",
         b"(",
@@ -170,7 +170,7 @@ def test_a_refusal_of_what_follows_head_has_its_body(door):
         assert producer.is_ending
 
 
-def test_connect_ends_the_connection(door):
+def test_connect_method_closes_connection(door):
     producer = door.connect()
     producer.send(b"CONNECT a:1 HTTP/1.1\r\nHost: a:1\r\n\r\nPOST /leads HTTP/1.1\r\n")
     assert producer.answers[0].status in (400, 404, 405)
@@ -200,7 +200,7 @@ REQUEST_PIECES = st.sampled_from(
 @example([b"POST /leads HTTP/1.1\r\n", b"Host: a\r\n", b" ", b"\x01"], [1], False)
 @example([HEAD, b"A: \x01b\r\n", b"C: d\r\n", b" e"], [1, 2], False)
 @example([HEAD, b"A: \x01b\r\n", b"C: d\r\n", b"\r\n"], [1, 3], True)
-def test_any_bytes_get_answers_or_an_end(make_door, pieces, cuts, ends):
+def test_arbitrary_bytes_get_valid_responses_or_a_close(make_door, pieces, cuts, ends):
     """Fuzz: nothing raises, and TCP fragmentation does not change the responses."""
     data = b"".join(pieces)
     outcomes = []
@@ -227,7 +227,7 @@ def test_any_bytes_get_answers_or_an_end(make_door, pieces, cuts, ends):
 
 @settings(max_examples=200, deadline=None)
 @given(data=st.binary(max_size=300))
-def test_any_tail_of_bytes(make_door, data):
+def test_random_bytes_after_valid_request_do_not_affect_it(make_door, data):
     door = make_door()
     producer = door.connect()
     producer.send(HEAD + b"Content-Length: 2\r\n\r\nok" + data)

@@ -9,23 +9,23 @@ from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
 from crowd.http.server.channel import DRAIN_IDLE_S
-from crowd.model.message import CAME_BY_1_0
+from crowd.model.message import HTTP_1_0_MARK
 from crowd.producers.router import Router
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
-SEED = (
+REFERENCE_REQUEST = (
     b"POST /leads HTTP/1.1\r\nHost: crowd.test\r\nContent-Type: application/json\r\n"
     b"Accept: application/json\r\nContent-Length: 57\r\n\r\n"
     b'{"message":"this is a lead message", "shop": "a23m07b23"}'
 )
 
 
-def test_the_seeds_request_gets_the_seeds_answer(door):
+def test_reference_request_gets_exact_reference_response(door):
     """I1: the response is not sent before the message is accepted."""
     producer = door.connect()
-    producer.send(SEED)
+    producer.send(REFERENCE_REQUEST)
     door.turn()
     assert producer.taken() == b""
     door.message_log.answer_all()
@@ -43,7 +43,7 @@ def test_the_seeds_request_gets_the_seeds_answer(door):
     assert not producer.is_ending
 
 
-def test_gzip_where_the_producer_accepts_it(door, post):
+def test_response_is_gzipped_if_producer_accepts_gzip(door, post):
     producer = door.connect()
     producer.send(post(b"/leads", b"x", b"Accept-Encoding: br, gzip"))
     producer.send(post(b"/leads", b"x", b"Accept-Encoding: gzip;q=0"))
@@ -55,13 +55,13 @@ def test_gzip_where_the_producer_accepts_it(door, post):
     assert b"content-encoding" not in plain.fields
 
 
-def test_a_request_is_the_same_however_it_is_cut(door):
-    whole, dribbled = door.connect(), door.connect()
-    whole.send(SEED)
-    for place in range(len(SEED)):
-        dribbled.send(SEED[place : place + 1])
+def test_fragmented_request_yields_same_message(door):
+    whole, bytewise = door.connect(), door.connect()
+    whole.send(REFERENCE_REQUEST)
+    for place in range(len(REFERENCE_REQUEST)):
+        bytewise.send(REFERENCE_REQUEST[place : place + 1])
     door.message_log.answer_all()
-    assert whole.statuses == dribbled.statuses == [200]
+    assert whole.statuses == bytewise.statuses == [200]
     first, second = door.message_log.messages
     assert first == second
 
@@ -83,7 +83,7 @@ def test_pipelined_requests_are_answered_in_order(door, post):
     assert producer.transport.writes == before + 1
 
 
-def test_connection_close_is_kept(door, post):
+def test_connection_close_header_is_honoured(door, post):
     producer = door.connect()
     producer.send(post(b"/leads", b"x", b"Connection: close") + post(b"/leads", b"late"))
     door.message_log.answer_all()
@@ -92,7 +92,7 @@ def test_connection_close_is_kept(door, post):
     assert len(door.message_log.offered) == 1
 
 
-def test_http_1_0(door):
+def test_http_1_0_closes_unless_keep_alive_is_requested(door):
     """HTTP/1.0 requests need no Host header."""
     once, more = door.connect(), door.connect()
     once.send(b"POST /leads HTTP/1.0\r\nContent-Length: 1\r\n\r\nx")
@@ -103,7 +103,7 @@ def test_http_1_0(door):
     assert more.answers[0].fields[b"connection"] == b"keep-alive"
 
 
-def test_the_authority_of_an_absolute_target_is_the_host(door):
+def test_absolute_target_authority_becomes_host_header(door):
     """Without a Host header, the authority is used for `node.hosts` and sent to consumers."""
     producer = door.connect()
     door.producers.use(Router(door.producer_api.app, (b"a.test",)))
@@ -111,11 +111,11 @@ def test_the_authority_of_an_absolute_target_is_the_host(door):
     door.message_log.answer_all()
     (message,) = door.message_log.messages
     assert message.target == b"/leads"
-    assert message.headers == ((b"Host", b"a.test"), (b"X-A", b"b"), CAME_BY_1_0)
+    assert message.headers == ((b"Host", b"a.test"), (b"X-A", b"b"), HTTP_1_0_MARK)
     assert producer.statuses == [200]
 
 
-def test_a_chunked_body_is_one_body(door):
+def test_chunked_body_is_stored_without_extensions_or_trailers(door):
     producer = door.connect()
     producer.send(
         b"POST /leads HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nX-A: b\r\n\r\n"
@@ -129,7 +129,7 @@ def test_a_chunked_body_is_one_body(door):
     assert door.producers.budget.used == 0
 
 
-def test_100_continue(door):
+def test_100_continue_is_sent_only_if_body_will_be_read(door):
     head = b"Host: a\r\nContent-Length: 3\r\nExpect: 100-Continue\r\n\r\n"
     producer = door.connect()
     producer.send(b"POST /leads HTTP/1.1\r\n" + head)
@@ -146,7 +146,7 @@ def test_100_continue(door):
         assert refused.is_ending
 
 
-def test_100_continue_waits_for_earlier_answers(door, post):
+def test_100_continue_waits_for_earlier_responses(door, post):
     producer = door.connect()
     producer.send(
         post(b"/leads", b"1") + b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n"
@@ -160,7 +160,7 @@ def test_100_continue_waits_for_earlier_answers(door, post):
     assert data.endswith(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
-def test_an_offer_to_upgrade_is_ignored(door):
+def test_upgrade_header_is_ignored(door):
     """Java's and curl's clients offer HTTP/2 on a first request, even one with a body."""
     producer = door.connect()
     upgrade = (
@@ -181,7 +181,7 @@ def test_an_offer_to_upgrade_is_ignored(door):
     assert door.message_log.messages[0].headers == headers
 
 
-def test_a_producer_that_leaves_is_forgotten(door, post):
+def test_disconnected_producer_gets_no_response_and_frees_budget(door, post):
     """Its messages are still processed, and count toward the budget until then."""
     producer = door.connect()
     producer.send(post(b"/leads", b"x") + post(b"/leads", b"x"))
@@ -195,7 +195,7 @@ def test_a_producer_that_leaves_is_forgotten(door, post):
     assert door.producers.budget.used == 0
 
 
-def test_several_answers_to_a_half_closed_connection_end_it_once(door, post):
+def test_half_closed_connection_closes_once_after_all_responses(door, post):
     """The responses are written in the same reactor iteration that detects the end of input."""
     for rest in (b"", b"POST /leads HTTP/1.1\r\n"):
         producer = door.connect()
@@ -208,7 +208,7 @@ def test_several_answers_to_a_half_closed_connection_end_it_once(door, post):
         assert producer.transport.disconnecting
 
 
-def test_half_closed_connections_get_their_answers(door, post):
+def test_half_closed_connection_gets_its_response(door, post):
     producer, idle = door.connect(), door.connect()
     producer.send(post(b"/leads", b"x"))
     producer.channel.readConnectionLost()
@@ -223,7 +223,7 @@ def test_half_closed_connections_get_their_answers(door, post):
 # --- Timeouts -----------------------------------------------------------------------------------
 
 
-def test_an_idle_connection_is_closed(make_door, post):
+def test_idle_connection_is_closed(make_door, post):
     door = make_door(idle_s=10.0)
     fresh, used = door.connect(), door.connect()
     door.wait(8)
@@ -237,7 +237,7 @@ def test_an_idle_connection_is_closed(make_door, post):
     assert used.statuses == [200]
 
 
-def test_a_slow_head_is_refused_however_it_dribbles(make_door):
+def test_slow_head_gets_408_despite_trickling_bytes(make_door):
     door = make_door(head_s=5.0)
     producer = door.connect()
     producer.send(b"POST /leads HTTP/1.1\r\n")
@@ -250,7 +250,7 @@ def test_a_slow_head_is_refused_however_it_dribbles(make_door):
     assert producer.transport.aborted
 
 
-def test_a_slow_body_is_refused_however_it_dribbles(make_door):
+def test_slow_body_gets_408_despite_trickling_bytes(make_door):
     door = make_door(head_s=5.0, body_s=8.0)
     producer = door.connect()
     producer.send(b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\n")
@@ -267,7 +267,7 @@ def test_a_slow_body_is_refused_however_it_dribbles(make_door):
     assert door.producers.budget.used == 0
 
 
-def test_a_body_that_flows_has_all_the_time_that_it_needs(make_door):
+def test_body_above_minimum_rate_does_not_time_out(make_door):
     """At 500 bytes per second or more, `body_s` does not apply; a slower body gets 408."""
     door = make_door(body_s=8.0)
     producer = door.connect()
@@ -289,7 +289,7 @@ def test_a_body_that_flows_has_all_the_time_that_it_needs(make_door):
     assert slower.statuses == [408]
 
 
-def test_an_answer_that_never_comes_ends_the_connection(make_door, post):
+def test_response_timeout_aborts_connection(make_door, post):
     door = make_door(answer_s=20.0)
     producer = door.connect()
     producer.send(post(b"/leads", b"x"))
@@ -299,7 +299,7 @@ def test_an_answer_that_never_comes_ends_the_connection(make_door, post):
     assert producer.transport.aborted
 
 
-def test_the_date_moves_on(door, post):
+def test_date_header_follows_clock(door, post):
     producer = door.connect()
     door.wait(60)
     producer.send(post(b"/nowhere"))
@@ -309,7 +309,7 @@ def test_the_date_moves_on(door, post):
 # --- Backpressure -------------------------------------------------------------------------------
 
 
-def test_a_deep_pipeline_is_not_read(make_door, post):
+def test_reading_pauses_at_pipeline_limit(make_door, post):
     """I7: a connection with too many pending requests is paused and loses none of them."""
     door = make_door(pipeline_max=4)
     producer = door.connect()
@@ -325,7 +325,7 @@ def test_a_deep_pipeline_is_not_read(make_door, post):
     assert [len(message.body) for message in door.message_log.messages] == [len(body)] * 10
 
 
-def test_a_pipeline_ends_at_its_bound_within_what_came_at_once(make_door, post):
+def test_pipeline_limit_applies_within_one_packet(make_door, post):
     door = make_door(pipeline_max=4)
     producer = door.connect()
     producer.send(b"".join(post(b"/leads", b"%d" % number) for number in range(30)))
@@ -342,7 +342,7 @@ def test_a_pipeline_ends_at_its_bound_within_what_came_at_once(make_door, post):
     assert not producer.is_paused
 
 
-def test_requests_that_are_answered_at_once_fill_no_pipeline(make_door, post):
+def test_immediately_answered_requests_do_not_stall_pipeline(make_door, post):
     """Parsing resumes in later reactor iterations, so other connections are served in between."""
     door = make_door(pipeline_max=4)
     producer = door.connect()
@@ -359,7 +359,7 @@ def test_requests_that_are_answered_at_once_fill_no_pipeline(make_door, post):
     assert producer.statuses == [404] * 10 + [200] * 2
 
 
-def test_a_pipeline_that_ends_beyond_its_bound_is_answered_whole(make_door, post):
+def test_requests_beyond_pipeline_limit_are_answered_before_close(make_door, post):
     """Covers both a half-close and Connection: close."""
     door = make_door(pipeline_max=4)
     closed, last = door.connect(), door.connect()
@@ -375,7 +375,7 @@ def test_a_pipeline_that_ends_beyond_its_bound_is_answered_whole(make_door, post
         assert producer.is_ending
 
 
-def test_bodies_in_flight_are_bounded_over_all_connections(make_door, post):
+def test_in_flight_bytes_are_limited_across_connections(make_door, post):
     """I7: at `limits.in_flight`, connections pause and later resume in order."""
     door = make_door(in_flight_bytes_max=300_000)
     producers = [door.connect() for _ in range(5)]
@@ -392,7 +392,7 @@ def test_bodies_in_flight_are_bounded_over_all_connections(make_door, post):
     assert door.producers.budget.used == 0
 
 
-def test_a_request_that_waited_too_long_for_room_is_not_stored(make_door, post):
+def test_request_waiting_too_long_for_budget_gets_503(make_door, post):
     door = make_door(in_flight_bytes_max=150_000, answer_s=30.0, body_s=5.0)
     first, ahead, second = (door.connect() for _ in range(3))
     for each in (first, ahead, second):
@@ -404,7 +404,7 @@ def test_a_request_that_waited_too_long_for_room_is_not_stored(make_door, post):
     assert second.answers[0].fields[b"retry-after"] == b"1"
 
 
-def test_small_requests_over_the_bound_wait_too(make_door, post):
+def test_small_request_over_budget_is_accepted_then_connection_pauses(make_door, post):
     door = make_door(in_flight_bytes_max=5_000)
     first, second = door.connect(), door.connect()
     first.send(post(b"/leads", bytes(3_000)))
@@ -419,7 +419,7 @@ def test_small_requests_over_the_bound_wait_too(make_door, post):
     assert door.producers.budget.used == 0
 
 
-def test_a_producer_that_does_not_read_is_not_read(door, post):
+def test_reading_pauses_while_producer_does_not_read_responses(door, post):
     producer = door.connect()
     producer.channel.pauseProducing()
     producer.send(post(b"/leads", b"x"))
@@ -434,7 +434,7 @@ def test_a_producer_that_does_not_read_is_not_read(door, post):
 # --- Shutdown -----------------------------------------------------------------------------------
 
 
-def test_draining_answers_what_is_in_flight(door, post):
+def test_drain_completes_in_flight_requests(door, post):
     """On SIGTERM busy connections close after responding, idle ones soon; new ones are refused."""
     idle, late, busy, midway = (door.connect() for _ in range(4))
     busy.send(post(b"/leads", b"x"))
@@ -459,7 +459,7 @@ def test_draining_answers_what_is_in_flight(door, post):
     assert drained.called
 
 
-def test_connections_are_bounded(make_door):
+def test_connections_beyond_limit_are_refused(make_door):
     door = make_door(connections_max=1, connections_over=1)
     door.connect()
     door.connect()

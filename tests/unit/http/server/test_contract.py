@@ -252,7 +252,7 @@ REQUESTS = {
 }
 
 
-def _showing(certificate: bytes, key: bytes, authority: bytes | None = None) -> Any:
+def _tls_options(certificate: bytes, key: bytes, authority: bytes | None = None) -> Any:
     """Return TLS options that present `certificate` and verify peers if given `authority`."""
     asked = None if authority is None else read_certificates(authority)
     return make_options(read_certificates(certificate), read_key(key), asked)
@@ -303,12 +303,12 @@ class Upstream(protocol.Protocol):
 
 
 CONTRACT = Path(__file__).with_name("contract.txt")
-SHOWN_BYTES = 400
+PRINTED_BYTES_MAX = 400
 
 
 def _body(body: bytes) -> str:
     """Return the body as readable text, or its length and hash if it is long."""
-    if len(body) > SHOWN_BYTES:
+    if len(body) > PRINTED_BYTES_MAX:
         return f"{len(body)} bytes, {sha256(body).hexdigest()[:16]}"
     return repr(body)[1:]
 
@@ -352,37 +352,37 @@ async def hear(later: Callable[..., object]) -> str:
     later(upstreams.abort)
     through = Through(upstreams, b"thisnode")
     doors = {policy.path: Door(policy) for policy in (POLICY, MANY)}
-    route_doors = RouteDoors(doors, lambda: 0, time.monotonic)
-    pages = MessagePages(Standings(), {"/leads", "/keyed"}, route_doors)
+    admissions = RouteDoors(doors, lambda: 0, time.monotonic)
+    pages = MessagePages(Standings(), {"/leads", "/keyed"}, admissions)
     producer_api = ProducerAPI(
-        message_log, (*routes, reads), lambda: time.time_ns() // 1000, through, route_doors, None,
+        message_log, (*routes, reads), lambda: time.time_ns() // 1000, through, admissions, None,
         Waiting(Waits(), {"/any/<path:rest>": 9.0}, reactor), pages,
     )  # fmt: skip
     endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
-    router = Router(producer_api.app, (), route_doors)
+    router = Router(producer_api.app, (), admissions)
     producers = Producers(reactor, router, WebLimits(), time.time)
     listener = ProducerListener(reactor, [endpoint], producers, drain_s=2.0)
     listener.startService()
     later(listener.stopService)
     (port,) = await listener.listening
-    heard = []
+    transcript = []
     for name, request in REQUESTS.items():
         stored, keys = len(message_log.stored), len(message_log.digests)
         target = endpoints.TCP4ClientEndpoint(reactor, "127.0.0.1", port.getHost().port)
         client = await endpoints.connectProtocol(target, Client(request))
-        heard += [f"# {name}", *_answer(await client.done)]
+        transcript += [f"# {name}", *_answer(await client.done)]
         for message in message_log.stored[stored:]:
-            heard += _message(message)
-        heard += [
+            transcript += _message(message)
+        transcript += [
             f"  key {sha256(key).hexdigest()[:16]}" for key in message_log.digests[keys:] if key
         ]
-    return "\n".join([*heard, ""])
+    return "\n".join([*transcript, ""])
 
 
 class TestContract(TestCase):
     """Responses and stored messages match contract.txt."""
 
-    def test_what_is_heard_and_stored(self):
+    def test_responses_and_stored_messages_match_contract(self):
         async def run() -> None:
             assert await hear(self.addCleanup) == CONTRACT.read_text("utf-8")
             assert len(self.flushLoggedErrors(RuntimeError)) == 1
@@ -393,7 +393,7 @@ class TestContract(TestCase):
 class TestReadsOverTLS(TestCase):
     """Proxying of a large response with TLS on both sides, to a client that pauses."""
 
-    def test_a_long_answer_to_a_reader_that_stops(self):
+    def test_large_response_reaches_client_that_pauses(self):
         ours = make_authority("ours")
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
@@ -402,7 +402,7 @@ class TestReadsOverTLS(TestCase):
 
         async def run() -> None:
             size = 4 << 20
-            context = _showing(*make_node(*ours, "ours", "server", ["127.0.0.1"]))
+            context = _tls_options(*make_node(*ours, "ours", "server", ["127.0.0.1"]))
 
             def listens() -> Any:
                 plain = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
@@ -454,7 +454,7 @@ class TestReadsOverTLS(TestCase):
 class TestListener(TestCase):
     """The listening service over real sockets."""
 
-    def test_a_taken_port_is_an_error_of_listening(self):
+    def test_port_in_use_fails_listening(self):
         async def run() -> None:
             port = await endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1").listen(
                 protocol.Factory()
@@ -477,7 +477,7 @@ class TestListener(TestCase):
 
         return defer.Deferred.fromCoroutine(run())
 
-    def test_https_with_a_client_that_would_like_http2(self):
+    def test_https_negotiates_http_1_1_when_client_offers_http2(self):
         """A client that offers HTTP/2 gets HTTP/1.1, and the message records the https scheme."""
 
         async def run() -> None:
@@ -486,7 +486,7 @@ class TestListener(TestCase):
             router = Router(ProducerAPI(message_log, routes, lambda: 0).app)
             producers = Producers(reactor, router, WebLimits(), time.time)
             plain = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
-            context = _showing(*make_authority("leads"))
+            context = _tls_options(*make_authority("leads"))
             endpoint = endpoints.wrapServerTLS(context, plain)
             listener = ProducerListener(reactor, [endpoint], producers, drain_s=2.0)
             listener.startService()
@@ -505,24 +505,24 @@ class TestListener(TestCase):
 
         return defer.Deferred.fromCoroutine(run())
 
-    def test_a_certificate_says_who_posts(self):
+    def test_client_certificate_authenticates_producer(self):
         """The handshake verifies the authority; admission checks the certificate's names."""
 
         async def run(shown: str) -> bytes:
             message_log = ContractMessageLog()
             authority, key = make_authority("leads")
             made = make_node(authority, key, "leads", "a", ["127.0.0.1"])
-            context = _showing(*made, authority)
+            context = _tls_options(*made, authority)
             policy = Policy(
                 "/leads",
                 ("POST",),
                 certificates=(CertificatePolicy("shop", ("dns:shop.leads.crowd",)),),
             )
-            route_doors = RouteDoors({"/leads": Door(policy)}, lambda: 0, time.monotonic)
+            admissions = RouteDoors({"/leads": Door(policy)}, lambda: 0, time.monotonic)
             routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
-            producer_api = ProducerAPI(message_log, routes, lambda: 0, None, route_doors)
+            producer_api = ProducerAPI(message_log, routes, lambda: 0, None, admissions)
             producers = Producers(
-                reactor, Router(producer_api.app, (), route_doors), WebLimits(), time.time
+                reactor, Router(producer_api.app, (), admissions), WebLimits(), time.time
             )
             plain = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
             endpoint = endpoints.wrapServerTLS(context, plain)
@@ -530,7 +530,7 @@ class TestListener(TestCase):
             listener.startService()
             self.addCleanup(listener.stopService)
             (port,) = await listener.listening
-            own = _showing(*make_node(authority, key, "leads", shown, ["127.0.0.1"]))
+            own = _tls_options(*make_node(authority, key, "leads", shown, ["127.0.0.1"]))
             target = endpoints.wrapClientTLS(
                 own,
                 endpoints.TCP4ClientEndpoint(reactor, "127.0.0.1", port.getHost().port),

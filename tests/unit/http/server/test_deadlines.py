@@ -7,7 +7,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
 GET = b"GET /api/a HTTP/1.1\r\nHost: a\r\n\r\n"
-HALVES = {
+PARTIAL_REQUESTS = {
     "head": (b"POST /le", 10),
     "body": (b"POST /leads HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nx", 60),
 }
@@ -15,10 +15,10 @@ ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n"
 UNREAD_S = 30
 
 
-@pytest.fixture(params=HALVES)
+@pytest.fixture(params=PARTIAL_REQUESTS)
 def half(request):
     """Return a partial request and the timeout for its remainder, in seconds."""
-    return HALVES[request.param]
+    return PARTIAL_REQUESTS[request.param]
 
 
 def asked(door, data):
@@ -28,7 +28,7 @@ def asked(door, data):
     return reader, door.endpoint.succeed()
 
 
-def test_half_a_request_behind_an_answer_that_flows(door, half):
+def test_partial_request_times_out_behind_streaming_response(door, half):
     """The request keeps its normal deadline, and the earlier response is not truncated."""
     rest, within_s = half
     reader, upstream = asked(door, GET + rest)
@@ -46,7 +46,7 @@ def test_half_a_request_behind_an_answer_that_flows(door, half):
     assert reader.is_ending
 
 
-def test_half_a_request_behind_an_answer_that_comes_late(door, half):
+def test_partial_request_times_out_behind_late_response(door, half):
     rest, within_s = half
     reader, upstream = asked(door, GET + rest)
     door.wait(within_s - 1)
@@ -57,8 +57,8 @@ def test_half_a_request_behind_an_answer_that_comes_late(door, half):
     assert reader.statuses == [200, 408]
 
 
-def test_half_a_request_of_a_reader_that_takes_its_answer_now_and_then(door):
-    rest, within_s = HALVES["head"]
+def test_write_pauses_do_not_extend_request_deadline(door):
+    rest, within_s = PARTIAL_REQUESTS["head"]
     reader, upstream = asked(door, GET + rest)
     upstream.says(ANSWER + b"abc")
     for _ in range(within_s):
@@ -71,7 +71,7 @@ def test_half_a_request_of_a_reader_that_takes_its_answer_now_and_then(door):
     assert reader.statuses == [200, 408]
 
 
-def test_a_reader_that_takes_nothing_is_let_go_whatever_it_sends(door, half):
+def test_client_that_does_not_read_is_aborted_despite_partial_request(door, half):
     """Neither a partial request nor its rejection extends the write deadline."""
     rest, _ = half
     reader, upstream = asked(door, GET + rest)
@@ -83,25 +83,25 @@ def test_a_reader_that_takes_nothing_is_let_go_whatever_it_sends(door, half):
     assert reader.transport.aborted
 
 
-def test_half_a_request_that_came_before_its_reader_stopped_taking(door):
+def test_write_deadline_applies_while_request_body_is_pending(door):
     """The body deadline is 60 s, but the write deadline is 30 s."""
     reader, upstream = asked(door, GET)
     upstream.says(ANSWER + b"abc")
-    reader.send(HALVES["body"][0])
+    reader.send(PARTIAL_REQUESTS["body"][0])
     reader.channel.pauseProducing()
     door.wait(UNREAD_S + 1)
     assert reader.transport.aborted
     assert reader.statuses == []
 
 
-def test_a_long_answer_behind_which_a_request_goes_on(door):
+def test_long_response_does_not_shorten_next_request_deadline(door):
     reader, upstream = asked(door, GET)
     upstream.says(ANSWER + b"a")
     for piece in (b"b", b"c"):
         door.wait(50)
         upstream.says(piece)
     door.wait(15)
-    reader.send(HALVES["body"][0])
+    reader.send(PARTIAL_REQUESTS["body"][0])
     door.wait(30)
     upstream.says(b"d")
     door.wait(25)
@@ -112,9 +112,9 @@ def test_a_long_answer_behind_which_a_request_goes_on(door):
     assert reader.statuses == [200, 200]
 
 
-def test_half_closed_within_a_request_the_answer_has_its_time(door, post):
+def test_half_close_within_request_still_answers_earlier_request(door, post):
     producer = door.connect()
-    producer.send(post(b"/leads", b"x") + HALVES["head"][0])
+    producer.send(post(b"/leads", b"x") + PARTIAL_REQUESTS["head"][0])
     producer.channel.readConnectionLost()
     door.wait(30)
     assert not producer.transport.aborted
@@ -122,8 +122,8 @@ def test_half_closed_within_a_request_the_answer_has_its_time(door, post):
     assert producer.statuses == [200]
 
 
-@pytest.mark.parametrize("rest", [rest for rest, _ in HALVES.values()])
-def test_who_waits_for_room_is_not_slow(make_door, post, rest):
+@pytest.mark.parametrize("rest", [rest for rest, _ in PARTIAL_REQUESTS.values()])
+def test_connection_paused_for_budget_gets_503_not_408(make_door, post, rest):
     door = make_door(in_flight_bytes_max=5_000, body_bytes_max=2_000)
     holder, waiter = door.connect(), door.connect()
     holder.send(post(b"/leads", bytes(1_500)))
@@ -138,11 +138,11 @@ def test_who_waits_for_room_is_not_slow(make_door, post, rest):
     assert waiter.statuses == [200, 503]
 
 
-def test_who_has_room_and_is_not_read_is_not_cut(make_door, post):
+def test_request_deadline_starts_when_reading_resumes(make_door, post):
     door = make_door(in_flight_bytes_max=5_000, body_bytes_max=2_000)
     holder, waiter = door.connect(), door.connect()
     holder.send(post(b"/leads", bytes(1_500)))
-    waiter.send(post(b"/leads", bytes(1_500)) + HALVES["body"][0])
+    waiter.send(post(b"/leads", bytes(1_500)) + PARTIAL_REQUESTS["body"][0])
     waiter.channel.pauseProducing()
     door.message_log.answer_all()
     door.wait(125)
@@ -154,7 +154,7 @@ def test_who_has_room_and_is_not_read_is_not_cut(make_door, post):
     assert waiter.statuses == [200, 200]
 
 
-def test_who_waited_for_room_has_all_its_time(make_door, post, half):
+def test_request_gets_full_timeout_after_waiting_for_budget(make_door, post, half):
     rest, within_s = half
     door = make_door(in_flight_bytes_max=5_000, body_bytes_max=2_000)
     holder, waiter = door.connect(), door.connect()

@@ -24,7 +24,7 @@ ERRORS = {"refuse": BacklogFullError, "unknown": OutcomeUnknownError}
 @pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(data=mutated(), sizes=CUTS, steps=STEPS, ends=st.booleans())
-def test_an_answer_or_an_end(make_door, data, sizes, steps, ends):
+def test_every_request_gets_a_response_or_a_close(make_door, data, sizes, steps, ends):
     door = make_door(
         pipeline_max=4, in_flight_bytes_max=20_000,
         head_s=4.0, body_s=5.0, idle_s=6.0, answer_s=8.0, linger_s=1.0,

@@ -59,14 +59,14 @@ def feed(request_parser, data):
 
 
 @pytest.mark.parametrize("kind", ["length", "chunked"])
-def test_a_request_parser_holds_no_body_that_it_handed_on(traced, kind):
+def test_parser_does_not_retain_body_after_passing_it_on(traced, kind):
     request_parser = RequestParser(WebLimits(), Taker())
     feed(request_parser, whole(kind))
     assert traced() < BODY_BYTES / 4
 
 
 @pytest.mark.parametrize("kind", ["length", "chunked"])
-def test_an_idle_connection_holds_no_body(door, traced, kind):
+def test_idle_connection_does_not_retain_body(door, traced, kind):
     producer = door.connect()
     producer.send(whole(kind))
     door.message_log.answer_all()
@@ -81,7 +81,7 @@ def test_an_idle_connection_holds_no_body(door, traced, kind):
     [whole("length"), whole("length")[:-1], whole("chunked")[:-1]],
     ids=["whole", "length", "chunked"],
 )
-def test_a_connection_that_is_gone_holds_nothing(door, traced, data):
+def test_closed_connection_is_freed_without_cycle_collection(door, traced, data):
     """Cycle collections are rare by design (`crowd.node.garbage`)."""
     producer = door.connect()
     producer.send(data)
@@ -95,14 +95,14 @@ def test_a_connection_that_is_gone_holds_nothing(door, traced, data):
     assert traced() < BODY_BYTES / 4
 
 
-def test_a_message_that_is_offered_is_held_once(door, traced):
+def test_proposed_message_is_in_memory_only_once(door, traced):
     """Only the encoded message is retained, not the received bytes as well."""
     door.connect().send(whole("length"))
     assert len(door.message_log.offered) == 1
     assert traced() < BODY_BYTES * 1.5
 
 
-def test_a_read_holds_no_body_that_was_passed_on(door, traced):
+def test_proxied_request_does_not_retain_forwarded_body(door, traced):
     """Its budget is released when the first chunk of the response arrives."""
     reader = door.connect()
     reader.send(whole("length").replace(b"POST /leads", b"GET /api/a", 1))
@@ -114,7 +114,7 @@ def test_a_read_holds_no_body_that_was_passed_on(door, traced):
 
 
 @pytest.mark.parametrize("answer", [b"", b"a", b"ab"])
-def test_a_read_that_is_over_is_in_no_cycle(door, traced, answer):
+def test_finished_proxied_request_leaves_no_reference_cycle(door, traced, answer):
     reader = door.connect()
     reader.send(whole("length").replace(b"POST /leads", b"GET /api/a", 1))
     upstream = door.endpoint.succeed()
@@ -130,7 +130,7 @@ def test_a_read_that_is_over_is_in_no_cycle(door, traced, answer):
     assert traced() < BODY_BYTES / 2
 
 
-def test_a_body_in_tiny_chunks_takes_what_is_counted(traced):
+def test_body_in_tiny_chunks_has_no_per_chunk_memory_overhead(traced):
     request_parser = RequestParser(WebLimits(), Taker())
     feed(request_parser, CHUNKED + b"2\r\nab\r\n" * 50_000)
     assert traced() < 200_000

@@ -25,7 +25,7 @@ from tests.unit.http.server.hostile.table import THEMES
 from tests.unit.producers.conftest import Answers
 
 SENTINEL = NEXT.replace(b"next", b"last")
-AT_ONCE = 40
+CONCURRENCY = 40
 BYTEWISE_MAX = 2_000
 """Longer cases test size limits and are sent in 97-byte fragments instead."""
 
@@ -53,7 +53,7 @@ def expected(case: Case) -> tuple[list[int], list[bytes]]:
     return [*case.answers, *([200] * more)], [*case.stored, *([b"last"] * more)]
 
 
-def test_the_table_is_sound():
+def test_case_table_is_consistent():
     names = [f"{theme}: {case.name}" for theme, cases in THEMES.items() for case in cases]
     assert len(set(names)) == len(names) >= 260
     for case in CASES:
@@ -62,7 +62,7 @@ def test_the_table_is_sound():
 
 @pytest.mark.parametrize("whole", [True, False], ids=["whole", "bytewise"])
 @pytest.mark.parametrize("theme", THEMES)
-def test_in_memory(make_door, theme, whole):
+def test_hostile_cases_in_memory(make_door, theme, whole):
     """The cases run against the channel alone; bytes after a rejection are ignored."""
     for case in THEMES[theme]:
         door = make_door()
@@ -159,7 +159,7 @@ class TestOverSockets(TestCase):
                 if found != expected(case):
                     wrong.append((case.name, "expected", expected(case), "found", found))
 
-        await defer.gatherResults([defer.ensureDeferred(work()) for _ in range(AT_ONCE)])
+        await defer.gatherResults([defer.ensureDeferred(work()) for _ in range(CONCURRENCY)])
         assert not wrong, wrong
 
 

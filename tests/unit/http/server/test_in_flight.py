@@ -71,7 +71,7 @@ class Crowded:
                 self.close(place)
 
 
-def test_what_came_with_a_body_over_the_bound_is_given_back(make_door):
+def test_budget_of_pipelined_request_over_limit_is_released(make_door):
     """A connection waiting for budget must still account for what its next request reserved."""
     door = make_door(**LIMITS)
     first, second, both = (door.connect() for _ in range(3))
@@ -100,7 +100,7 @@ def test_what_came_with_a_body_over_the_bound_is_given_back(make_door):
         ("end", 2, True),
     ]
 )
-def test_nothing_is_held_for_connections_that_are_gone(make_door, steps):
+def test_budget_is_fully_released_after_connections_close(make_door, steps):
     """This holds for any input and any order of responses."""
     door = make_door(**LIMITS)
     crowded = Crowded(door)

@@ -14,7 +14,7 @@ from twisted.logger import capturedLogs
 
 from crowd.http.server.limits import WebLimits
 from crowd.http.server.problems import BAD_TARGET, problem_reply
-from crowd.http.server.request_parser import KNOWN_BYTES_MAX, RequestParser
+from crowd.http.server.request_parser import CACHED_HEAD_BYTES_MAX, RequestParser
 from tests.unit.http.server.hostile.grammar import CUTS, cut, requests
 
 KEYS = st.sampled_from(
@@ -41,7 +41,7 @@ def keyed(draw):
 
 
 @st.composite
-def alike(draw):
+def similar_requests(draw):
     """Generate pipelined requests, each a small variation of the previous one."""
     request = draw(keyed() | keyed() | requests())
     found = [request]
@@ -98,7 +98,7 @@ def told(pieces, limits=None):
     return receiver.told
 
 
-def singly(data):
+def bytewise(data):
     return [data[at : at + 1] for at in range(len(data))]
 
 
@@ -122,19 +122,19 @@ def twice(*lines, body=b"abc", version=b"1.1"):
 @example(data=keys(b"1", b"2", ahead=b"X-A: Idempotency-Key: 3\r\n"), sizes=[7])
 @example(data=keys(b"1", b"2\r\nContent-Length: 3\r\n\r\nabcGET / HTTP/1.1\r\nA: "), sizes=[7])
 @settings(max_examples=400, deadline=None)
-@given(data=alike(), sizes=CUTS)
-def test_what_is_found_does_not_depend_on_what_came_before(data, sizes):
-    oracle = told(singly(data))
+@given(data=similar_requests(), sizes=CUTS)
+def test_parse_result_does_not_depend_on_previous_request(data, sizes):
+    oracle = told(bytewise(data))
     assert told([data]) == oracle
     assert told(cut(data, sizes)) == oracle
 
 
 @example(data=keys(b"1", b"x" * 300), length=200)
-@given(data=alike(), length=st.integers(30, 400))
+@given(data=similar_requests(), length=st.integers(30, 400))
 @settings(deadline=None)
-def test_the_bound_of_a_head_holds_for_one_that_is_known(data, length):
+def test_head_size_limit_applies_to_cached_head(data, length):
     limits = WebLimits(head_bytes_max=length)
-    assert told([data], limits) == told(singly(data), limits)
+    assert told([data], limits) == told(bytewise(data), limits)
 
 
 @pytest.fixture
@@ -152,18 +152,18 @@ def read(monkeypatch):
 
 
 @pytest.mark.parametrize("ahead", [b"", b"Connection: keep-alive\r\n"])
-def test_llhttp_reads_the_first_of_requests_that_are_alike(read, ahead):
+def test_llhttp_parses_only_first_of_similar_requests(read, ahead):
     found = told([keys(b"1", b"1", b"2", b'"3"', ahead=ahead)])
     assert len(found) == 8
     assert len(read) == 2, "a head and a body"
 
 
-def test_llhttp_reads_long_heads_each_time(read):
+def test_long_heads_are_not_cached(read):
     """This limits the memory used per connection."""
-    told([keys(b"1", b"1", b"2", ahead=b"X-A: %s\r\n" % (b"x" * KNOWN_BYTES_MAX))])
+    told([keys(b"1", b"1", b"2", ahead=b"X-A: %s\r\n" % (b"x" * CACHED_HEAD_BYTES_MAX))])
     assert len(read) == 6
     read.clear()
-    told([keys(b"1", b"1", b"2" * KNOWN_BYTES_MAX)])
+    told([keys(b"1", b"1", b"2" * CACHED_HEAD_BYTES_MAX)])
     assert len(read) == 4, "the second is as the first"
 
 
@@ -172,13 +172,13 @@ def test_llhttp_reads_long_heads_each_time(read):
     [keys(b"a b"), keys(b"1", ahead=b"A: b\r\n"), keys(b"2")[:-1], keys(b"2").replace(b"POST", b"PUT")],
     ids=["a blank", "a field more", "a body that is not there yet", "another method"],
 )  # fmt: skip
-def test_llhttp_reads_what_is_not(read, other):
+def test_llhttp_parses_request_that_differs_from_cached_head(read, other):
     told([keys(b"1"), other])
     head, end, body = other.partition(b"\r\n\r\n")
     assert read[2:] == [b"POST / HTTP/1.1" + head[head.index(b"\r\n") :] + end, body]
 
 
-def test_a_request_like_the_last_is_refused_at_its_head_as_well():
+def test_cached_head_can_still_be_rejected_by_receiver():
     class Wary(Told):
         def head(self, *head, **expects):
             super().head(*head, **expects)
@@ -186,7 +186,7 @@ def test_a_request_like_the_last_is_refused_at_its_head_as_well():
 
     receivers = Wary(), Wary()
     for receiver, pieces in zip(
-        receivers, ([keys(b"1", b"2", b"3")], singly(keys(b"1", b"2", b"3"))), strict=True
+        receivers, ([keys(b"1", b"2", b"3")], bytewise(keys(b"1", b"2", b"3"))), strict=True
     ):
         receiver.request_parser = request_parser = RequestParser(WebLimits(), receiver)
         for piece in pieces:
@@ -195,7 +195,7 @@ def test_a_request_like_the_last_is_refused_at_its_head_as_well():
     assert len(receivers[0].told) == 4
 
 
-def test_a_defect_loses_the_connection_and_is_told():
+def test_receiver_exception_is_logged_and_returns_500():
     class Broken(Told):
         def request(self, *request):
             super().request(*request)

@@ -100,7 +100,7 @@ class TestOverload(TestCase):
         found: int = port.getHost().port
         return found
 
-    def test_a_slow_head_and_a_slow_body(self) -> defer.Deferred[None]:
+    def test_slow_head_and_slow_body_get_408(self) -> defer.Deferred[None]:
         """Both get 408 at their deadline, even while bytes trickle in."""
 
         async def run() -> None:
@@ -119,7 +119,7 @@ class TestOverload(TestCase):
 
         return defer.ensureDeferred(run())
 
-    def test_answers_that_nobody_reads(self) -> defer.Deferred[None]:
+    def test_client_that_never_reads_is_disconnected(self) -> defer.Deferred[None]:
         """The server stops reading, closes the connection and releases its budget."""
 
         async def run() -> None:
@@ -129,7 +129,7 @@ class TestOverload(TestCase):
 
         return defer.ensureDeferred(run())
 
-    def test_more_connections_than_there_is_room_for_wait(self) -> defer.Deferred[None]:
+    def test_connections_beyond_limit_wait_in_backlog(self) -> defer.Deferred[None]:
         """Connections are not accepted while the node is full, and are served afterwards."""
 
         def connect(port: int) -> socket.socket:
@@ -166,7 +166,7 @@ class TestOverload(TestCase):
         return defer.ensureDeferred(run())
 
 
-def test_a_reactor_that_is_late_accepts_no_more(make_door, post):
+def test_accepting_pauses_while_reactor_lags(make_door, post):
     """Existing connections are still served."""
     door = make_door()
     changes: list[bool] = []
@@ -186,7 +186,7 @@ def test_a_reactor_that_is_late_accepts_no_more(make_door, post):
     assert door.producers.connection_limit.pauses == 1
 
 
-def test_idle_connections_make_room(make_door, post):
+def test_idle_connections_close_early_at_connection_limit(make_door, post):
     door = make_door(connections_max=20)
     idle = [door.connect() for _ in range(19)]
     busy = door.connect()
@@ -204,14 +204,14 @@ class FewDescriptors:
         self.most = most
         self.used = 0
 
-    def are_few(self):
+    def should_pause(self):
         return self.used >= self.most
 
-    def are_back(self):
+    def may_resume(self):
         return self.used < self.most
 
 
-def test_producers_wait_while_descriptors_are_short(make_door):
+def test_accepting_pauses_while_file_descriptors_are_low(make_door):
     """Idle connections are closed early, and the condition is logged only once."""
     few = FewDescriptors(3)
     door = make_door()
@@ -236,7 +236,7 @@ def test_producers_wait_while_descriptors_are_short(make_door):
 
 
 @given(st.integers(1, 500), st.lists(st.one_of(st.integers(0, 600), st.floats(0, 3)), max_size=40))
-def test_a_connection_limit_against_a_model(most, seen):
+def test_connection_limit_matches_model(most, seen):
     """Accepting pauses from the limit until the count drops enough, and while the reactor lags."""
     connection_limit = ConnectionLimit(most)
     assert connection_limit.goes_on

@@ -39,11 +39,11 @@ def client(text, peer=b"10.0.0.1", field="X-Forwarded-For", name=None):
         ('fe80::1%"; for=evil', "10.0.0.1"),
     ],
 )
-def test_a_list_is_believed_from_the_right_as_far_as_proxies_are(text, found):
+def test_forwarded_for_is_read_from_right_through_trusted_proxies(text, found):
     assert client(text) == found
 
 
-def test_a_trusted_proxy_may_be_a_neighbour_on_a_link():
+def test_trusted_proxy_may_have_link_local_address():
     """The zone ID is only the local name of the interface."""
     near = Proxies(("fe80::/10",), "X-Forwarded-For")
     headers = [(b"X-Forwarded-For", b"203.0.113.5")]
@@ -51,12 +51,12 @@ def test_a_trusted_proxy_may_be_a_neighbour_on_a_link():
     assert near.client(b"fe80::1%eth0", []) == b"fe80::1"
 
 
-def test_who_is_no_trusted_proxy_says_nothing_of_others():
+def test_forwarded_for_from_untrusted_peer_is_ignored():
     for peer in (b"192.0.2.7", b"", b"fe80::1%eth0", b"11.0.0.1"):
         assert client("203.0.113.5", peer) == peer.decode()
 
 
-def test_the_other_field_is_anybodys_to_write():
+def test_only_configured_forwarding_header_is_used():
     assert client("for=203.0.113.5", name="Forwarded") == "10.0.0.1"
     assert client("203.0.113.5", field="Forwarded", name="X-Forwarded-For") == "10.0.0.1"
 
@@ -81,22 +81,22 @@ def test_the_other_field_is_anybodys_to_write():
         ('for=198.51.100.1;x="\\", for="[2001:db8::1]"', "10.0.0.1"),
     ],
 )
-def test_forwarded(text, found):
+def test_forwarded_header_is_parsed(text, found):
     """RFC 7239, including quoted strings."""
     assert client(text, field="Forwarded") == found
 
 
-def test_a_list_without_end_is_believed_to_a_bound():
+def test_at_most_hops_max_entries_are_read():
     assert client("203.0.113.5" + ", 10.0.0.2" * (HOPS_MAX + 5)) == "10.0.0.2"
 
 
 @given(st.text(max_size=60).map(lambda text: text.encode("latin-1", "replace").decode("latin-1")),
        st.sampled_from(["X-Forwarded-For", "Forwarded"]))  # fmt: skip
-def test_any_list_has_an_address(text, field):
+def test_arbitrary_header_value_yields_an_address(text, field):
     assert client(text, field=field)
 
 
-def test_who_comes_over_a_unix_socket_can_be_trusted_as_well():
+def test_unix_socket_peer_can_be_trusted():
     """Such a peer has no address; the socket's permissions control who can connect."""
     headers = [(b"X-Forwarded-For", b"198.51.100.1, 203.0.113.5")]
     assert Proxies(("unix",), "X-Forwarded-For").client(b"", headers) == b"203.0.113.5"
@@ -117,7 +117,7 @@ def test_who_comes_over_a_unix_socket_can_be_trusted_as_well():
         ("", b""),
     ],
 )
-def test_an_ipv4_peer_is_one_on_every_port(host, shown):
+def test_ipv4_mapped_peer_address_is_normalized(host, shown):
     assert plain(host) == shown
 
 
@@ -134,7 +134,7 @@ def test_an_ipv4_peer_is_one_on_every_port(host, shown):
         (b"", [b"https"], b"came"),
     ],
 )
-def test_a_trusted_proxy_says_whether_it_ended_tls(peer, said, scheme):
+def test_scheme_is_taken_from_trusted_x_forwarded_proto(peer, said, scheme):
     headers = [(b"X-Forwarded-Proto", each) for each in said]
     assert Proxies(NETWORKS, "X-Forwarded-For").scheme(peer, headers, b"came") == scheme
 
@@ -150,7 +150,7 @@ def test_a_trusted_proxy_says_whether_it_ended_tls(peer, said, scheme):
         ({"X-Forwarded-Ssl": "yes"}, b"came"),
     ],
 )
-def test_a_proxy_may_say_it_in_other_words(said, scheme):
+def test_alternative_scheme_headers_are_used_unless_they_conflict(said, scheme):
     """An upstream API rejects a request with http in one header and https in another."""
     headers = [(name.encode(), value.encode()) for name, value in said.items()]
     assert Proxies(NETWORKS, "X-Forwarded-For").scheme(b"10.0.0.1", headers, b"came") == scheme

@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
-from crowd.http.server.budget import LOOKS, Standstill
+from crowd.http.server.budget import STALL_CHECKS, Standstill
 from crowd.http.server.limits import SLICE_BYTES
 
 KIB = 1024
@@ -35,11 +35,11 @@ def door(make_door):
     return make_door(**LIMITS)
 
 
-def begin(door, count, came, size=BODY):
-    """Connect `count` producers that each send `came` bytes of a `size`-byte body."""
+def begin(door, count, sent_bytes, size=BODY):
+    """Connect `count` producers that each send `sent_bytes` bytes of a `size`-byte body."""
     producers = [door.connect() for _ in range(count)]
     for each in producers:
-        each.send(head(size) + bytes(came))
+        each.send(head(size) + bytes(sent_bytes))
     return producers
 
 
@@ -56,7 +56,7 @@ def fill(door):
 
 
 @pytest.mark.parametrize("count", [3, 81, 1000])
-def test_what_is_announced_holds_no_room(door, count):
+def test_declared_length_does_not_reserve_budget(door, count):
     """Producers that declare large bodies but send one byte do not affect others."""
     slow = begin(door, count, 1)
     for size in (10, SLICE_BYTES, BODY):
@@ -78,7 +78,7 @@ def test_what_is_announced_holds_no_room(door, count):
     ],
     ids=["two writes", "a slice", "chunked", "expects 100"],
 )
-def test_a_small_body_never_waits(door, pieces):
+def test_small_body_never_waits_for_budget(door, pieces):
     fill(door)
     other = door.connect()
     for piece in pieces:
@@ -88,14 +88,14 @@ def test_a_small_body_never_waits(door, pieces):
     assert b" 200 OK" in other.taken()
 
 
-def test_bodies_that_stand_make_room_for_those_that_wait(door):
+def test_stalled_uploads_are_evicted_for_waiting_requests(door):
     """Evicted producers get 503 with Retry-After."""
-    standing = fill(door)
+    stalled = fill(door)
     other = door.connect()
     other.send(head(BODY) + bytes(BODY))
     assert other.is_paused
-    door.wait(LOOKS / 2 + 1)
-    refused = [each for each in standing if each.statuses]
+    door.wait(STALL_CHECKS / 2 + 1)
+    refused = [each for each in stalled if each.statuses]
     assert refused
     assert {each.statuses[0] for each in refused} == {503}
     assert refused[0].answers[0].fields[b"retry-after"] == b"1"
@@ -106,14 +106,14 @@ def test_bodies_that_stand_make_room_for_those_that_wait(door):
     pytest.fail("it waits on")
 
 
-def test_nobody_is_refused_while_nobody_waits(door):
-    standing = begin(door, 3, 30 * KIB)
+def test_stalled_uploads_are_kept_while_no_request_waits(door):
+    stalled = begin(door, 3, 30 * KIB)
     door.wait(50)
-    assert not any(each.statuses for each in standing)
+    assert not any(each.statuses for each in stalled)
 
 
 @pytest.mark.parametrize("chunked", [False, True])
-def test_all_who_are_slow_and_honest_get_through(make_door, chunked):
+def test_slow_but_progressing_uploads_all_succeed(make_door, chunked):
     """Sixty concurrent uploads at 24 KiB/s each total six times the budget."""
     door = make_door(in_flight_bytes_max=10 * BODY, body_bytes_max=BODY)
     producers = [door.connect() for _ in range(CONNECTIONS)]
@@ -136,7 +136,7 @@ def test_all_who_are_slow_and_honest_get_through(make_door, chunked):
     assert door.producers.budget.used == 0
 
 
-def test_a_slow_log_holds_no_more_than_the_bound(door):
+def test_slow_log_does_not_exceed_budget(door):
     """Complete requests count until the log replies, even if the producer has disconnected."""
     for _ in range(CONNECTIONS):
         other = door.connect()
@@ -151,7 +151,7 @@ def test_a_slow_log_holds_no_more_than_the_bound(door):
     assert len(door.message_log.offered) == CONNECTIONS
 
 
-def test_a_pipeline_waits_for_its_own_answers(door):
+def test_pipeline_over_budget_pauses_until_its_responses_are_sent(door):
     fill(door)
     other = door.connect()
     other.send(head(300) + bytes(300) + head(300))
@@ -164,12 +164,12 @@ def test_a_pipeline_waits_for_its_own_answers(door):
     assert other.statuses == [200, 200]
 
 
-def test_a_large_body_is_asked_for_when_there_is_room(door):
-    standing = fill(door)
+def test_100_continue_for_large_body_waits_for_budget(door):
+    stalled = fill(door)
     other = door.connect()
     other.send(head(BODY, b"Expect: 100-continue"))
     assert other.taken() == b""
-    for each in standing:
+    for each in stalled:
         each.channel.connectionLost(Failure(ConnectionDone()))
     door.turn()
     assert other.taken() == b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -177,8 +177,8 @@ def test_a_large_body_is_asked_for_when_there_is_room(door):
     assert is_stored(door, other)
 
 
-def test_who_goes_past_the_bound_makes_way_at_its_end(door):
-    standing = fill(door)
+def test_over_budget_slot_passes_on_when_its_connection_closes(door):
+    stalled = fill(door)
     budget = door.producers.budget
     seen = set()
     while budget.ahead is not None:
@@ -186,17 +186,17 @@ def test_who_goes_past_the_bound_makes_way_at_its_end(door):
         seen.add(budget.ahead)
         budget.ahead.connectionLost(Failure(ConnectionDone()))
     assert not budget.waiting
-    for each in standing:
+    for each in stalled:
         if each.channel not in seen:
             each.channel.connectionLost(Failure(ConnectionDone()))
     assert budget.used == 0
 
 
-def test_a_node_that_stood_still_blames_nobody():
+def test_stall_detector_counts_polls_not_elapsed_time():
     """A paused node must not evict uploads, and a progressing upload is not stalled."""
     standstill = Standstill()
-    for number in range(LOOKS):
+    for number in range(STALL_CHECKS):
         assert standstill.look({"stands": 5, "comes": number * SLICE_BYTES}) == []
-    assert standstill.look({"stands": 6, "comes": LOOKS * SLICE_BYTES}) == ["stands"]
+    assert standstill.look({"stands": 6, "comes": STALL_CHECKS * SLICE_BYTES}) == ["stands"]
     assert standstill.look({}) == []
     assert standstill.look({"stands": 6}) == []

@@ -47,7 +47,7 @@ class Seen:
         request.reply(make_reply(200, (), b"seen"))
 
 
-def test_every_problem_of_the_files_is_told(tmp_path):
+def test_every_invalid_tls_file_is_reported(tmp_path):
     authority = Authority(tmp_path, "ours")
     certificate, key = authority.issue("door")
     other, _ = authority.issue("other")
@@ -73,7 +73,7 @@ def test_every_problem_of_the_files_is_told(tmp_path):
         (x25519.X25519PrivateKey.generate, "found another kind of key; expected RSA, ECDSA"),
     ],
 )
-def test_a_key_that_no_handshake_takes_is_a_problem(tmp_path, made, words):
+def test_unusable_key_is_rejected_at_startup_and_reload(tmp_path, made, words):
     """A failed reload keeps the current certificate and does not raise."""
     authority = Authority(tmp_path, "ours")
     certificate, key = authority.issue("door")
@@ -92,7 +92,7 @@ def test_a_key_that_no_handshake_takes_is_a_problem(tmp_path, made, words):
     assert len(caught.value.problems) == 1
 
 
-def test_a_certificate_that_does_not_hold_yet_is_not_taken_for_one_that_does(tmp_path):
+def test_reload_ignores_certificate_that_is_not_yet_valid(tmp_path):
     authority = Authority(tmp_path, "ours")
     certificate, key = authority.issue("door", days=20)
     tls = ProducerTLS(ProducerPortTLS(certificate, key, None, "require"), now)
@@ -105,7 +105,7 @@ def test_a_certificate_that_does_not_hold_yet_is_not_taken_for_one_that_does(tmp
     assert tls.expires > before
 
 
-def test_a_certificate_with_names_that_cannot_be_read_has_its_common_name(tmp_path):
+def test_unparsable_alt_names_fall_back_to_common_name(tmp_path):
     """An X.400 address is one such name."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "shop-7")])
@@ -124,7 +124,7 @@ def test_a_certificate_with_names_that_cannot_be_read_has_its_common_name(tmp_pa
     assert certificate_names(Shown()) == ("cn:shop-7",)
 
 
-def test_a_connection_that_the_node_takes_no_more_is_closed(tmp_path):
+def test_tls_factory_returns_no_protocol_when_wrapped_factory_refuses(tmp_path):
     files = ProducerPortTLS(*Authority(tmp_path, "ours").issue("door"), None, "require")
 
     class Full(Factory):
@@ -153,7 +153,7 @@ class TestHandshakes(TestCase):
         (port,) = await listener.listening
         return seen, port.getHost().port
 
-    def test_who_a_producer_is(self):
+    def test_handler_sees_client_certificate_names(self):
         """The handler sees the certificate's common and alternative names, or None without one."""
         directory = self._directory()
         ours, clients = Authority(directory, "ours"), Authority(directory, "clients")
@@ -186,7 +186,7 @@ class TestHandshakes(TestCase):
 
         return defer.ensureDeferred(run())
 
-    def test_a_handshake_that_does_not_come_ends(self):
+    def test_stalled_handshake_times_out(self):
         """The request head deadline applies, not the much longer idle timeout."""
         import socket
 

@@ -15,9 +15,9 @@ from crowd.http.server.fields import (
     PACKED_BYTES_MAX,
     FieldKind,
     accepts_gzip,
+    classify_headers,
+    classify_next,
     kind_of,
-    sort_fields,
-    sort_next,
     with_key,
 )
 from crowd.http.server.problems import NO_QUORUM, PROBLEMS, SCHEMA_MISMATCH, problem_reply
@@ -39,19 +39,19 @@ PAGES_OF_PROBLEMS = ("reference/http-api.md", "internals/admin-api.md")
         (b",;=,,gzip;q", True), (b"gzipped", False),
     ],
 )  # fmt: skip
-def test_gzip_only_where_it_is_accepted(encodings, accepted):
+def test_accept_encoding_gzip_negotiation(encodings, accepted):
     assert accepts_gzip(encodings) is accepted
 
 
 @given(st.binary(max_size=60))
-def test_any_accept_encoding_is_read(encodings):
+def test_arbitrary_accept_encoding_does_not_raise(encodings):
     assert accepts_gzip(encodings) in (True, False)
 
 
-def test_connection_names_fields_of_this_hop():
+def test_headers_named_in_connection_are_dropped():
     headers = [(b"X-A", b"1"), (b"connection", b"close, x-a"), (b"Host", b"h"), (b"X-B", b"2"),
                (b"Connection", b"HOST ,x-c,"), (b"X-C", b"3")]  # fmt: skip
-    fields = sort_fields(headers)
+    fields = classify_headers(headers)
     assert fields.kept == [(b"Host", b"h"), (b"X-B", b"2")]
     assert fields.unusual
 
@@ -75,37 +75,37 @@ def said(fields):
 
 
 @given(KEYED | HEADERS, st.data())
-def test_the_next_request_says_what_it_says_alone(before, data):
+def test_header_parsing_does_not_depend_on_previous_request(before, data):
     headers = data.draw(HEADERS | st.just(before))
     if headers is before and before:
         place = data.draw(st.integers(0, len(before) - 1))
         name = data.draw(NAMES | st.just(before[place][0]))
         headers = [*before[:place], (name, data.draw(VALUES)), *before[place + 1 :]]
-    last = sort_fields(before)
+    last = classify_headers(before)
     last.packed(last.kept)
-    assert said(sort_next(last, before, headers)) == said(sort_fields(headers))
-    assert said(last) == said(sort_fields(before))  # earlier requests may share it
+    assert said(classify_next(last, before, headers)) == said(classify_headers(headers))
+    assert said(last) == said(classify_headers(before))  # earlier requests may share it
 
 
 @given(st.lists(st.tuples(st.just(b"X-A"), VALUES), min_size=1, max_size=3), VALUES)
-def test_only_fields_that_differ_in_the_key_have_what_a_door_found(headers, value):
+def test_admission_cache_is_shared_only_if_just_idempotency_key_differs(headers, value):
     before = [*headers, (b"Idempotency-Key", b"1")]
-    last = sort_fields(before)
+    last = classify_headers(before)
     last.found["door"] = "somebody"
-    again = sort_next(last, before, [*headers, (b"Idempotency-Key", value)])
+    again = classify_next(last, before, [*headers, (b"Idempotency-Key", value)])
     assert again.found is last.found
     other = [(b"X-A", value + b"!"), *headers[1:], (b"Idempotency-Key", b"1")]
-    assert sort_next(last, before, other).found == {}
+    assert classify_next(last, before, other).found == {}
 
 
-def test_a_connection_holds_no_large_heads_packed():
-    fields = sort_fields([(b"X-A", b"x" * PACKED_BYTES_MAX)])
+def test_large_packed_headers_are_not_cached():
+    fields = classify_headers([(b"X-A", b"x" * PACKED_BYTES_MAX)])
     assert fields.packed(fields.kept) == pack_headers(fields.kept)
     assert fields.packed(fields.kept) is not fields.packed(fields.kept)
 
 
-def test_what_travels_on_is_packed_once():
-    fields = sort_fields([(b"Host", b"h"), (b"X-A", b"1")])
+def test_packed_headers_are_cached():
+    fields = classify_headers([(b"Host", b"h"), (b"X-A", b"1")])
     assert fields.packed(fields.kept) is fields.packed(fields.kept)
     other = [(b"X-A", b"1")]
     assert fields.packed(other) == pack_headers(other)
@@ -113,26 +113,26 @@ def test_what_travels_on_is_packed_once():
 
 
 @given(KEYED, st.lists(st.tuples(VALUES, st.integers(-1, 9), st.booleans()), max_size=5))
-def test_what_travels_on_is_packed_as_if_it_were_packed_anew(headers, nexts):
+def test_cached_packing_equals_fresh_packing(headers, nexts):
     """Covers keyed requests on one connection, with headers changed by admission or a wait."""
-    fields = sort_fields(headers)
+    fields = classify_headers(headers)
     for value, without, waits in nexts:
-        if fields.key_place >= 0:
-            fields = with_key(fields, (fields.kept[fields.key_place][0], value))
+        if fields.key_index >= 0:
+            fields = with_key(fields, (fields.kept[fields.key_index][0], value))
         headers = [field for n, field in enumerate(fields.kept) if n != without]
         headers += [(b"Crowd-Wait", b"1")] if waits else []
         assert fields.packed(headers) == pack_headers(headers)
 
 
-def test_of_a_large_head_with_a_key_nothing_is_held():
-    fields = sort_fields([(b"Idempotency-Key", b"1"), (b"X-A", b"x" * PACKED_BYTES_MAX)])
+def test_large_packed_headers_with_idempotency_key_are_not_cached():
+    fields = classify_headers([(b"Idempotency-Key", b"1"), (b"X-A", b"x" * PACKED_BYTES_MAX)])
     before = fields.packed(fields.kept)
     fields.kept[1] = (b"X-A", b"y" * PACKED_BYTES_MAX)
     assert fields.packed(fields.kept) == pack_headers(fields.kept) != before
 
 
 @given(st.binary(min_size=1, max_size=20))
-def test_any_name_has_a_kind(name):
+def test_header_classification_is_case_insensitive(name):
     assert kind_of(name) is kind_of(name.lower())
 
 
@@ -145,7 +145,7 @@ TOKEN = b"!#$%&'*+-.^_`|~"  # non-alphanumeric header name characters
     st.lists(st.booleans(), min_size=20, max_size=20),
     st.sampled_from(TOKEN),
 )  # fmt: skip
-def test_crowds_own_names_are_dropped_in_every_spelling(name, capitals, dash):
+def test_crowd_headers_are_dropped_in_every_spelling(name, capitals, dash):
     """A producer must not spoof delivery metadata through case or a substitute for the dash.
 
     CGI and WSGI map Crowd-Position and Crowd_Position to the same variable.
@@ -155,11 +155,11 @@ def test_crowds_own_names_are_dropped_in_every_spelling(name, capitals, dash):
         for letter, capital in zip(name, capitals, strict=False)
     ).replace(b"-", bytes([dash]))
     assert kind_of(spelt) is FieldKind.DROPPED
-    assert sort_fields([(b"Host", b"h"), (spelt, b"1")]).kept == [(b"Host", b"h")]
+    assert classify_headers([(b"Host", b"h"), (spelt, b"1")]).kept == [(b"Host", b"h")]
 
 
 @pytest.mark.parametrize("name", [b"Crowd", b"Crowded-House", b"Crowd2", b"X-Crowd-Id", b"crow-d"])
-def test_names_that_only_look_like_crowds(name):
+def test_headers_that_only_resemble_crowd_prefix_are_kept(name):
     assert kind_of(name) is FieldKind.PLAIN
 
 
@@ -177,13 +177,13 @@ def test_names_that_only_look_like_crowds(name):
         (b"*", b"*", b"h"),
     ],
 )
-def test_absolute_targets(target, path, host):
+def test_absolute_target_is_split_into_path_and_host(target, path, host):
     assert from_absolute(target, [(b"Host", b"h"), (b"A", b"b")]) == (
         path, [(b"Host", host), (b"A", b"b")],
     )  # fmt: skip
 
 
-def test_an_absolute_target_mends_no_host():
+def test_absolute_target_does_not_replace_invalid_host():
     """An ambiguous Host is left for validation to reject; a missing Host is added."""
     for value in (b"a b", b"u@h"):
         assert from_absolute(b"http://x/", [(b"host", value)]) == (b"/", [(b"host", value)])
@@ -192,7 +192,7 @@ def test_an_absolute_target_mends_no_host():
     assert from_absolute(b"http://x/", [(b"HOST", b"y")])[1] == [(b"HOST", b"x")]
 
 
-def test_what_can_stand_in_a_request_line():
+def test_only_origin_form_targets_are_deliverable():
     assert is_deliverable(b"*") is is_deliverable(b"a:1") is False
     assert is_deliverable(b"/") is is_deliverable(b"/a?b#c") is True
 
@@ -213,7 +213,7 @@ class _Waiter:
         max_size=60,
     )
 )
-def test_the_budget_admits_in_order_and_within_its_bound(steps):
+def test_budget_admits_in_order_and_within_limit(steps):
     """I7: usage exceeds the limit by at most one request, and no waiter starves."""
     budget = Budget(100)
     held: list[tuple[_Waiter, int]] = []
@@ -241,7 +241,7 @@ def test_the_budget_admits_in_order_and_within_its_bound(steps):
     assert budget.used == 0
 
 
-def test_i7_an_answer_with_what_a_request_had_is_not_kept():
+def test_i7_problem_response_with_request_data_is_not_cached():
     first, second = (
         problem_reply(SCHEMA_MISMATCH, "x", facts=(("pointer", "/a"),)) for _ in range(2)
     )
@@ -250,7 +250,7 @@ def test_i7_an_answer_with_what_a_request_had_is_not_kept():
     assert problem_reply(NO_QUORUM, "x") is problem_reply(NO_QUORUM, "x")
 
 
-def test_problems_have_types_of_their_own():
+def test_problem_types_are_unique_and_rendered():
     assert len({problem.name for problem in PROBLEMS}) == len(PROBLEMS)
     for problem in PROBLEMS:
         reply = problem_reply(problem, 'with "quotes"', retry_after_s=2, allow=("POST", "PUT"))
@@ -261,11 +261,11 @@ def test_problems_have_types_of_their_own():
         assert (b"Allow", b"POST, PUT") in reply.headers
 
 
-def test_a_status_without_a_name_has_an_empty_phrase():
+def test_unknown_status_has_empty_reason_phrase():
     assert make_reply(599, (), b"").head == b"HTTP/1.1 599 \r\nContent-Length: 0\r\n"
 
 
-def test_every_problem_has_its_entry():
+def test_documented_problem_types_match_code():
     """Each table row lists problem types and their common status."""
     texts = [(DOCS / page).read_text(encoding="utf-8") for page in PAGES_OF_PROBLEMS]
     errors = "".join(text.split("\n## Errors\n")[1].split("\n## ")[0] for text in texts)
@@ -276,7 +276,7 @@ def test_every_problem_has_its_entry():
     assert sorted(entries) == sorted((problem.name, problem.status) for problem in PROBLEMS)
 
 
-def test_metrics_are_named_as_prometheus_wants():
+def test_metric_names_follow_prometheus_conventions():
     names = [metric.name for metric in METRICS]
     assert names == sorted(set(names))
     for metric in METRICS:
@@ -284,7 +284,7 @@ def test_metrics_are_named_as_prometheus_wants():
         assert metric.name.endswith("_total") == (metric.type is MetricType.COUNTER)
 
 
-def test_samples_name_their_metric_and_labels():
+def test_parse_sample_returns_metric_and_labels():
     assert parse_sample("crowd_raft_term")[1] == ()
     metric, labels = parse_sample('crowd_consumer_in_flight{consumer="rest-api"}')
     assert (metric.name, labels) == ("crowd_consumer_in_flight", ("rest-api",))

@@ -26,7 +26,7 @@ PRODUCERS = (
         ((), None),
     ],
 )
-def test_a_name_of_its_kind_says_who_posts(names, producer):
+def test_certificate_name_and_type_identify_producer(names, producer):
     asked = Asked(b"POST", [], b"", b"", 0.0, 0.0, lambda: names)
     found = Certificates(PRODUCERS).known(asked)
     if producer is None:
@@ -35,6 +35,6 @@ def test_a_name_of_its_kind_says_who_posts(names, producer):
         assert found == KnownProducer(producer, [])
 
 
-def test_a_connection_without_a_certificate_hears_so():
+def test_missing_client_certificate_is_reported():
     found = Certificates(PRODUCERS).known(Asked(b"POST", [], b"", b"", 0.0, 0.0))
     assert "found no certificate" in found.detail

@@ -35,7 +35,7 @@ def verdict(body=b"{}", *headers, method=b"POST", **changes):
     return Door(policy).admit(Asked(method, [*headers], body, b"", 0.0, 0.0))
 
 
-def typed(text):
+def content_type(text):
     return b"Content-Type", text
 
 
@@ -57,8 +57,8 @@ TYPES = ("application/json", "text/*")
         (b"\xff/\xff", False),
     ],
 )
-def test_only_some_types_are_taken(value, taken):
-    found = verdict(b"x", typed(value), types=TYPES)
+def test_only_configured_media_types_are_accepted(value, taken):
+    found = verdict(b"x", content_type(value), types=TYPES)
     assert isinstance(found, Admitted) is taken
     if not taken:
         assert found.reason is Reason.TYPE
@@ -66,23 +66,23 @@ def test_only_some_types_are_taken(value, taken):
         assert found.headers == ((b"Accept", listed), (b"Accept-Post", listed))
 
 
-def test_one_type_is_expected():
+def test_exactly_one_content_type_is_required():
     assert verdict(b"x", types=TYPES).detail.startswith("found Content-Type 0 of them; expected")
-    assert verdict(b"x", typed(b""), types=TYPES).detail.startswith(
+    assert verdict(b"x", content_type(b""), types=TYPES).detail.startswith(
         "found Content-Type ''; expected"
     )
-    two = (typed(b"text/csv"), typed(b"text/csv"))
+    two = (content_type(b"text/csv"), content_type(b"text/csv"))
     assert verdict(b"x", *two, types=TYPES).detail.startswith("found Content-Type 2 of them")
 
 
-def test_a_delete_without_a_body_says_all_with_its_target():
+def test_delete_without_body_skips_content_checks():
     assert isinstance(verdict(b"", method=b"DELETE", types=TYPES, json=True), Admitted)
     assert verdict(b"", method=b"POST", json=True).reason is Reason.MALFORMED
     assert verdict(b"x", method=b"DELETE", json=True).reason is Reason.MALFORMED
 
 
 @pytest.mark.parametrize("length", [None, 0])
-def test_a_delete_whose_body_may_be_empty_is_not_refused_before_it_is_known(length):
+def test_delete_with_possibly_empty_body_is_not_rejected_at_head(length):
     policy = msgspec.structs.replace(ANYTHING, types=TYPES)
     door = Door(Policy("/leads", content=policy))
     for method, type_counts in ((b"DELETE", False), (b"POST", True)):
@@ -96,7 +96,7 @@ def test_a_delete_whose_body_may_be_empty_is_not_refused_before_it_is_known(leng
 @pytest.mark.parametrize(
     "body", [b"{}", b" [1, 2.5e3, null]\n", b'"\xc3\xa9"', b"0", b'{"a":{"b":1},"b":1}']
 )
-def test_json_is_taken(body):
+def test_valid_json_is_accepted(body):
     assert isinstance(verdict(body, json=True), Admitted)
 
 
@@ -119,7 +119,7 @@ def test_json_is_taken(body):
         (b"[" * 100_000, "it is nested more than 64 deep", None),
     ],
 )
-def test_what_is_no_json_is_told_with_its_place(body, words, place):
+def test_invalid_json_is_rejected_with_error_location(body, words, place):
     refused = verdict(body, json=True, body_bytes_max=200_000)
     assert refused.reason is Reason.MALFORMED
     assert refused.detail.startswith(f"the body is not JSON: {words}")
@@ -127,12 +127,12 @@ def test_what_is_no_json_is_told_with_its_place(body, words, place):
     assert dict(refused.facts) == where
 
 
-def test_half_a_surrogate_pair_is_no_text():
+def test_lone_surrogate_is_rejected():
     for body in (b'"\\ud800"', b'["\\ud83d", "and more of it"]', b'"\\udc00 and more"'):
         assert verdict(body, json=True).reason is Reason.MALFORMED
 
 
-MOST = 2**1024 - 2**971  # the largest double
+DOUBLE_MAX = 2**1024 - 2**971  # the largest double
 
 
 @pytest.mark.parametrize("unique", [True, False])
@@ -140,14 +140,14 @@ MOST = 2**1024 - 2**971  # the largest double
     ("number", "taken"),
     [
         (b"1e308", True), (b"-1.7976931348623157E+308", True), (b"1e-999", True),
-        (b"0.%b" % (b"9" * 900), True), (b"9" * 308, True), (b"%d" % MOST, True),
+        (b"0.%b" % (b"9" * 900), True), (b"9" * 308, True), (b"%d" % DOUBLE_MAX, True),
         (b"0." + b"0" * 399 + b"1e+500", True), (b"1%be-300" % (b"0" * 600), True),
         (b"1e309", False), (b"-1E+0309", False), (b"1.8e308", False), (b"9" * 310, False),
-        (b"-%d" % (2 * MOST), False), (b"1" * 5_000, False), (b"1%be99" % (b"0" * 210), False),
+        (b"-%d" % (2 * DOUBLE_MAX), False), (b"1" * 5_000, False), (b"1%be99" % (b"0" * 210), False),
         (b"1%b.5e9" % (b"0" * 300), False),
     ],
 )  # fmt: skip
-def test_a_number_beyond_a_double_is_not_taken(unique, number, taken):
+def test_number_outside_double_range_is_rejected(unique, number, taken):
     """JSON parsers disagree on such numbers: infinity, an error or the exact value."""
     for body in (number, b'{"a": [%b, 1]}' % number):
         found = verdict(body, json=True, unique=unique, body_bytes_max=10_000)
@@ -159,7 +159,7 @@ def test_a_number_beyond_a_double_is_not_taken(unique, number, taken):
 
 
 @given(st.text("0123456789.eE+-", max_size=12), st.integers(0, 320), st.sampled_from(["", "e99", "E+308", "e-9"]))  # fmt: skip
-def test_any_number_is_taken_or_not_as_a_double_has_it(text, zeros, end):
+def test_number_is_accepted_exactly_if_it_fits_a_double(text, zeros, end):
     number = text + "0" * zeros + end
     try:
         expected = isinstance(json.loads(number), int | float) and abs(float(number)) < float("inf")
@@ -170,19 +170,19 @@ def test_any_number_is_taken_or_not_as_a_double_has_it(text, zeros, end):
         assert isinstance(found, Admitted) is expected
 
 
-def test_depth_is_counted_and_breadth_is_not():
+def test_depth_limit_counts_nesting_not_siblings():
     deep = b'{"a":' * 64 + b"1" + b"}" * 64
     assert isinstance(verdict(deep, json=True), Admitted)
     assert isinstance(verdict(b"[" + b"[],{}," * 100 + b"1]", json=True, depth=2), Admitted)
     assert verdict(b"[[[]], 1]", json=True, depth=2).detail.endswith("nested more than 2 deep")
 
 
-def test_names_need_not_be_looked_at():
+def test_duplicate_names_are_accepted_if_unique_is_off():
     assert isinstance(verdict(b'{"a": 1, "a": 2}', json=True, unique=False), Admitted)
 
 
 @given(st.binary(max_size=60) | st.text('{}[]":,\\u0123 \ttrue', max_size=40).map(str.encode))
-def test_any_body_is_json_or_not(body):
+def test_arbitrary_body_parses_like_stdlib_or_raises_not_json_error(body):
     try:
         value = read_json(body, depth=8, unique=True)
     except NotJsonError as error:
@@ -195,7 +195,7 @@ def test_any_body_is_json_or_not(body):
 
 @given(st.recursive(st.none() | st.floats(allow_nan=False, allow_infinity=False) | st.text() | st.integers(-(10**20), 10**20),
                     lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=8))  # fmt: skip
-def test_any_json_is_taken(value):
+def test_any_valid_json_is_accepted(value):
     read_json(json.dumps(value).encode(), depth=512, unique=True)
     read_json(
         json.dumps(value, ensure_ascii=False).encode("utf-8", "replace"), depth=512, unique=True
@@ -216,7 +216,7 @@ def test_any_json_is_taken(value):
         (b'{"message": "x", "shops": ["a", "B!"]}', "/shops/1"),
     ],
 )
-def test_what_does_not_fit_is_told_with_a_pointer(body, place):
+def test_schema_mismatch_is_reported_with_json_pointer(body, place):
     found = verdict(body, json=True, schema_text=SCHEMA)
     if place is None:
         assert isinstance(found, Admitted)
@@ -225,12 +225,12 @@ def test_what_does_not_fit_is_told_with_a_pointer(body, place):
         assert found.detail
 
 
-def test_a_mismatch_repeats_no_whole_body():
+def test_schema_error_does_not_echo_whole_body():
     refused = verdict(b'{"message": "%s"}' % (b"x" * 900), json=True, schema_text=SCHEMA)
     assert len(refused.detail) < 320
 
 
-def test_a_pattern_takes_linear_time():
+def test_schema_pattern_matches_in_linear_time():
     """A backtracking engine would take exponential time on this input."""
     schema = compile_schema('{"pattern": "^(a+)+$"}')
     assert schema.mismatch("a" * 50_000 + "!") is not None
@@ -240,7 +240,7 @@ UNIQUE = compile_schema('{"uniqueItems": true}')
 
 
 @pytest.mark.parametrize("first", [2**60, 2**63, -(2**70), 10**300])
-def test_items_are_told_apart_in_linear_time(first):
+def test_unique_items_is_linear_for_large_integers(first):
     """Comparing these integers beyond double precision pairwise would take minutes."""
     many = [first + n for n in range(20_000)]
     assert UNIQUE.mismatch(many) is None
@@ -248,7 +248,7 @@ def test_items_are_told_apart_in_linear_time(first):
     assert UNIQUE.mismatch([*many, first]) == ("", "an item is there twice")
 
 
-def test_items_of_one_shape_or_another_are_told_apart_in_linear_time():
+def test_unique_items_is_linear_for_nested_empty_arrays():
     """A hash over values alone, ignoring nesting, would collide for all these items."""
     many = [[[] if digit == "0" else [[]] for digit in f"{n:016b}"] for n in range(20_000)]
     assert UNIQUE.mismatch(many) is None
@@ -265,13 +265,13 @@ def test_items_of_one_shape_or_another_are_told_apart_in_linear_time():
         ([[1, 2], [2, 1]], True), ([[[]], [], [[], []]], True), (["é", "e\u0301"], True),
     ],
 )  # fmt: skip
-def test_items_are_equal_as_json_has_it(items, unique):
+def test_unique_items_uses_json_equality(items, unique):
     assert (UNIQUE.mismatch(items) is None) is unique
     assert (UNIQUE.mismatch([*items, *range(1000, 1030)]) is None) is unique
 
 
 @pytest.mark.parametrize("draft", ["draft-04", "draft-06", "draft-07"])
-def test_older_drafts_have_unique_items_too(draft):
+def test_unique_items_works_in_older_drafts(draft):
     schema = f'{{"$schema": "http://json-schema.org/{draft}/schema#", "items": {{"uniqueItems": true}}}}'  # fmt: skip
     assert compile_schema(schema).mismatch([[1, 2], [1, 1]]) == ("/1", "an item is there twice")
     assert compile_schema(schema.replace("true", "false")).mismatch([[1, 1]]) is None
@@ -294,7 +294,7 @@ DRAFTS = [
 
 @pytest.mark.parametrize("draft", DRAFTS)
 @pytest.mark.parametrize("either", ["anyOf", "oneOf"])
-def test_alternatives_are_told_in_linear_time(draft, either):
+def test_any_of_and_one_of_errors_are_reported_in_linear_time(draft, either):
     """Collecting the nested errors of every alternative would exhaust memory."""
     schema = compile_schema(EITHER % (draft, either))
     deep = {"op": "add"}
@@ -306,7 +306,7 @@ def test_alternatives_are_told_in_linear_time(draft, either):
         assert (where, either in words) == ("/all", True)
 
 
-def test_alternatives_are_told_where_what_they_leave_is_looked_at():
+def test_alternatives_work_with_unevaluated_properties():
     schema = compile_schema("""{
         "anyOf": [{"properties": {"a": {"type": "string"}}}, {"properties": {"b": true}}],
         "allOf": [{"maxProperties": 3}], "unevaluatedProperties": false,
@@ -318,7 +318,7 @@ def test_alternatives_are_told_where_what_they_leave_is_looked_at():
     assert schema.mismatch({"a": 1, "b": 2, "enum": 3})[0] == "/enum"
 
 
-def test_a_schema_that_refers_into_its_alternatives_tells_no_place():
+def test_schema_with_ref_into_alternatives_reports_no_pointer():
     schema = compile_schema(
         '{"properties": {"a": {"anyOf": [{"type": "integer"}]}, "b": {"$ref": "#/properties/a/anyOf/0"}}}'
     )
@@ -326,7 +326,7 @@ def test_a_schema_that_refers_into_its_alternatives_tells_no_place():
     assert schema.mismatch({"b": "x"}) == (None, "it does not fit the schema")
 
 
-def test_i7_a_long_place_is_not_repeated():
+def test_i7_long_json_pointer_is_omitted_from_error():
     """The producer controls property names, so the response limits their length."""
     schema = '{"additionalProperties": {"type": "string"}}'
     refused = verdict(
@@ -341,12 +341,12 @@ def test_i7_a_long_place_is_not_repeated():
 
 
 @pytest.mark.parametrize("draft", DRAFTS)
-def test_a_format_counts_up_to_draft_7(draft):
+def test_format_is_enforced_up_to_draft_7(draft):
     schema = compile_schema(f'{{"$schema": "{draft}", "format": "email"}}')
     assert (schema.mismatch("nobody") is None) is ("2019" in draft or "2020" in draft)
 
 
-def test_pointers_escape_what_they_must():
+def test_json_pointer_escapes_slash_and_tilde():
     assert pointer(["a/b", "~", 0]) == "/a~1b/~0/0"
 
 
@@ -361,7 +361,7 @@ def encoded(coding):
     ("coding", "encode"),
     [(b"gzip", gzip.compress), (b"X-GZip", gzip.compress), (b"deflate", zlib.compress)],
 )
-def test_a_compressed_body_is_looked_into(coding, encode):
+def test_compressed_body_is_validated_after_decoding(coding, encode):
     """The body is stored as received; only the decoded content is checked."""
     assert isinstance(verdict(encode(b'{"a": 1}'), encoded(coding), json=True), Admitted)
     assert verdict(encode(b"{"), encoded(coding), json=True).reason is Reason.MALFORMED
@@ -369,7 +369,7 @@ def test_a_compressed_body_is_looked_into(coding, encode):
     assert isinstance(verdict(b"not so", encoded(coding)), Admitted)
 
 
-def test_a_bomb_is_not_blown_up():
+def test_decompression_bomb_is_rejected():
     bomb = gzip.compress(b" " * 10_000_000, mtime=0)
     refused = verdict(bomb, encoded(b"gzip"), json=True, body_bytes_max=20_000)
     assert (refused.reason, refused.detail) == (Reason.BODY, "over 1000 bytes once it is decoded")
@@ -387,14 +387,14 @@ def test_a_bomb_is_not_blown_up():
         (b"", b"gzip"),
     ],
 )  # fmt: skip
-def test_what_is_not_so_encoded_is_malformed(body, coding):
+def test_body_not_matching_content_encoding_is_malformed(body, coding):
     refused = verdict(body, encoded(coding), json=True)
     assert refused.reason is Reason.MALFORMED
     assert refused.detail.startswith(f"the body is not {coding.decode()}: ")
 
 
 @pytest.mark.parametrize("codings", [(b"br",), (b"gzip, gzip",), (b"gzip", b"gzip"), (b"\xff",)])
-def test_other_codings_are_not_looked_into(codings):
+def test_unsupported_content_encoding_is_rejected(codings):
     refused = verdict(b"x", *map(encoded, codings), json=True)
     assert (refused.reason, refused.headers) == (
         Reason.CODING, ((b"Accept-Encoding", b"gzip, deflate"),),
@@ -402,7 +402,7 @@ def test_other_codings_are_not_looked_into(codings):
 
 
 @given(st.binary(max_size=200), st.sampled_from([b"gzip", b"deflate"]), st.integers(0, 100))
-def test_any_bytes_are_decoded_within_the_bound_or_refused(body, coding, bytes_max):
+def test_arbitrary_bytes_decode_within_limit_or_are_rejected(body, coding, bytes_max):
     for each in (body, gzip.compress(body, mtime=0), zlib.compress(body)):
         try:
             assert len(decode(each, coding, bytes_max)) <= bytes_max
@@ -413,7 +413,7 @@ def test_any_bytes_are_decoded_within_the_bound_or_refused(body, coding, bytes_m
 # --- Sizes ------------------------------------------------------------------------------------------
 
 
-def test_sizes_are_known_at_the_head():
+def test_size_limits_are_checked_at_head():
     content = Content(ANYTHING)
     assert content.head([(b"A", b"b")] * 5, 1000) is None
     assert content.head([], 1001).reason is Reason.BODY

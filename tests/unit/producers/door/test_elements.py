@@ -60,25 +60,25 @@ def exact(values):
 
 @given(ELEMENTS, st.booleans())
 @example(ODD, True)
-def test_i9_lines_are_split_and_joined_again_without_a_change(elements, ended):
+def test_i9_split_lines_preserves_element_bytes(elements, ended):
     body = b"\n".join(elements) + b"\n" * ended
     assert exact(split_lines(body)) == elements
 
 
 @given(st.lists(st.tuples(SPACE, ELEMENT | st.just(b""), SPACE, st.sampled_from([b"\n", b"\r\n"]))))
-def test_i9_white_space_around_a_line_is_nobodys(lines):
+def test_i9_whitespace_around_lines_is_stripped(lines):
     body = b"".join(b"".join(line) for line in lines)
     assert exact(split_lines(body)) == [element for _, element, _, _ in lines if element]
 
 
 @given(st.lists(st.tuples(SPACE | st.just(b"\r\n"), ELEMENT, SPACE), max_size=8), SPACE)
-def test_i9_an_arrays_elements_are_split_without_a_change(parts, around):
+def test_i9_split_array_preserves_element_bytes(parts, around):
     body = around + b"[" + b",".join(b"".join(part) for part in parts) + b"]" + around
     assert exact(split_array(body)) == [element for _, element, _ in parts]
 
 
 @given(st.binary(max_size=40) | st.text('[]{},"\\ \n\r10eé', max_size=30).map(str.encode))
-def test_arbitrary_bytes_are_elements_or_their_errors(body):
+def test_arbitrary_bytes_split_into_valid_json_or_raise_known_errors(body):
     for split in (split_lines, split_array):
         try:
             values = exact(split(body))
@@ -105,7 +105,7 @@ def test_arbitrary_bytes_are_elements_or_their_errors(body):
         (b"1\n" + b"[" * 2_000, 1, 2),
     ],
 )
-def test_a_bad_line_has_its_place(body, index, offset):
+def test_invalid_line_reports_index_and_offset(body, index, offset):
     with pytest.raises(NotElementsError) as caught:
         split_lines(body)
     assert (caught.value.index, caught.value.offset) == (index, offset)
@@ -133,13 +133,13 @@ def test_a_bad_line_has_its_place(body, index, offset):
         (b"\xef\xbb\xbf[1]", None, 0),
     ],
 )
-def test_a_bad_element_of_an_array_has_its_place(body, index, offset):
+def test_invalid_array_element_reports_index_and_offset(body, index, offset):
     with pytest.raises(NotElementsError) as caught:
         split_array(body)
     assert (caught.value.index, caught.value.offset) == (index, offset)
 
 
-def test_i7_there_are_at_most_so_many():
+def test_i7_element_count_is_limited():
     assert len(split_lines(b"1\n" * ELEMENTS_MAX)) == ELEMENTS_MAX
     assert len(split_array(b"[%b]" % b",".join([b"1"] * ELEMENTS_MAX))) == ELEMENTS_MAX
     for split, body in (
@@ -156,7 +156,7 @@ def test_i7_there_are_at_most_so_many():
     "element",
     [b'"%b"' % (b"a" * 1_000_000), b'"%b"' % (b'\\"' * 500_000), b"[%b{}]" % (b"{}," * 300_000)],
 )
-def test_i7_a_bad_element_is_found_within_some_copies_of_the_body(element):
+def test_i7_locating_invalid_element_uses_limited_memory(element):
     tracemalloc.start()
     try:
         with pytest.raises(NotElementsError) as caught:
@@ -186,7 +186,7 @@ def admit(body, media=LINES, *fields, content=None, idempotency="header", many=T
     "media",
     [LINES, b"application/ndjson", b"Application/JSONL; charset=utf-8"],
 )
-def test_each_line_is_a_message(media):
+def test_each_ndjson_line_is_a_message(media):
     admitted = admit(b'{"a": 1}\n[2]\n', media)
     assert isinstance(admitted, Admitted)
     assert isinstance(admitted.elements, Elements)
@@ -194,7 +194,7 @@ def test_each_line_is_a_message(media):
     assert admitted.elements.content_type == b"application/json"
 
 
-def test_an_array_is_many_and_any_other_json_is_one_message():
+def test_json_array_is_split_and_other_json_is_one_message():
     assert exact(admit(b" [1, [2]]", b"application/json").elements.bodies) == [b"1", b"[2]"]
     for body in (b'{"a": [1]}', b"1", b"", b"not JSON"):
         assert admit(body, b"application/json").elements is None
@@ -202,7 +202,7 @@ def test_an_array_is_many_and_any_other_json_is_one_message():
     assert admit(b"[1]", b"application/json", many=False).elements is None
 
 
-def test_a_batch_of_events_is_many_and_a_binary_event_is_one():
+def test_cloudevents_batch_is_split_and_binary_event_is_one_message():
     media = b"application/cloudevents-batch+json"
     assert admit(b'[{"id": "1"}]', media).elements.content_type == b"application/cloudevents+json"
     binary = (b"ce-specversion", b"1.0")
@@ -224,7 +224,7 @@ def test_a_batch_of_events_is_many_and_a_binary_event_is_one():
         (b"[%b]" % (b" " * BYTES_MAX), b"application/json", Reason.BODY),
     ],
 )
-def test_what_is_no_message_is_refused_whole(body, media, reason):
+def test_invalid_bulk_body_is_rejected_entirely(body, media, reason):
     refused = admit(body, media)
     assert isinstance(refused, Refused)
     assert refused.reason is reason
@@ -232,20 +232,20 @@ def test_what_is_no_message_is_refused_whole(body, media, reason):
         assert "split" in refused.detail
 
 
-def test_what_is_no_array_is_no_batch():
+def test_cloudevents_batch_must_be_an_array():
     for body in (b'{"a": 1}', b"not JSON", b"", b"\xff"):
         refused = admit(body, b"application/cloudevents-batch+json")
         assert refused.detail == "the body is no JSON array; expected the events of a batch in one"
         assert refused.facts == ()
 
 
-def test_the_place_of_a_bad_element_is_told():
+def test_rejection_reports_location_of_invalid_element():
     refused = admit(b"[1,2,]", b"application/json")
     assert dict(refused.facts) == {"line": 1, "column": 6, "offset": 5}
     assert dict(admit(b"1\n{]\n").facts) == {"index": 1, "line": 2, "column": 2, "offset": 3}
 
 
-def test_i7_a_body_is_decoded_up_to_its_bound_and_no_further():
+def test_i7_bulk_body_is_decoded_only_up_to_limit():
     coded = (b"Content-Encoding", b"gzip")
     assert exact(admit(gzip.compress(b"1\n2"), LINES, coded).elements.bodies) == [b"1", b"2"]
     bomb = gzip.compress(b"1\n" * 100_000)
@@ -254,7 +254,7 @@ def test_i7_a_body_is_decoded_up_to_its_bound_and_no_further():
     assert admit(b"1\n", LINES, (b"Content-Encoding", b"zstd")).reason is Reason.CODING
 
 
-def test_each_element_is_looked_at_as_one_body_is():
+def test_each_element_is_validated_like_a_single_body():
     refused = admit(b'{"a": 1}\n{"a": 1, "a": 2}\n', content=CONTENT)
     assert (refused.reason, dict(refused.facts)) == (Reason.MALFORMED, {"index": 1})
     refused = admit(b"[%b]" % (b"[" * 9 + b"]" * 9), b"application/json", content=CONTENT)
@@ -280,7 +280,7 @@ def names(body, media, *fields):
     return found.events if isinstance(found, Admitted) else found.reason
 
 
-def test_an_event_has_one_name_in_every_mode():
+def test_event_source_and_id_are_the_same_in_every_mode():
     name = ("/é %".encode(), b"A-1")
     event = '{"specversion":"1.0","id":"A-1","source":"/é %","type":"t"}'.encode()
     assert names(event, STRUCTURED) == (name,)
@@ -289,7 +289,7 @@ def test_an_event_has_one_name_in_every_mode():
     assert names(b"x", b"text/plain", *binary) == (name,)
 
 
-def test_what_is_no_event_has_no_name_and_a_key_goes_before_it():
+def test_no_event_identity_for_non_event_or_with_idempotency_key():
     assert names(b"x", b"text/plain") == ()
     assert names(b"1\n", LINES) == ()
     assert names(b"{}", STRUCTURED, (b"Idempotency-Key", b"k")) == ()
@@ -309,5 +309,5 @@ def test_what_is_no_event_has_no_name_and_a_key_goes_before_it():
         (b"x", b"a/b", ((b"ce-specversion", b"1.0"), (b"ce-source", b"/"), (b"ce-id", b"%C0%A0"))),
     ],
 )  # fmt: skip
-def test_an_event_without_a_name_is_refused(body, media, fields):
+def test_event_without_valid_source_and_id_is_rejected(body, media, fields):
     assert names(body, media, *fields) is Reason.MALFORMED

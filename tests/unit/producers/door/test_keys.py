@@ -56,7 +56,7 @@ def known(*headers, places=EVERYWHERE):
         ((b"X-API-Key", KEY), "shop-a"),
     ],
 )
-def test_a_key_says_who_posts_and_goes_no_further(field, name):
+def test_api_key_identifies_producer_and_is_removed(field, name):
     found = known(field, (b"X-After", b"1"))
     assert found == KnownProducer(name, [(b"Host", b"h"), (b"X-After", b"1")])
 
@@ -78,21 +78,21 @@ def test_a_key_says_who_posts_and_goes_no_further(field, name):
         (b"Authorization", b"Basic c2hvcC1h!"),
     ],
 )
-def test_every_wrong_key_gets_the_same_answer(field):
+def test_every_wrong_key_gets_same_response(field):
     """An attacker learns nothing from how a guess is rejected."""
     refused = known(field)
     assert refused.reason is Reason.UNKNOWN_CREDENTIAL
     assert refused == known((b"X-Api-Key", b"nothing like a key"))
 
 
-def test_no_key_is_nobodys():
+def test_empty_key_is_always_rejected():
     """This holds even if the hash of the empty key is configured, which `crowd check` rejects."""
     keys = ProducerKeys([KeyPolicy("shop", hashed(b""))], EVERYWHERE)
     for field in ((b"Authorization", b"Bearer "), (b"X-Api-Key", b""), basic(b"shop:")):
         assert keys.known(asked(field)).reason is Reason.UNKNOWN_CREDENTIAL
 
 
-def test_who_shows_no_key_hears_what_is_expected():
+def test_missing_key_response_lists_accepted_schemes():
     refused = known()
     assert refused.reason is Reason.NO_CREDENTIAL
     assert refused.detail == (
@@ -107,7 +107,7 @@ def test_who_shows_no_key_hears_what_is_expected():
     assert only[0] == b"WWW-Authenticate"
 
 
-def test_two_keys_at_once_are_refused():
+def test_request_with_two_keys_is_rejected():
     """A producer should not need to know which key takes precedence."""
     refused = known((b"Authorization", b"Bearer " + KEY), (b"X-Api-Key", KEY))
     assert (refused.reason, refused.detail) == (
@@ -115,7 +115,7 @@ def test_two_keys_at_once_are_refused():
     )  # fmt: skip
 
 
-def test_what_is_meant_for_the_consumer_passes():
+def test_unrelated_authorization_header_is_forwarded():
     """I9: an Authorization header that crowd does not use for keys belongs to the consumer."""
     digest = (b"Authorization", b"Digest username=x")
     found = known(digest, (b"X-Api-Key", KEY))
@@ -126,16 +126,16 @@ def test_what_is_meant_for_the_consumer_passes():
 
 
 @given(st.binary(max_size=40), st.sampled_from([b"", b"Bearer ", b"Basic ", b"basic", b"Digest "]))
-def test_any_authorization_is_known_or_refused(value, scheme):
+def test_arbitrary_authorization_value_is_rejected(value, scheme):
     found = known((b"Authorization", scheme + value))
     assert isinstance(found, Refused)
 
 
-def test_a_door_without_a_policy_of_who_posts_knows_nobody():
+def test_route_without_authentication_admits_anonymously():
     assert Door(Policy("/leads")).admit(asked()) == Admitted("", [(b"Host", b"h")])
 
 
-def test_a_large_body_is_refused_before_it_is_read():
+def test_unauthenticated_large_body_is_rejected_before_reading():
     """This protects memory. A small body is read so that the connection can stay open."""
     door = Door(Policy("/leads", keys=PRODUCERS, key_from=("bearer",)))
     stranger, producer = asked(), asked((b"Authorization", b"Bearer " + KEY))
@@ -147,17 +147,17 @@ def test_a_large_body_is_refused_before_it_is_read():
     assert door.admit(producer).credential == "shop-a"
 
 
-def test_what_keys_say_is_known_for_the_next_request_of_a_connection():
+def test_key_verdict_is_cached_for_next_request_on_connection():
     """The cache applies only if keys are the sole check, and not across configurations."""
     door = Door(Policy("/leads", keys=PRODUCERS, key_from=("bearer",)))
     first = asked((b"Authorization", b"Bearer " + KEY), (b"Idempotency-Key", b"1"))
-    assert door.admit_known(first.headers, first.found) is None, "nobody has looked yet"
+    assert door.admit_cached(first.headers, first.found) is None, "nobody has looked yet"
     verdict = door.admit(first)
-    assert door.admit_known(first.headers, first.found) == verdict
+    assert door.admit_cached(first.headers, first.found) == verdict
     after = [*first.headers[:-1], (b"Idempotency-Key", b"2")]
-    assert door.admit_known(after, first.found) == Admitted("shop-a", [after[0], after[2]])
+    assert door.admit_cached(after, first.found) == Admitted("shop-a", [after[0], after[2]])
     again = Door(Policy("/leads", keys=PRODUCERS[1:], key_from=("bearer",)))
-    assert again.admit_known(after, first.found) is None, "another file may say otherwise"
+    assert again.admit_cached(after, first.found) is None, "another file may say otherwise"
 
 
 @pytest.mark.parametrize(
@@ -174,11 +174,11 @@ def test_what_keys_say_is_known_for_the_next_request_of_a_connection():
     ],
     ids="-".join,
 )
-def test_a_door_that_looks_at_more_is_asked_each_time(policy):
+def test_verdict_is_not_cached_if_route_has_other_checks(policy):
     door = Door(
         Policy("/leads", keys=PRODUCERS, key_from=("bearer",), **policy), secrets=lambda: [b"s"]
     )
     first = asked((b"Authorization", b"Bearer " + KEY), (b"Content-Type", b"text/plain"))
     door.admit(first)
     assert first.found, "keys keep what they found"
-    assert door.admit_known(first.headers, first.found) is None
+    assert door.admit_cached(first.headers, first.found) is None

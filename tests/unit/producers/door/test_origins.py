@@ -50,11 +50,11 @@ def looked(origin, host=b"crowd.test", **changes):
         (b"", False),
     ],
 )
-def test_an_origin_passes_by_its_whole_text(origin, may):
+def test_origin_must_match_in_full(origin, may):
     assert isinstance(looked(origin), Refused) is not may
 
 
-def test_an_answer_names_the_page_that_asked():
+def test_response_echoes_allowed_origin():
     assert looked(b"https://shop.example") == (
         (b"Access-Control-Allow-Origin", b"https://shop.example"),
         (b"Access-Control-Expose-Headers", b"Crowd-Message-Id"),
@@ -66,12 +66,12 @@ def test_an_answer_names_the_page_that_asked():
     )
 
 
-def test_who_sends_no_origin_is_no_page():
+def test_request_without_origin_is_allowed():
     assert origins().look([(b"Host", b"h")]) == ((b"Vary", b"Origin"),)
     assert origins(origins=("*",)).look([]) == ()
 
 
-def test_a_page_from_the_same_host_is_no_stranger():
+def test_same_origin_request_is_allowed():
     assert looked(b"http://crowd.test:2104", b"Crowd.test:2104") == ((b"Vary", b"Origin"),)
     assert isinstance(looked(b"http://crowd.test:2105", b"crowd.test:2104"), Refused)
     assert isinstance(looked(b"", b""), Refused)
@@ -90,7 +90,7 @@ def test_a_page_from_the_same_host_is_no_stranger():
         (b"https://:443", b":443", True, False),
     ],
 )
-def test_an_origin_is_scheme_host_and_port(origin, host, over_tls, may):
+def test_same_origin_compares_scheme_host_and_port(origin, host, over_tls, may):
     found = origins().look([(b"Host", host), (b"Origin", origin)], over_tls=over_tls)
     assert isinstance(found, Refused) is not may
 
@@ -101,7 +101,7 @@ def asks(*more, **changes):
     )
 
 
-def test_a_browser_that_asks_first_hears_what_the_page_may():
+def test_preflight_lists_allowed_methods_and_headers():
     assert asks() == (
         (b"Access-Control-Allow-Origin", b"https://shop.example"),
         (b"Access-Control-Allow-Methods", b"POST, PUT"),
@@ -112,7 +112,7 @@ def test_a_browser_that_asks_first_hears_what_the_page_may():
     assert (b"Access-Control-Allow-Credentials", b"true") in asks(credentials=True)
 
 
-def test_any_field_is_any_that_is_asked_for():
+def test_wildcard_headers_echo_requested_headers():
     """A literal `*` does not cover Authorization, and is no wildcard with credentials."""
     wanted = b"authorization,x-other"
     answer = dict(asks((b"Access-Control-Request-Headers", wanted), headers=("*",)))
@@ -121,6 +121,6 @@ def test_any_field_is_any_that_is_asked_for():
 
 
 @given(st.binary(max_size=40))
-def test_any_origin_passes_or_is_refused(origin):
+def test_arbitrary_origin_is_allowed_or_rejected(origin):
     for found in (looked(origin), origins().preflight([(b"Origin", origin)])):
         assert isinstance(found, tuple) or found.reason is Reason.FOREIGN_PAGE

@@ -12,10 +12,10 @@ from crowd.config.policy import KeyPolicy, Policy, RatePolicy
 from crowd.producers.door import rate as rates
 from crowd.producers.door.asked import Admitted, Asked, Reason
 from crowd.producers.door.door import Door
-from crowd.producers.door.rate import ProducerRate, neighbourhood
+from crowd.producers.door.rate import ProducerRate, client_key
 
 
-def test_a_burst_and_then_the_rate():
+def test_burst_is_allowed_then_rate_applies():
     rate = ProducerRate(RatePolicy(2.0, 3, "address"))
     assert [rate.take(b"a", 10.0) for _ in range(3)] == [None] * 3
     refused = rate.take(b"a", 10.0)
@@ -27,7 +27,7 @@ def test_a_burst_and_then_the_rate():
     assert [rate.take(b"a", 99.0) for _ in range(4)].count(None) == 3
 
 
-def test_a_slow_rate_says_how_long():
+def test_retry_after_reflects_slow_rate():
     rate = ProducerRate(RatePolicy(1 / 60, 1, "address"))
     assert rate.take(b"a", 0.0) is None
     assert rate.take(b"a", 0.5).retry_after_s == 60
@@ -39,7 +39,7 @@ def test_a_slow_rate_says_how_long():
     st.integers(1, 20),
     st.lists(st.floats(0, 2, allow_nan=False), max_size=100),
 )
-def test_over_any_span_no_more_than_the_rate_and_a_burst(per_s, burst, gaps):
+def test_admitted_requests_never_exceed_rate_plus_burst(per_s, burst, gaps):
     """A producer that stays within the rate is never rejected."""
     rate, now_s, taken_s = ProducerRate(RatePolicy(per_s, burst, "address")), 0.0, []
     for gap_s in gaps:
@@ -54,7 +54,7 @@ def test_over_any_span_no_more_than_the_rate_and_a_burst(per_s, burst, gaps):
         assert rate.take(b"calm", now_s + step / per_s) is None
 
 
-def test_a_wait_is_long_enough():
+def test_request_is_admitted_after_retry_after():
     rate = ProducerRate(RatePolicy(0.7, 2, "address"))
     now_s = 0.0
     for _ in range(50):
@@ -64,7 +64,7 @@ def test_a_wait_is_long_enough():
             assert rate.take(b"a", now_s) is None
 
 
-def test_producers_are_remembered_within_a_bound():
+def test_tracked_producers_are_limited_with_lru_eviction():
     """I7: clients control their addresses, so the table needs a limit."""
     rate = ProducerRate(RatePolicy(0.001, 1, "address"))
     assert rate.take("first", 0.0) is None
@@ -73,7 +73,7 @@ def test_producers_are_remembered_within_a_bound():
     assert rate.take("first", 0.0) is not None
     for number in range(100):
         rate.take(b"x%d" % number, 0.0)
-    assert len(rate._even_at_s) == rates.PRODUCERS_MAX
+    assert len(rate._arrival_s) == rates.PRODUCERS_MAX
     assert rate.take("first", 0.0) is not None
 
 
@@ -88,11 +88,11 @@ def test_producers_are_remembered_within_a_bound():
         (b"", b""),
     ],
 )
-def test_a_network_of_ipv6_is_one_producer(client, same):
-    assert neighbourhood(client) == same
+def test_ipv6_64_prefix_counts_as_one_producer(client, same):
+    assert client_key(client) == same
 
 
-def test_by_name_once_it_is_known_and_by_address_before():
+def test_address_limit_applies_before_authentication_credential_limit_after():
     """Guesses count against the address and cannot use up an authenticated producer's rate."""
     keys = (KeyPolicy("shop", ("0" * 64,)),)
     for by, second in (("credential", Reason.NO_CREDENTIAL), ("address", Reason.RATE)):
@@ -103,10 +103,10 @@ def test_by_name_once_it_is_known_and_by_address_before():
     door = Door(Policy("/", rate=RatePolicy(1.0, 1, "address")))
     assert isinstance(door.admit(asked), Admitted)
     assert door.admit(asked).reason is Reason.RATE
-    assert math.isclose(door._rate._even_at_s[b"192.0.2.7"], 1.0)
+    assert math.isclose(door._rate._arrival_s[b"192.0.2.7"], 1.0)
 
 
-def test_a_guess_that_is_refused_at_its_head_counts_by_address_once():
+def test_guess_rejected_at_head_counts_once_against_address():
     """Covers a long body, a body of unknown length and Expect: 100-continue."""
     keys = (KeyPolicy("shop", ("0" * 64,)),)
     policy = Policy("/", keys=keys, key_from=("bearer",), rate=RatePolicy(1.0, 2, "address"))

@@ -105,14 +105,14 @@ def refused(found, words):
 
 
 @pytest.mark.parametrize("form", GOOD)
-def test_a_providers_own_signature_passes_and_travels_on(form):
+def test_valid_signature_is_accepted_and_forwarded(form):
     """I9: the signature headers are kept so that the consumer can verify them too."""
     secret, body, wall_s, headers = GOOD[form]
     assert door(form, secret).admit(asked(body, headers, wall_s)) == Admitted("shop", [*headers])
 
 
 @pytest.mark.parametrize("form", GOOD)
-def test_another_body_secret_or_signature_is_refused(form):
+def test_wrong_body_secret_or_signature_is_rejected(form):
     secret, body, wall_s, headers = GOOD[form]
     other = b"whsec_" + base64.b64encode(b"x" * 24) if form in {"standard", "svix"} else b"another"
     wrong = "is not that of this body"
@@ -132,7 +132,7 @@ def test_another_body_secret_or_signature_is_refused(form):
 
 
 @pytest.mark.parametrize("form", GOOD)
-def test_while_a_secret_is_changed_both_hold(form):
+def test_both_secrets_are_accepted_during_rotation(form):
     secret, body, wall_s, headers = GOOD[form]
     other = b"whsec_" + base64.b64encode(b"x" * 24) if form in {"standard", "svix"} else b"another"
     for secrets in ((other, secret), (secret, other)):
@@ -140,7 +140,7 @@ def test_while_a_secret_is_changed_both_hold(form):
 
 
 @pytest.mark.parametrize("form", ["slack", "standard", "stripe", "calendly", "svix"])
-def test_an_old_request_is_not_taken_again(form):
+def test_timestamp_outside_tolerance_is_rejected(form):
     """Within the tolerance, a recorded request can be replayed."""
     secret, body, wall_s, headers = GOOD[form]
     for apart_s in (-300, 300):
@@ -164,7 +164,7 @@ def test_an_old_request_is_not_taken_again(form):
      (b"t=1492774577,v0=%s", "is not that of this body"),
      (b"t=1492774577 ,v1=x%s", "is not that of this body")],
 )  # fmt: skip
-def test_stripes_pairs_are_read_strictly(text, words):
+def test_stripe_signature_header_is_parsed_strictly(text, words):
     signed = text % STRIPE_SIGNED if b"%s" in text else text
     found = door("stripe", STRIPE_SECRET).admit(
         asked(GOOD["stripe"][1], [(b"Stripe-Signature", signed)], STRIPE_TIME)
@@ -185,7 +185,7 @@ TIMED = {
 
 
 @pytest.mark.parametrize("form", TIMED)
-def test_a_signature_without_a_time_is_none(form):
+def test_signature_with_empty_timestamp_is_rejected(form):
     """Otherwise an empty timestamp could be signed, or a recorded one moved into the body."""
     signed, fields = TIMED[form]
     custom = (
@@ -212,7 +212,7 @@ def standard_signed(content):
         ([b"msg_1", b"msg_1"], b"1614265330", b"{}"), ([b"msg_1"], b"", b"{}"),
     ],
 )  # fmt: skip
-def test_what_standard_webhooks_sign_is_read_in_one_way(ids, stamp, body):
+def test_standard_webhooks_signed_content_is_unambiguous(ids, stamp, body):
     """Shifting the boundaries between ID, timestamp and body must not yield a valid request."""
     signature = standard_signed(b"%s.%s.%s" % (b",".join(ids), stamp, body))
     headers = [*((b"Webhook-Id", each) for each in ids), (b"Webhook-Timestamp", stamp),
@@ -222,7 +222,7 @@ def test_what_standard_webhooks_sign_is_read_in_one_way(ids, stamp, body):
     assert found.detail.startswith(("found no time", "found no id"))
 
 
-def test_a_body_is_hashed_once_for_each_secret(monkeypatch):
+def test_body_is_hashed_once_per_secret(monkeypatch):
     """Hashing once per signature would let an unauthenticated client control the cost."""
     hashed = []
     digest = hmac.digest
@@ -235,7 +235,7 @@ def test_a_body_is_hashed_once_for_each_secret(monkeypatch):
     assert len(hashed) == 2
 
 
-def test_a_public_key_is_tried_with_a_few_signatures():
+def test_public_key_signatures_per_request_are_limited():
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
     private = Ed25519PrivateKey.from_private_bytes(b"k" * 32)
@@ -249,7 +249,7 @@ def test_a_public_key_is_tried_with_a_few_signatures():
         assert isinstance(found, Admitted) is passes
 
 
-def test_one_of_several_signatures_is_enough_within_a_bound():
+def test_any_valid_signature_within_limit_is_accepted():
     secret, body, wall_s, headers = GOOD["standard"]
     own = headers[-1][1]
     for others, passes in ((SIGNATURES_MAX - 1, True), (SIGNATURES_MAX, False)):
@@ -259,7 +259,7 @@ def test_one_of_several_signatures_is_enough_within_a_bound():
         assert isinstance(found, Admitted) is passes
 
 
-def test_what_the_reference_library_signs_passes():
+def test_signature_from_reference_library_is_accepted():
     now = dt.datetime.now(dt.UTC)
     signed = Webhook(STANDARD_SECRET.decode()).sign("msg_1", now, "{}")
     headers = [
@@ -272,7 +272,7 @@ def test_what_the_reference_library_signs_passes():
     )
 
 
-def test_what_crowd_signs_itself_passes():
+def test_signature_made_by_crowd_is_accepted():
     """Verification uses the public key (v1a, Ed25519)."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -291,7 +291,7 @@ def test_what_crowd_signs_itself_passes():
 
 @pytest.mark.parametrize("name", ["sha256", "sha512", "sha1"])
 @pytest.mark.parametrize("encoding", ["hex", "base64"])
-def test_a_form_that_is_spelled_out(name, encoding):
+def test_custom_hmac_scheme_is_verified(name, encoding):
     form = SignatureScheme(
         "X-Sign", "v2|{timestamp}|{body}", "sign:", encoding, hash=name, timestamp="X-Time"
     )
@@ -305,7 +305,7 @@ def test_a_form_that_is_spelled_out(name, encoding):
     assert refused(spelled.admit(asked(b"{}", [*headers, headers[1]], 1000)), "found no time")
 
 
-def test_a_prefix_is_what_the_file_says():
+def test_prefix_is_case_sensitive_for_base64_but_not_hex():
     digest = hmac.digest(b"s", b"{}", "sha256")
     for encoding, text, others in (
         ("base64", base64.b64encode(digest), False), ("hex", digest.hex().encode(), True),
@@ -318,7 +318,7 @@ def test_a_prefix_is_what_the_file_says():
             assert isinstance(found, Admitted) is passes
 
 
-def test_braces_in_a_body_are_no_template():
+def test_placeholders_in_body_are_not_expanded():
     form = SignatureScheme("X-Sign")
     digest = hmac.digest(b"s", b"{timestamp}{body}", "sha256").hex().encode()
     found = door("hmac", b"s", custom=form).admit(
@@ -335,14 +335,14 @@ def test_braces_in_a_body_are_no_template():
         ("standard", b"whsec_!"), ("standard", b"whpk_AAAA"), ("standard", b"whsk_AAAA"),
     ],
 )  # fmt: skip
-def test_a_secret_that_is_none_is_told_without_it(form, text):
+def test_invalid_secret_error_does_not_contain_secret(form, text):
     with pytest.raises(ValueError, match="expected") as caught:
         parser(form)(Secret(text))
     hidden = text.decode().strip().removeprefix("whsec_").removeprefix("whpk_")
     assert not hidden or hidden not in str(caught.value).replace("a secret", "")
 
 
-def test_nothing_passes_while_a_secret_cannot_be_read():
+def test_requests_are_rejected_while_secret_is_unreadable():
     """Fails closed with a temporary error, so that the provider retries."""
     secret, body, wall_s, headers = GOOD["github"]
     secrets = Secrets("github", secret)
@@ -356,14 +356,14 @@ def test_nothing_passes_while_a_secret_cannot_be_read():
     assert isinstance(closed.admit(asked(body, headers, wall_s)), Admitted)
 
 
-def test_secrets_are_in_no_text():
+def test_secrets_do_not_appear_in_repr():
     for form, (secret, *_) in GOOD.items():
         made = door(form, secret)
         for thing in (made, made._proofs[0], *made._proofs[0]._secrets.keys):
             assert secret.decode() not in repr(thing)
 
 
-def test_all_proofs_are_asked_for_unless_any_will_do():
+def test_all_credentials_are_required_unless_require_is_any():
     from tests.unit.producers.door.test_keys import KEY, PRODUCERS
 
     secret, body, wall_s, headers = GOOD["github"]
@@ -383,7 +383,7 @@ def test_all_proofs_are_asked_for_unless_any_will_do():
     assert some.at_head(asked(b"", [], wall_s), 10**6, waits=False) is None
 
 
-def test_where_any_proof_will_do_what_was_shown_decides_what_is_told():
+def test_require_any_reports_error_of_presented_credential():
     """A signature that cannot be checked now may be valid, so the provider is told to retry."""
     from tests.unit.producers.door.test_keys import KEY, PRODUCERS
 
@@ -404,7 +404,7 @@ def test_where_any_proof_will_do_what_was_shown_decides_what_is_told():
     assert isinstance(some.admit(keyed), Admitted)
 
 
-def test_a_key_does_not_travel_on_where_a_signature_let_it_pass():
+def test_key_headers_are_removed_when_signature_admits_request():
     """This holds even if the key is outdated, mistyped or one of two."""
     from tests.unit.producers.door.test_keys import KEY, PRODUCERS
 
@@ -428,7 +428,7 @@ def test_a_key_does_not_travel_on_where_a_signature_let_it_pass():
     st.binary(max_size=80),
     st.binary(max_size=20) | st.integers().map(lambda number: str(number).encode()),
 )
-def test_any_signature_passes_or_is_refused(form, value, stamp):
+def test_arbitrary_signature_is_rejected_without_raising(form, value, stamp):
     secret, body, wall_s, _ = GOOD[form]
     signer = FORMS[form]
     headers = [(signer.header.encode(), value), (signer.timestamp.encode(), stamp),
@@ -438,25 +438,27 @@ def test_any_signature_passes_or_is_refused(form, value, stamp):
         assert isinstance(door(form, secret).admit(asked(body, headers, wall_s)), Refused)
 
 
-def test_forms_have_what_they_use():
+def test_builtin_schemes_define_the_headers_their_templates_use():
     for form in FORMS.values():
         assert ("{id}" in form.content) == bool(form.id)
         assert ("{timestamp}" in form.content) == bool(form.timestamp or form.list == "pairs")
 
 
 @pytest.mark.parametrize("require", ["all", "any"])
-def test_who_asks_what_became_of_a_message_signs_nothing(require):
+def test_status_query_cannot_authenticate_by_signature(require):
     """If the route also has API keys, a key alone is sufficient."""
     policy = Policy("/x", require=require, signature=SignaturePolicy("g", "github", (), 1.0, None))
     keyed = msgspec.structs.replace(
         policy, keys=(KeyPolicy("shop", (sha256(b"crowd_one").hexdigest(),)),), key_from=("bearer",)
     )
     shown = Asked(b"GET", [(b"Authorization", b"Bearer crowd_one")], b"", b"192.0.2.7", 0.0, 0.0)
-    alone = Door(policy, NoSecrets()).admit_asker(shown)
+    alone = Door(policy, NoSecrets()).admit_status_query(shown)
     assert isinstance(alone, Refused)
     assert alone.reason is Reason.SIGNATURE
-    assert isinstance(Door(keyed, NoSecrets()).admit_asker(shown), Admitted)
-    unknown = Door(keyed, NoSecrets()).admit_asker(msgspec.structs.replace(shown, headers=[]))
+    assert isinstance(Door(keyed, NoSecrets()).admit_status_query(shown), Admitted)
+    unknown = Door(keyed, NoSecrets()).admit_status_query(
+        msgspec.structs.replace(shown, headers=[])
+    )
     assert isinstance(unknown, Refused)
     assert unknown.reason is Reason.NO_CREDENTIAL
 

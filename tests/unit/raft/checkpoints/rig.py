@@ -26,10 +26,10 @@ def loaded(index: int) -> Loaded:
 class Rig:
     """One node's checkpoint store; `open` restarts it from the disk's contents."""
 
-    def __init__(self, *, piece_bytes: int = 64, system: FaultyFileSystem | None = None) -> None:
+    def __init__(self, *, chunk_bytes: int = 64, system: FaultyFileSystem | None = None) -> None:
         self.system = system or FaultyFileSystem()
         self.system.make_directory(DIRECTORY)
-        self.piece_bytes = piece_bytes
+        self.chunk_bytes = chunk_bytes
         self.durable_index = 1 << 40
         self.open()
 
@@ -42,7 +42,7 @@ class Rig:
             cluster=cluster,
             filesystem=self.system,
             background=self.writer,
-            piece_bytes=self.piece_bytes,
+            chunk_bytes=self.chunk_bytes,
         )
         self.store.on_fatal = self.fatal.append
         return self.store
@@ -107,13 +107,13 @@ class Rig:
         self.store.unpin(checkpoint)
         return data
 
-    def receive(self, digest: bytes, data: bytes, *, piece_bytes: int = 64) -> list[object]:
+    def receive(self, digest: bytes, data: bytes, *, chunk_bytes: int = 64) -> list[object]:
         """Receive `data` as checkpoint `digest` and return the results that `finish` reported."""
         incoming = self.store.receive(digest, len(data))
-        for offset in range(0, len(data), piece_bytes):
-            incoming.add(offset, data[offset : offset + piece_bytes], lambda _: None)
+        for offset in range(0, len(data), chunk_bytes):
+            incoming.add(offset, data[offset : offset + chunk_bytes], lambda _: None)
             self.writer.finish()
-        said: list[object] = []
-        incoming.finish(said.append)
+        results: list[object] = []
+        incoming.finish(results.append)
         self.writer.finish()
-        return said
+        return results

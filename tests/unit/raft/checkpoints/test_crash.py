@@ -108,7 +108,7 @@ OPERATIONS = st.lists(
 
 @settings(deadline=None, max_examples=150)
 @given(OPERATIONS, st.integers(0, 400), st.integers(0, 1 << 30))
-def test_what_was_promised_survives_a_power_cut(operations, steps, seed):
+def test_durable_checkpoints_survive_power_loss(operations, steps, seed):
     system = FaultyFileSystem()
     story = Story(system, {})
     for left in (steps % 97, steps % 41):
@@ -128,7 +128,7 @@ SCRIPT = [
 ]  # fmt: skip
 
 
-def test_a_power_cut_at_each_step_loses_nothing():
+def test_power_loss_at_each_step_loses_nothing():
     """One script covers all operations; each step is interrupted with four random seeds."""
     files: dict = {}
     for steps in range(1000):
@@ -150,7 +150,7 @@ def test_a_power_cut_at_each_step_loses_nothing():
     pytest.fail("it never came to an end")
 
 
-def test_a_killed_process_loses_nothing_either():
+def test_process_kill_at_each_step_loses_nothing():
     """The page cache survives a kill, and the restart syncs pending directory changes."""
     for steps in range(60):
         system = FaultyFileSystem()

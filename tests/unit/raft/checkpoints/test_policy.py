@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.raft.checkpoints.policy import KEPT_MAX, next_floor, superfluous
+from crowd.raft.checkpoints.policy import KEPT_MAX, next_base, superfluous
 
 
 class Kept:
@@ -26,7 +26,7 @@ class Kept:
         self.settle()
 
     def settle(self) -> None:
-        moved = next_floor(self.indices, self.floor, self.released)
+        moved = next_base(self.indices, self.floor, self.released)
         self.floor = self.floor if moved is None else moved
         gone = superfluous(self.indices, self.floor)
         self.indices = [index for index in self.indices if index not in gone]
@@ -41,7 +41,7 @@ class Kept:
         max_size=40,
     )
 )
-def test_three_at_most_and_never_beyond_what_was_released(operations):
+def test_at_most_three_are_kept_and_base_never_exceeds_released_index(operations):
     kept = Kept()
     for kind, number in operations:
         before = (list(kept.indices), kept.floor)
@@ -64,7 +64,7 @@ def test_three_at_most_and_never_beyond_what_was_released(operations):
 
 
 @given(st.integers(1, 200), st.lists(st.integers(1, 9), min_size=30, max_size=60))
-def test_the_floor_follows_a_backlog_that_never_drains(lag, steps):
+def test_base_advances_under_permanent_backlog(lag, steps):
     """If the released index trails by `lag`, the base trails it by at most `lag` + two steps."""
     kept = Kept()
     for step in steps * 8:
@@ -76,7 +76,7 @@ def test_the_floor_follows_a_backlog_that_never_drains(lag, steps):
 
 
 @given(st.lists(st.integers(1, 9), min_size=3, max_size=60))
-def test_the_floor_is_two_checkpoints_behind_when_releases_keep_up(steps):
+def test_base_is_at_most_two_checkpoints_behind_when_releases_keep_up(steps):
     kept = Kept()
     taken = [0, 0]
     for step in steps:

@@ -28,7 +28,7 @@ def rig():
 # --- Writing and loading ---
 
 
-def test_a_checkpoint_is_there_after_a_restart(rig):
+def test_checkpoint_survives_restart(rig):
     taken = rig.take(7)
     head = content(7)[0]
     assert (taken.index, taken.term, taken.tip) == (head.index, head.term, head.tip)
@@ -41,7 +41,7 @@ def test_a_checkpoint_is_there_after_a_restart(rig):
     assert rig.store.floor is None
 
 
-def test_a_step_writes_no_more_than_a_piece(rig):
+def test_each_job_writes_at_most_one_chunk(rig):
     """A large ledger must not occupy the I/O thread for long."""
     entry = (b"x" * 1000, 5, 1)
     sizes = []
@@ -57,11 +57,11 @@ def test_a_step_writes_no_more_than_a_piece(rig):
         rig.writer.work()
         inodes = rig.system.inodes.values()
         sizes += [len(data) for inode in inodes for _, _, data in inode.changes]
-    assert max(sizes) == rig.piece_bytes
+    assert max(sizes) == rig.chunk_bytes
     assert rig.store.load(rig.done[0]).sections == (b"y" * 5000, b"z" * 3)
 
 
-def test_a_checkpoint_waits_for_the_log(rig):
+def test_checkpoint_waits_until_log_is_durable(rig):
     """Otherwise the ledger would be ahead of the log after a restart."""
     rig.durable_index = 6
     rig.begin(7)
@@ -81,7 +81,7 @@ def test_a_checkpoint_waits_for_the_log(rig):
 
 
 @pytest.mark.parametrize("kind", ["create", "allocate", "write", "rename"])
-def test_no_space_abandons_a_checkpoint_and_nothing_else(rig, kind):
+def test_full_disk_abandons_checkpoint_and_is_not_fatal(rig, kind):
     rig.take(3)
     rig.system.fail(kind, errno.ENOSPC, after=2 if kind == "write" else 0)
     rig.begin(7)
@@ -104,7 +104,7 @@ def test_no_space_abandons_a_checkpoint_and_nothing_else(rig, kind):
         ("sync_directory", errno.ENOSPC),
     ],
 )
-def test_i8_a_failed_fsync_is_the_end(rig, kind, code):
+def test_i8_io_error_is_fatal_and_stops_writes(rig, kind, code):
     rig.take(3)
     rig.system.fail(kind, code)
     rig.begin(7)
@@ -117,7 +117,7 @@ def test_i8_a_failed_fsync_is_the_end(rig, kind, code):
     assert rig.store.load(rig.store.checkpoints[0]) == loaded(3)
 
 
-def test_what_a_crash_left_half_written_is_removed(rig):
+def test_partial_file_is_removed_at_startup(rig):
     rig.begin(7)
     rig.writer.work()
     rig.kill_and_open()
@@ -129,7 +129,7 @@ def test_what_a_crash_left_half_written_is_removed(rig):
 # --- Base checkpoint (floor) ---
 
 
-def test_the_floor_follows_what_is_released(rig):
+def test_base_follows_released_index(rig):
     """Only the base, the next base and the newest checkpoint are kept."""
     for index in (10, 20, 30):
         rig.take(index)
@@ -153,7 +153,7 @@ def test_the_floor_follows_what_is_released(rig):
     assert (rig.indices, rig.floor) == ([60], 60)  # released before it was written
 
 
-def test_the_floor_moves_when_it_is_durable(rig):
+def test_base_advances_only_when_durable(rig):
     """Otherwise a crash could restore an older base after the log was compacted past it."""
     rig.take(10)
     rig.store.released(10)
@@ -162,7 +162,7 @@ def test_the_floor_moves_when_it_is_durable(rig):
     assert rig.floor == 10
 
 
-def test_a_checkpoint_on_its_way_to_be_the_floor_is_not_in_the_way(rig):
+def test_checkpoint_becoming_base_is_not_evicted_by_newer_one(rig):
     rig.take(10)
     rig.take(20)
     rig.durable_index = 0
@@ -176,7 +176,7 @@ def test_a_checkpoint_on_its_way_to_be_the_floor_is_not_in_the_way(rig):
     assert rig.names == ["0000000000000020.floor", "0000000000000030.checkpoint"]
 
 
-def test_the_floor_stays_while_it_is_sent(rig):
+def test_base_does_not_advance_while_pinned(rig):
     """The follower that receives it needs the log from that index on."""
     first = rig.take(10)
     rig.release(10)
@@ -197,8 +197,8 @@ def test_the_floor_stays_while_it_is_sent(rig):
 
 
 @pytest.mark.parametrize("found_by", ["load", "scrub"])
-def test_a_flipped_bit_is_found_wherever_it_is(found_by):
-    rig = Rig(piece_bytes=100)
+def test_flipped_bit_is_detected_in_every_byte(found_by):
+    rig = Rig(chunk_bytes=100)
     rig.take(3)
     size_bytes = rig.take(7).size_bytes
     image = bytes(rig.inode("0000000000000007.checkpoint").seen)
@@ -212,12 +212,12 @@ def test_a_flipped_bit_is_found_wherever_it_is(found_by):
                 rig.store.load(newest)
             assert "0000000000000007.checkpoint, offset" in str(raised.value)
         else:
-            said: list = []
-            rig.store.scrub(said.append)
+            results: list = []
+            rig.store.scrub(results.append)
             rig.writer.finish()
-            rig.store.scrub(said.append)
+            rig.store.scrub(results.append)
             rig.writer.finish()
-            (fine, (place,)) = said
+            (fine, (place,)) = results
             assert fine == ()
             assert "0000000000000007.checkpoint, offset" in place
             assert rig.names == ["0000000000000003.checkpoint"]
@@ -226,7 +226,7 @@ def test_a_flipped_bit_is_found_wherever_it_is(found_by):
 
 
 @pytest.mark.parametrize("byte", range(HEADER_BYTES))
-def test_a_bad_header_is_reported_at_start(rig, byte):
+def test_corrupt_header_is_reported_at_startup_and_older_checkpoint_is_used(rig, byte):
     rig.take(3)
     rig.take(7)
     rig.flip("0000000000000007.checkpoint", 8 * byte)
@@ -241,7 +241,7 @@ def test_a_bad_header_is_reported_at_start(rig, byte):
 
 
 @pytest.mark.parametrize("size_bytes", [0, 10, HEADER_BYTES, 200, -1, None])
-def test_a_wrong_length_is_reported_at_start(rig, size_bytes):
+def test_wrong_file_length_is_reported_at_startup(rig, size_bytes):
     rig.take(7)
     inode = rig.inode("0000000000000007.checkpoint")
     inode.seen[:] = inode.seen + b"x" if size_bytes is None else inode.seen[:size_bytes]
@@ -250,7 +250,7 @@ def test_a_wrong_length_is_reported_at_start(rig, size_bytes):
     assert len(rig.store.damaged) == 1
 
 
-def test_a_checkpoint_under_a_wrong_name_is_not_used(rig):
+def test_checkpoint_with_wrong_file_name_is_not_used(rig):
     rig.take(7)
     path = f"{DIRECTORY}/0000000000000007.checkpoint"
     rig.system.rename(path, f"{DIRECTORY}/0000000000000008.checkpoint")
@@ -258,7 +258,7 @@ def test_a_checkpoint_under_a_wrong_name_is_not_used(rig):
     assert "of index 7" in rig.store.damaged[0]
 
 
-def test_another_clusters_checkpoint_is_not_used(rig):
+def test_checkpoint_of_other_cluster_is_not_used(rig):
     rig.take(7)
     rig.system.kill()
     rig.open(cluster="others")
@@ -266,7 +266,7 @@ def test_another_clusters_checkpoint_is_not_used(rig):
     assert "of cluster 'leads'; expected 'others'" in rig.store.damaged[0]
 
 
-def test_a_later_format_is_no_damage(rig):
+def test_newer_format_requires_upgrade_and_file_is_kept(rig):
     from google_crc32c import value as crc32c
 
     rig.take(7)
@@ -279,14 +279,14 @@ def test_a_later_format_is_no_damage(rig):
     assert rig.names == [name]
 
 
-def test_the_only_checkpoint_is_kept_though_damaged_until_there_is_another(rig):
+def test_only_checkpoint_if_corrupt_is_unlisted_but_kept_until_replaced(rig):
     rig.take(7)
     rig.release(7)
     rig.flip("0000000000000007.floor", 8 * 150)
-    said: list = []
-    rig.store.scrub(said.append)
+    results: list = []
+    rig.store.scrub(results.append)
     rig.writer.finish()
-    assert len(said[0]) == 1
+    assert len(results[0]) == 1
     assert (rig.indices, rig.floor) == ([], None)
     assert rig.names == ["0000000000000007.floor"]
     rig.take(9)
@@ -297,29 +297,29 @@ def test_the_only_checkpoint_is_kept_though_damaged_until_there_is_another(rig):
     assert rig.floor == 9
 
 
-def test_a_scrub_looks_at_each_in_its_turn(rig):
+def test_scrub_checks_checkpoints_in_rotation(rig):
     """The scrub bypasses the page cache, and an unreadable file counts as corrupt."""
     rig.take(3)
     rig.take(7)
-    said: list = []
-    rig.store.scrub(said.append)
+    results: list = []
+    rig.store.scrub(results.append)
     rig.writer.finish()
     (path,) = (path for path in rig.system.inodes if path.endswith("0007.checkpoint"))
     rig.system.spoil(path, 0)
-    rig.store.scrub(said.append)
+    rig.store.scrub(results.append)
     rig.writer.finish()
-    assert said[0] == ()
-    assert "0000000000000007.checkpoint" in said[1][0]
+    assert results[0] == ()
+    assert "0000000000000007.checkpoint" in results[1][0]
     assert not rig.fatal
     assert rig.indices == [3]
 
 
-def test_a_scrub_without_checkpoints_says_so(rig):
-    said: list = []
-    rig.store.scrub(said.append)
-    assert not said
+def test_scrub_without_checkpoints_reports_no_corruption(rig):
+    results: list = []
+    rig.store.scrub(results.append)
+    assert not results
     rig.writer.finish()
-    assert said == [()]
+    assert results == [()]
 
 
 # --- Receiving ------------------------------------------------------------------------------------
@@ -333,7 +333,7 @@ def sent():
     return taken, other.file(taken)
 
 
-def test_a_received_checkpoint_is_the_floor_when_installed(rig, sent):
+def test_received_checkpoint_becomes_base_when_installed(rig, sent):
     """It replaces all other checkpoints; a restart before that finds it still uninstalled."""
     checkpoint, data = sent
     rig.take(3)
@@ -356,7 +356,7 @@ def test_a_received_checkpoint_is_the_floor_when_installed(rig, sent):
         rig.kill_and_open()
 
 
-def test_a_checkpoint_being_taken_is_given_up_for_an_installed_one(sent):
+def test_install_cancels_checkpoint_being_written(sent):
     """The checkpoint being written describes a ledger that has been replaced."""
     for steps in range(12):
         rig = Rig()
@@ -377,7 +377,7 @@ def test_a_checkpoint_being_taken_is_given_up_for_an_installed_one(sent):
         assert rig.names == ["0000000000000050.floor"]
 
 
-def test_a_received_checkpoint_that_is_not_wanted_goes(rig, sent):
+def test_received_checkpoint_is_removed_when_discarded_or_superseded(rig, sent):
     checkpoint, data = sent
     rig.receive(checkpoint.digest, data)
     rig.store.discard()
@@ -390,7 +390,7 @@ def test_a_received_checkpoint_that_is_not_wanted_goes(rig, sent):
     assert rig.names == ["0000000000000051.checkpoint"]
 
 
-def test_pieces_come_in_order_and_few_at_a_time(rig, sent):
+def test_out_of_order_and_excess_chunks_are_ignored(rig, sent):
     """`add` returns the offset of the next expected chunk."""
     checkpoint, data = sent
     incoming = rig.store.receive(checkpoint.digest, len(data))
@@ -410,70 +410,70 @@ def test_pieces_come_in_order_and_few_at_a_time(rig, sent):
 
 
 @pytest.mark.parametrize("total", [0, 100, (4 << 30) + 1])
-def test_an_absurd_length_is_refused(rig, total):
+def test_implausible_total_size_is_rejected(rig, total):
     with pytest.raises(MalformedError):
         rig.store.receive(bytes(32), total)
 
 
-def test_a_received_checkpoint_with_a_flaw_is_refused(rig, sent):
+def test_corrupt_or_foreign_received_checkpoint_is_rejected_and_removed(rig, sent):
     checkpoint, data = sent
     for byte in range(0, len(data), 3):
         bad = data[:byte] + bytes([data[byte] ^ 4]) + data[byte + 1 :]
-        (said,) = rig.receive(checkpoint.digest, bad)
-        assert isinstance(said, MalformedError)
+        (results,) = rig.receive(checkpoint.digest, bad)
+        assert isinstance(results, MalformedError)
         assert rig.names == []
-    (said,) = rig.receive(bytes(32), data)
-    assert isinstance(said, MalformedError)
-    (said,) = rig.receive(checkpoint.digest, data + b"x")
-    assert isinstance(said, MalformedError)
-    (said,) = rig.receive(checkpoint.digest, data[:-1])
-    assert isinstance(said, MalformedError)
+    (results,) = rig.receive(bytes(32), data)
+    assert isinstance(results, MalformedError)
+    (results,) = rig.receive(checkpoint.digest, data + b"x")
+    assert isinstance(results, MalformedError)
+    (results,) = rig.receive(checkpoint.digest, data[:-1])
+    assert isinstance(results, MalformedError)
     assert rig.names == []
     assert not rig.fatal
     rig.open(cluster="others")
-    (said,) = rig.receive(checkpoint.digest, data)
-    assert "of cluster 'leads'" in str(said)
+    (results,) = rig.receive(checkpoint.digest, data)
+    assert "of cluster 'leads'" in str(results)
 
 
 @pytest.mark.parametrize("kind", ["create", "allocate", "write"])
-def test_no_space_ends_a_transfer_and_nothing_else(rig, sent, kind):
+def test_full_disk_aborts_transfer_and_allows_retry(rig, sent, kind):
     checkpoint, data = sent
     rig.system.fail(kind, errno.ENOSPC, after=1 if kind == "write" else 0)
     incoming = rig.store.receive(checkpoint.digest, len(data))
-    said: list = []
+    results: list = []
     for piece in range(3):
-        incoming.add(64 * piece, data[64 * piece :][:64], said.append)
+        incoming.add(64 * piece, data[64 * piece :][:64], results.append)
     rig.writer.finish()
-    assert [type(one) for one in said if type(one) is not int] == [NoSpaceError]
+    assert [type(one) for one in results if type(one) is not int] == [NoSpaceError]
     assert rig.names == []
     assert not rig.fatal
     assert isinstance(rig.receive(checkpoint.digest, data)[0], Checkpoint)
 
 
-def test_a_cancelled_transfer_leaves_nothing(sent):
+def test_transfer_cancelled_at_any_step_leaves_no_file(sent):
     checkpoint, data = sent
     for steps in range(30):
-        rig = Rig(piece_bytes=128)
+        rig = Rig(chunk_bytes=128)
         incoming = rig.store.receive(checkpoint.digest, len(data))
-        said: list = []
+        results: list = []
         for offset in range(0, len(data), 256):
             incoming.add(offset, data[offset : offset + 256], lambda _: None)
         assert incoming.complete
-        incoming.finish(said.append)
+        incoming.finish(results.append)
         for _ in range(steps):
             if rig.writer.waiting:
                 rig.writer.work()
-        if said:
+        if results:
             assert steps > 5
             return
         incoming.cancel()
         assert isinstance(rig.receive(checkpoint.digest, data)[0], Checkpoint)
         assert rig.names == ["0000000000000050.install"]
-        assert not said
+        assert not results
     raise AssertionError("it never came to an end")
 
 
-def test_a_damaged_received_one_is_dropped(rig, sent):
+def test_received_checkpoint_corrupted_after_verification_is_dropped(rig, sent):
     (received,) = rig.receive(sent[0].digest, sent[1])
     rig.flip("0000000000000050.install", 1000)
     with pytest.raises(DamagedError):
@@ -486,7 +486,7 @@ def test_a_damaged_received_one_is_dropped(rig, sent):
 # --- Closing, and the real disk ---
 
 
-def test_a_closed_store_reports_nothing(rig):
+def test_closed_store_calls_no_callbacks(rig):
     rig.take(3)
     rig.begin(7)
     rig.store.scrub(rig.done.append)
@@ -518,7 +518,7 @@ class Loop:
             call(*args)
 
 
-def test_on_the_real_disk(tmp_path):
+def test_full_lifecycle_with_real_files_and_threads(tmp_path):
     stores, loops, writers = [], [], []
     for name in ("a", "b"):
         loop = Loop()
@@ -546,16 +546,16 @@ def test_on_the_real_disk(tmp_path):
         incoming.add(incoming.offset, piece, written.append)
         other.until(lambda: written)  # noqa: B023  called within this iteration
     a.unpin(a.floor)
-    said: list = []
-    incoming.finish(said.append)
-    other.until(lambda: said)
-    b.installed(said[0])
+    results: list = []
+    incoming.finish(results.append)
+    other.until(lambda: results)
+    b.installed(results[0])
     loaded = b.load(b.newest)
     assert loaded.entry == entry
     assert loaded.sections == sections
-    b.scrub(said.append)
-    other.until(lambda: said[1:])
-    assert said[1] == ()
+    b.scrub(results.append)
+    other.until(lambda: results[1:])
+    assert results[1] == ()
     for store, writer in zip(stores, writers, strict=True):
         store.close()
         writer.close()

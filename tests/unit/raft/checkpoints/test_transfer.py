@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crowd.raft.transfer import (
+    CHUNKS_IN_FLIGHT_MAX,
     GIVE_UP_S,
-    PIECES_UNDER_WAY_MAX,
     PROBE_S,
     RESEND_S,
     Receiving,
@@ -42,11 +42,11 @@ class Pair:
 
     def new_sending(self, term: int) -> Sending:
         store = self.leader.store
-        return Sending(store, store.floor, term, piece_bytes=PIECE_BYTES)
+        return Sending(store, store.floor, term, chunk_bytes=PIECE_BYTES)
 
     def send(self) -> list[tuple[int, int]]:
         """Queue the chunks that are due and return their offsets and sizes."""
-        due = self.sending.pieces_due(self.now_s)
+        due = self.sending.chunks_due(self.now_s)
         self.there += [self.sending.piece(*place) for place in due]
         return due
 
@@ -85,24 +85,24 @@ def pair():
     return Pair()
 
 
-def test_a_snapshot_arrives(pair):
+def test_snapshot_arrives_verified_with_limited_chunks_in_flight(pair):
     rounds = 0
     while not pair.completed:
         due = pair.send()
-        assert len(due) <= PIECES_UNDER_WAY_MAX
+        assert len(due) <= CHUNKS_IN_FLIGHT_MAX
         pair.arrive()
         pair.answer()
         rounds += 1
     pair.check()
     assert pair.sending.complete
-    assert rounds == -(-pair.sending.checkpoint.size_bytes // PIECE_BYTES // PIECES_UNDER_WAY_MAX)
+    assert rounds == -(-pair.sending.checkpoint.size_bytes // PIECE_BYTES // CHUNKS_IN_FLIGHT_MAX)
     assert not pair.receiving.active
-    assert pair.sending.pieces_due(pair.now_s) == []
+    assert pair.sending.chunks_due(pair.now_s) == []
 
 
-def test_nothing_more_is_sent_than_is_answered(pair):
+def test_sender_waits_for_acknowledgements(pair):
     """A slow follower disk applies backpressure; the leader buffers at most four chunks."""
-    assert len(pair.send()) == PIECES_UNDER_WAY_MAX
+    assert len(pair.send()) == CHUNKS_IN_FLIGHT_MAX
     assert pair.send() == []
     for message in pair.there:
         pair.receiving.take(message)
@@ -113,7 +113,7 @@ def test_nothing_more_is_sent_than_is_answered(pair):
     assert pair.send() == [(4 * PIECE_BYTES, PIECE_BYTES)]
 
 
-def test_after_a_second_of_silence_a_piece_is_sent_again(pair):
+def test_sender_resends_from_acknowledged_offset_after_timeout(pair):
     pair.round()
     pair.send()
     del pair.there[1]
@@ -132,7 +132,7 @@ def test_after_a_second_of_silence_a_piece_is_sent_again(pair):
     pair.check()
 
 
-def test_a_slow_disk_is_not_taken_for_loss_twice(pair):
+def test_duplicate_chunks_during_slow_write_are_harmless(pair):
     pair.send()
     for message in pair.there:
         pair.receiving.take(message)
@@ -148,7 +148,7 @@ def test_a_slow_disk_is_not_taken_for_loss_twice(pair):
 
 @settings(deadline=None, max_examples=60)
 @given(st.integers(0, 1 << 30), st.floats(0, 0.5))
-def test_it_arrives_whatever_is_lost(seed, loss):
+def test_transfer_completes_despite_loss_and_restarts(seed, loss):
     chance = random.Random(seed)
     pair = Pair()
     for number in range(400):
@@ -173,7 +173,7 @@ def test_it_arrives_whatever_is_lost(seed, loss):
     assert not [name for name in pair.follower.names if name.endswith(".part")]
 
 
-def test_a_new_link_begins_anew(pair):
+def test_transfer_restarts_after_reconnection(pair):
     pair.round()
     pair.send()
     pair.there.clear()
@@ -186,7 +186,7 @@ def test_a_new_link_begins_anew(pair):
     pair.check()
 
 
-def test_a_new_leader_in_the_middle(pair):
+def test_new_leader_replaces_transfer_and_late_chunks_are_ignored(pair):
     pair.round()
     pair.send()
     late, pair.there = pair.there, []
@@ -209,7 +209,7 @@ def test_a_new_leader_in_the_middle(pair):
     assert pair.follower.names == ["0000000000000060.install"]
 
 
-def test_the_same_leader_again_in_a_later_term(pair):
+def test_transfer_restarts_with_same_leader_in_later_term(pair):
     pair.round()
     pair.sending.stop()
     pair.sending = pair.new_sending(10)
@@ -218,7 +218,7 @@ def test_the_same_leader_again_in_a_later_term(pair):
     pair.check()
 
 
-def test_a_foreign_answer_changes_nothing(pair):
+def test_response_with_wrong_term_digest_or_offset_is_ignored(pair):
     pair.round()
     offset, digest = pair.sending.offset, pair.sending.checkpoint.digest
     pair.sending.wanted(SnapshotWanted(8, digest, 0))
@@ -227,7 +227,7 @@ def test_a_foreign_answer_changes_nothing(pair):
     assert pair.sending.offset == offset
 
 
-def test_a_snapshot_damaged_at_its_source_is_refused(pair):
+def test_snapshot_corrupt_on_leader_is_rejected(pair):
     """The leader is notified so that it can verify its own copy."""
     pair.leader.flip("0000000000000050.floor", 8 * 200)
     with pytest.raises(AssertionError, match="never arrived"):
@@ -237,7 +237,7 @@ def test_a_snapshot_damaged_at_its_source_is_refused(pair):
     assert not pair.follower.fatal
 
 
-def test_a_snapshot_damaged_on_the_way_is_sent_again(pair):
+def test_snapshot_corrupted_in_transit_is_resent(pair):
     pair.send()
     first = pair.there[1]
     pair.there[1] = SnapshotPiece(
@@ -254,7 +254,7 @@ def test_a_snapshot_damaged_on_the_way_is_sent_again(pair):
     assert pair.sending.refusals == 1
 
 
-def test_a_snapshot_that_is_not_what_it_says_is_refused(pair):
+def test_snapshot_whose_index_differs_from_its_chunks_is_rejected(pair):
     for _ in range(10):
         due = pair.send()
         for offset, size_bytes in due:
@@ -273,20 +273,20 @@ def piece_rest(piece: SnapshotPiece) -> tuple:
     return piece.digest, piece.total, piece.offset, piece.data
 
 
-def test_an_absurd_total_is_ignored(pair):
+def test_chunk_with_implausible_total_is_ignored(pair):
     pair.receiving.take(SnapshotPiece(9, 1, 1, bytes(32), 1 << 62, 0, b"x"))
     assert not pair.receiving.active
     assert not pair.back
 
 
-def test_without_space_it_comes_again_until_there_is_some(pair):
+def test_transfer_is_retried_until_disk_has_space(pair):
     pair.follower.system.fail("allocate", errno.ENOSPC, times=3)
     pair.finish()
     pair.check()
     assert not pair.follower.fatal
 
 
-def test_a_complete_snapshot_is_asked_after_and_not_sent_again(pair):
+def test_complete_snapshot_is_probed_and_not_resent(pair):
     """The leader only probes while the follower verifies and installs the snapshot."""
     pair.finish()
     assert pair.send() == []
@@ -305,7 +305,7 @@ def test_a_complete_snapshot_is_asked_after_and_not_sent_again(pair):
     assert not pair.sending.given_up(pair.now_s)
 
 
-def test_a_silent_follower_is_given_up(pair):
+def test_transfer_to_unresponsive_follower_is_abandoned(pair):
     """The follower must not pin the leader's base checkpoint forever."""
     assert not pair.sending.given_up(pair.now_s)
     while not pair.sending.given_up(pair.now_s):
@@ -320,4 +320,4 @@ def test_a_silent_follower_is_given_up(pair):
     pair.sending.stop()
     pair.leader.writer.finish()
     assert pair.leader.floor == 60
-    assert pair.sending.pieces_due(pair.now_s) == []
+    assert pair.sending.chunks_due(pair.now_s) == []

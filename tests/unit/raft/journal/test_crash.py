@@ -151,7 +151,7 @@ def tail(log: list, first_index: int) -> list:
     st.tuples(st.booleans(), st.booleans()),
     st.integers(0, 1 << 32),
 )
-def test_i1_what_was_durable_survives_a_crash_at_any_point(first, cut, second, cut_2, kills, seed):
+def test_i1_durable_state_survives_crash_at_any_point(first, cut, second, cut_2, kills, seed):
     """I1: checked over two consecutive crashes with arbitrary operations before each."""
     rig = Rig(segment_bytes=350, cache_bytes=500)
     history = History(rig)
@@ -183,7 +183,7 @@ def test_i1_what_was_durable_survives_a_crash_at_any_point(first, cut, second, c
     st.lists(st.tuples(st.booleans(), st.integers(0, 12)), min_size=1, max_size=3),
     st.integers(0, 1 << 32),
 )
-def test_a_crash_during_recovery_is_recovered_from(cut, again, seed):
+def test_crash_during_recovery_is_recoverable(cut, again, seed):
     rig = Rig(segment_bytes=250)
     chance = random.Random(seed)
     rig.system.steps_left = cut
@@ -211,7 +211,7 @@ def test_a_crash_during_recovery_is_recovered_from(cut, again, seed):
 
 
 @pytest.mark.parametrize("cut", range(60))
-def test_a_node_that_was_killed_and_goes_on_survives_a_power_cut(cut):
+def test_kill_then_restart_then_power_loss_loses_nothing(cut):
     """The restart syncs data and directory changes that the killed process left unsynced."""
     for seed in range(8):
         rig = Rig(segment_bytes=250)
@@ -231,7 +231,7 @@ def test_a_node_that_was_killed_and_goes_on_survives_a_power_cut(cut):
 
 
 @pytest.mark.parametrize("cut", range(20))
-def test_a_crash_at_birth_leaves_a_new_journal_or_none(cut):
+def test_crash_during_creation_is_not_reported_as_corruption(cut):
     for seed in range(40):
         rig = Rig()
         rig.system = FaultyFileSystem()
@@ -260,7 +260,7 @@ def closed_journal() -> tuple[Rig, list]:
     return rig, model
 
 
-def test_every_flipped_bit_of_an_entry_is_found():
+def test_every_flipped_bit_in_entry_is_detected():
     """D9: it is reported as corruption with its location, never treated as a torn write."""
     rig, model = closed_journal()
     names = rig.segments()
@@ -291,7 +291,7 @@ def test_every_flipped_bit_of_an_entry_is_found():
     assert damaged > 2000
 
 
-def test_every_flipped_bit_of_term_and_vote_is_mended():
+def test_every_flipped_bit_in_term_and_vote_is_repaired():
     """D8: a flipped bit in one copy never restores an older vote."""
     rig, _ = closed_journal()
     whole = bytes(rig.inode("memory").seen)
@@ -308,7 +308,7 @@ def test_every_flipped_bit_of_term_and_vote_is_mended():
         rig.damage("memory", 0, whole)
 
 
-def test_both_copies_of_the_vote_damaged_is_damage():
+def test_corruption_of_both_vote_copies_prevents_startup():
     """A node that is unsure of its term and vote could vote twice."""
     rig, _ = closed_journal()
     for offset in (30, 8192 + 30):
@@ -318,7 +318,7 @@ def test_both_copies_of_the_vote_damaged_is_damage():
 
 
 @pytest.mark.parametrize("place", [0, 1, -1])
-def test_a_missing_segment_is_damage(place):
+def test_missing_segment_is_reported_as_corruption(place):
     rig, _ = closed_journal()
     name = rig.segments()[place]
     del rig.system.inodes[f"{DIRECTORY}/{name}"]
@@ -326,7 +326,7 @@ def test_a_missing_segment_is_damage(place):
         rig.open()
 
 
-def test_a_segment_that_lost_its_end_is_damage():
+def test_segment_with_zeroed_tail_is_reported_as_corruption():
     """No checksum fails, but the next segment reveals that batches are missing."""
     rig, _ = closed_journal()
     first, second = rig.segments()[:2]
@@ -338,7 +338,7 @@ def test_a_segment_that_lost_its_end_is_damage():
 
 
 @pytest.mark.parametrize("shift", range(-BATCH_HEADER_BYTES - 2, 3))
-def test_a_batch_after_a_bad_one_is_found_wherever_it_lies(shift):
+def test_valid_batch_after_corrupt_batch_is_found_at_any_offset(shift):
     """Corruption is distinguished from a torn write even if the header spans two reads."""
     rig = Rig(segment_bytes=3 << 20)
     (name,) = rig.segments()
@@ -354,7 +354,7 @@ def test_a_batch_after_a_bad_one_is_found_wherever_it_lies(shift):
         rig.open()
 
 
-def test_a_missing_memory_beside_a_log_is_damage():
+def test_missing_metadata_file_is_reported_as_corruption():
     """A log without its term and vote must not be mistaken for a new node."""
     rig, _ = closed_journal()
     del rig.system.inodes[f"{DIRECTORY}/memory"]
@@ -362,7 +362,7 @@ def test_a_missing_memory_beside_a_log_is_damage():
         rig.open()
 
 
-def test_a_segment_with_anothers_place_or_of_another_journal_is_damage():
+def test_misplaced_or_foreign_segment_is_reported_as_corruption():
     rig, _ = closed_journal()
     other, _ = closed_journal()
     other.system = FaultyFileSystem()
@@ -376,7 +376,7 @@ def test_a_segment_with_anothers_place_or_of_another_journal_is_damage():
         rig.damage(first, 0, whole)
 
 
-def test_a_cold_read_verifies():
+def test_uncached_read_verifies_checksum():
     """D9: an entry is verified when it is read, not only at startup."""
     rig = Rig(segment_bytes=1 << 14, cache_bytes=0)
     rig.add(*(b"%03d" % n * 10 for n in range(30)))
@@ -393,7 +393,7 @@ def test_a_cold_read_verifies():
     assert rig.journal.entry(7)[0] == b"005" * 10
 
 
-def test_a_torn_tail_is_cut_and_stays_cut():
+def test_torn_tail_is_truncated_durably():
     rig = Rig()
     rig.add(b"kept")
     rig.write()
@@ -412,7 +412,7 @@ def test_a_torn_tail_is_cut_and_stays_cut():
     assert list(rig.open()[:]) == model
 
 
-def test_a_message_cannot_forge_a_batch():
+def test_batch_embedded_in_message_is_not_parsed_as_batch():
     """A torn write is still recognized if a message body contains another journal's batches."""
     other = Rig(segment_bytes=1 << 14)
     other.add(*(b"%d" % n for n in range(20)))
@@ -434,7 +434,7 @@ def test_a_message_cannot_forge_a_batch():
 
 @settings(deadline=None, max_examples=150)
 @given(st.integers(0, 10), st.binary(max_size=400), st.integers(0, 3000), st.booleans())
-def test_any_bytes_are_a_journal_or_one_error(file, data, offset, cut):
+def test_fuzzed_files_open_or_raise_fatal_error(file, data, offset, cut):
     rig, _ = closed_journal()
     names = [*rig.segments(), "memory"]
     name = names[file % len(names)]
@@ -450,7 +450,7 @@ def test_any_bytes_are_a_journal_or_one_error(file, data, offset, cut):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_what_found_no_space_stays_away_when_the_next_segment_follows(seed):
+def test_write_undone_after_enospc_stays_undone_after_power_loss(seed):
     """If it reappeared before the next segment, it would be mistaken for corruption."""
     rig = Rig(segment_bytes=2000)
     rig.add(b"a" * 800)

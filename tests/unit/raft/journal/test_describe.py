@@ -24,7 +24,7 @@ def stopped() -> Rig:
     return rig
 
 
-def test_a_good_journal_is_told_batch_by_batch():
+def test_intact_journal_is_listed_batch_by_batch():
     rig = stopped()
     changes = len(rig.system.log)
     lines = list(describe(DIRECTORY, rig.system))
@@ -41,7 +41,7 @@ def test_a_good_journal_is_told_batch_by_batch():
     assert lines[-1] == "good: entries 1 to 3, committed at least to 2"
 
 
-def test_a_damaged_journal_is_told_up_to_the_damage():
+def test_corrupt_journal_is_listed_up_to_corruption():
     rig = stopped()
     rig.flip(rig.segments()[0], 8 * 150)
     lines = list(describe(DIRECTORY, rig.system))
@@ -64,7 +64,7 @@ def test_a_damaged_journal_is_told_up_to_the_damage():
     ]
 
 
-def test_a_bad_index_file_and_a_bad_header_are_told():
+def test_corrupt_index_file_and_segment_header_are_reported():
     """The log still counts as good, because the next start repairs both."""
     rig = stopped()
     rig.flip(rig.segments()[0], 0)
@@ -78,7 +78,7 @@ def test_a_bad_index_file_and_a_bad_header_are_told():
     assert lines[-1].startswith("good: entries 1 to 3")
 
 
-def test_a_torn_write_is_told():
+def test_torn_write_is_reported():
     rig = Rig()
     rig.add(b"torn")
     rig.cut_off()
@@ -91,7 +91,7 @@ def test_a_torn_write_is_told():
     ]
 
 
-def test_a_journal_that_was_cleared_is_told():
+def test_cleared_journal_is_reported():
     rig = Rig()
     rig.journal.clear()
     rig.journal.add(b"x", 70, 2)
@@ -103,7 +103,7 @@ def test_a_journal_that_was_cleared_is_told():
     assert list(describe(DIRECTORY, rig.system))[-1] == "good: no entries"
 
 
-def test_a_directory_that_cannot_be_read_is_an_error():
+def test_unreadable_directory_raises_storage_error():
     with pytest.raises(StorageFailedError, match="could not read"):
         list(describe("/nowhere"))
     rig = stopped()

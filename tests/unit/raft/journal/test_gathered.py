@@ -14,7 +14,7 @@ def gathered(first: int, last: int, size: int = 1) -> Gathered:
     return made
 
 
-def test_a_batch_is_all_that_gathered():
+def test_batch_contains_all_buffered_entries():
     made = gathered(5, 9)
     batch = made.take(4)
     assert ([entry[1] for entry in batch.entries], batch.commit_index) == ([5, 6, 7, 8, 9], 4)
@@ -22,7 +22,7 @@ def test_a_batch_is_all_that_gathered():
     assert made.size_bytes == 0
 
 
-def test_a_batch_is_bounded():
+def test_batch_size_is_limited_but_holds_at_least_one_entry():
     size = BATCH_BYTES_MAX // 2
     made = gathered(1, 5, size)
     made.cut = Cut(RecordKind.CUT, 0)
@@ -32,27 +32,27 @@ def test_a_batch_is_bounded():
     assert [len(made.take(0).entries) for _ in range(2)] == [1, 1]
 
 
-def test_a_cut_within_what_gathered_needs_no_record():
+def test_truncation_within_buffer_needs_no_record():
     made = gathered(5, 9)
-    made.cut_above(7)
+    made.truncate_above(7)
     assert (made.cut, len(made.entries), made.size_bytes) == (None, 3, 3)
-    made.cut_above(4)
+    made.truncate_above(4)
     assert made.cut == Cut(RecordKind.CUT, 4)
-    made.cut_above(6)
+    made.truncate_above(6)
     assert made.cut == Cut(RecordKind.CUT, 4)
-    made.cut_above(2)
+    made.truncate_above(2)
     assert made.cut == Cut(RecordKind.CUT, 2)
 
 
-def test_a_reset_outlives_a_cut():
+def test_truncation_does_not_replace_pending_reset():
     made = Gathered()
     made.reset_to(50)
     made.entries = [(b"", 50, 1)]
-    made.cut_above(49)
+    made.truncate_above(49)
     assert made.cut == Cut(RecordKind.RESET, 50)
 
 
-def test_what_is_put_back_keeps_its_order_and_the_deeper_cut():
+def test_requeued_batch_keeps_order_and_lower_truncation():
     """An undone batch returns to the front, without the entries truncated in the meantime."""
     cut, deeper, reset = Cut(RecordKind.CUT, 4), Cut(RecordKind.CUT, 2), Cut(RecordKind.RESET, 5)
     entries = [(b"x", index, 1) for index in (5, 6, 7)]

@@ -19,7 +19,7 @@ from tests.unit.raft.journal.rig import DIRECTORY, Rig
 NO_OP = (b"\x01", 1, 0)
 
 
-def test_a_new_journal_holds_pysyncobjs_first_entry():
+def test_new_journal_holds_durable_pysyncobj_noop_entry():
     rig = Rig()
     assert rig.log == [NO_OP]
     assert rig.journal.durable_index == rig.journal.last_index == rig.journal.first_index == 1
@@ -27,7 +27,7 @@ def test_a_new_journal_holds_pysyncobjs_first_entry():
     assert (rig.journal.getCurrentTerm(), rig.journal.getVotedForNodeId()) == (0, None)
 
 
-def test_entries_are_read_as_pysyncobj_reads_them():
+def test_indexing_and_slicing_behave_like_list():
     rig = Rig(segment_bytes=300, cache_bytes=600)
     rig.add(*(b"%d" % n * 10 for n in range(40)), term=3)
     rig.write()
@@ -49,7 +49,7 @@ def test_entries_are_read_as_pysyncobj_reads_them():
         journal[2:30][28]
 
 
-def test_entries_by_index():
+def test_entries_by_index_respect_byte_limit_across_segments():
     """At least one entry is returned, whatever the limit."""
     rig = Rig(segment_bytes=700, cache_bytes=900)
     rig.add(*(bytes([n]) * 50 for n in range(40)), term=3)
@@ -71,7 +71,7 @@ def test_entries_by_index():
             journal.term_at(index)
 
 
-def test_another_process_is_told_where_entries_lie():
+def test_extents_locate_only_durable_untruncated_entries():
     """Another process uses the extents to read entries from the segment files."""
     rig = Rig()
     for k in range(40):
@@ -99,7 +99,7 @@ def test_another_process_is_told_where_entries_lie():
     assert found == list(rig.journal[:-1])
 
 
-def test_one_write_for_all_that_gathered():
+def test_buffered_entries_share_one_write():
     """Entries of one reactor turn form a batch; those added during its write form the next."""
     rig = Rig()
     before = rig.system.log.count("sync")
@@ -119,7 +119,7 @@ def test_one_write_for_all_that_gathered():
     assert rig.journal.counters.entries == 5
 
 
-def test_i1_nothing_is_durable_before_its_sync_returned():
+def test_i1_entry_is_not_durable_before_sync_returns():
     """I1: `on_durable` fires after the sync, and never synchronously from `add`."""
     rig = Rig()
     rig.add(b"a")
@@ -134,7 +134,7 @@ def test_i1_nothing_is_durable_before_its_sync_returned():
     assert (rig.journal.durable_index, rig.told) == (2, [2])
 
 
-def test_a_cut_voids_a_write_that_is_under_way():
+def test_entries_truncated_during_write_do_not_become_durable():
     rig = Rig()
     rig.add(b"a", b"b", b"c")
     rig.start()
@@ -149,7 +149,7 @@ def test_a_cut_voids_a_write_that_is_under_way():
     assert list(rig.kill_and_open()[:]) == model
 
 
-def test_a_cut_of_what_is_durable_is_on_the_disk_before_what_follows():
+def test_truncation_of_durable_entries_survives_restart():
     rig = Rig(segment_bytes=200)
     rig.add(*(b"old%d" % n for n in range(20)), term=1)
     rig.write()
@@ -164,7 +164,7 @@ def test_a_cut_of_what_is_durable_is_on_the_disk_before_what_follows():
     assert [rig.journal.term_at(index) for index in range(1, 7)] == [0, 1, 1, 1, 1, 2]
 
 
-def test_a_cut_of_what_only_gathered_never_reaches_the_disk():
+def test_truncated_buffered_entries_are_never_written():
     rig = Rig()
     rig.add(b"a", b"b")
     rig.journal.deleteEntriesFrom(2)
@@ -177,7 +177,7 @@ def test_a_cut_of_what_only_gathered_never_reaches_the_disk():
     assert list(rig.kill_and_open()[:]) == model
 
 
-def test_the_whole_log_can_be_cut():
+def test_entire_log_can_be_truncated():
     rig = Rig()
     rig.add(b"a")
     rig.write()
@@ -192,7 +192,7 @@ def test_the_whole_log_can_be_cut():
     assert rig.log == [NO_OP]
 
 
-def test_d5_a_cleared_log_begins_anew_in_one_step():
+def test_d5_clearing_log_is_atomic():
     """D5: a crash leaves either the old log or the start of the new one."""
     rig = Rig(segment_bytes=200)
     rig.add(*(b"old%d" % n for n in range(20)))
@@ -215,7 +215,7 @@ def test_d5_a_cleared_log_begins_anew_in_one_step():
     assert (rig.journal.first_index, rig.journal.getCurrentTerm()) == (100, 7)
 
 
-def test_a_log_is_cleared_while_a_write_is_under_way():
+def test_write_in_flight_during_clear_makes_nothing_durable():
     rig = Rig()
     rig.add(b"a", b"b")
     rig.start()
@@ -228,7 +228,7 @@ def test_a_log_is_cleared_while_a_write_is_under_way():
     assert list(rig.kill_and_open()[:]) == [(b"one", 2, 7)]
 
 
-def test_old_segments_go_and_their_disk_comes_back():
+def test_compaction_removes_whole_segments_and_frees_space():
     rig = Rig(segment_bytes=300, cache_bytes=500)
     rig.add(*(bytes(40) for n in range(60)))
     for _ in range(30):
@@ -254,7 +254,7 @@ def test_old_segments_go_and_their_disk_comes_back():
     assert rig.journal.term_at(first) == 1
 
 
-def test_what_is_not_durable_is_never_given_back():
+def test_compaction_stops_before_first_non_durable_entry():
     rig = Rig(segment_bytes=200)
     for _ in range(10):
         rig.add(bytes(100))
@@ -267,7 +267,7 @@ def test_what_is_not_durable_is_never_given_back():
     assert list(rig.kill_and_open()[:]) == model
 
 
-def test_an_entry_out_of_order_is_refused():
+def test_index_gap_lower_term_or_oversized_command_is_rejected():
     rig = Rig()
     rig.add(b"a", term=5)
     for command, index, term in ((b"", 4, 5), (b"", 2, 5), (b"", 3, 4), (bytes(1 << 27), 3, 5)):
@@ -276,7 +276,7 @@ def test_an_entry_out_of_order_is_refused():
     assert rig.journal.last_index == 2
 
 
-def test_term_and_vote_become_durable_and_the_engine_hears_it():
+def test_vote_is_pending_until_both_copies_are_synced():
     """Covers D7 and D8."""
     rig = Rig()
     rig.journal.setCurrentTerm(4, "b")
@@ -295,7 +295,7 @@ def test_term_and_vote_become_durable_and_the_engine_hears_it():
     assert (rig.journal.getCurrentTerm(), rig.journal.getVotedForNodeId()) == (4, "b")
 
 
-def test_terms_that_follow_quickly_are_written_as_one():
+def test_term_updates_during_write_are_coalesced():
     rig = Rig()
     rig.journal.setCurrentTerm(4, None)
     for term in range(5, 50):
@@ -309,7 +309,7 @@ def test_terms_that_follow_quickly_are_written_as_one():
     assert rig.writer.waiting == 0
 
 
-def test_an_entry_of_a_later_term_brings_its_term_back_without_a_vote():
+def test_restart_takes_higher_term_from_log_and_clears_vote():
     rig = Rig()
     rig.journal.setCurrentTerm(4, "b")
     rig.write()
@@ -320,7 +320,7 @@ def test_an_entry_of_a_later_term_brings_its_term_back_without_a_vote():
     assert not rig.journal.vote_pending
 
 
-def test_what_the_engine_remembers():
+def test_bootstrap_record_is_visible_once_durable_and_after_restart():
     rig = Rig()
     done = []
     rig.journal.setCurrentTerm(1, "a")
@@ -335,7 +335,7 @@ def test_what_the_engine_remembers():
     assert rig.journal.vote_durable(1, "a")
 
 
-def test_the_commit_index_is_kept_with_the_next_batch_or_within_a_second():
+def test_commit_index_is_persisted_with_next_batch_or_within_one_second():
     """The recovered commit index never exceeds the last log index."""
     rig = Rig()
     rig.add(b"a", b"b")
@@ -354,7 +354,7 @@ def test_the_commit_index_is_kept_with_the_next_batch_or_within_a_second():
     assert rig.kill_and_open().getRaftCommitIndex() == 4
 
 
-def test_a_full_disk_is_waited_for():
+def test_writes_pause_on_full_disk_and_resume_without_loss():
     rig = Rig(segment_bytes=400, reserve=False)
     rig.add(bytes(200))
     rig.system.fail("allocate", errno.ENOSPC)
@@ -387,7 +387,7 @@ def test_a_full_disk_is_waited_for():
         ("write", 4, 1),  # a batch, after the header and both metadata copies
     ],
 )
-def test_no_space_in_the_middle_is_undone(step, after, times):
+def test_write_failing_with_enospc_is_undone_and_retried_by_timer(step, after, times):
     rig = Rig(segment_bytes=400, reserve=False)
     rig.add(bytes(200))
     rig.system.fail(step, errno.ENOSPC, after=after, times=times)
@@ -405,7 +405,7 @@ def test_no_space_in_the_middle_is_undone(step, after, times):
     assert list(rig.kill_and_open()[:]) == [NO_OP, (b"x" * 300, 2, 2)]
 
 
-def test_the_next_segment_is_made_ready_ahead():
+def test_next_segment_is_preallocated():
     """Space is allocated at once and zero-filled in chunks; a failure to fill is harmless."""
     rig = Rig(segment_bytes=4 * PIECE_BYTES)
     assert rig.journal.reserved
@@ -435,7 +435,7 @@ def test_the_next_segment_is_made_ready_ahead():
     assert list(rig.kill_and_open()[:]) == model
 
 
-def test_a_full_disk_has_a_reserve():
+def test_preallocated_segment_is_used_on_full_disk_and_renewed_later():
     rig = Rig(segment_bytes=400)
     for step in ("create", "allocate"):
         rig.system.fail(step, errno.ENOSPC, times=100)
@@ -459,7 +459,7 @@ def test_a_full_disk_has_a_reserve():
     assert list(rig.kill_and_open()[:]) == model
 
 
-def test_a_record_too_large_for_the_reserve_does_not_lose_it():
+def test_oversized_record_on_full_disk_keeps_preallocated_segment():
     rig = Rig(segment_bytes=400)
     rig.system.fail("allocate", errno.ENOSPC)
     rig.add(bytes(600))
@@ -470,7 +470,7 @@ def test_a_record_too_large_for_the_reserve_does_not_lose_it():
     assert rig.journal.durable_index == 2
 
 
-def test_what_was_cut_off_while_it_found_no_space_is_not_written():
+def test_entries_truncated_during_enospc_write_are_not_retried():
     rig = Rig()
     rig.add(b"a")
     rig.write()
@@ -493,7 +493,7 @@ def test_what_was_cut_off_while_it_found_no_space_is_not_written():
     assert list(rig.kill_and_open()[:]) == model
 
 
-def test_a_log_cleared_on_a_full_disk():
+def test_clear_on_full_disk_discards_pending_entries():
     rig = Rig(segment_bytes=400)
     rig.system.fail("write", errno.ENOSPC)
     rig.add(b"a")
@@ -509,7 +509,7 @@ def test_a_log_cleared_on_a_full_disk():
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
-def test_i8_a_failed_fsync_is_the_end(code):
+def test_i8_failed_fsync_is_fatal(code):
     """I8: any errno is reported once, and nothing becomes durable afterwards."""
     rig = Rig()
     rig.system.fail("sync", code)
@@ -530,7 +530,7 @@ def test_i8_a_failed_fsync_is_the_end(code):
 
 
 @pytest.mark.parametrize("step", ["write", "rename", "sync_directory", "remove"])
-def test_i8_an_error_of_the_disk_is_the_end(step):
+def test_i8_io_error_is_fatal(step):
     rig = Rig(segment_bytes=200)
     for _ in range(3):
         rig.add(bytes(100))
@@ -543,7 +543,7 @@ def test_i8_an_error_of_the_disk_is_the_end(step):
     assert rig.journal.durable_index == 4
 
 
-def test_i8_after_a_failed_fsync_only_the_disk_is_believed():
+def test_i8_restart_after_failed_fsync_ignores_page_cache():
     rig = Rig()
     rig.add(b"safe")
     rig.write()
@@ -554,7 +554,7 @@ def test_i8_after_a_failed_fsync_only_the_disk_is_believed():
     assert rig.log == [NO_OP, (b"safe", 2, 1)]
 
 
-def test_a_write_that_a_killed_process_left_is_made_durable_first():
+def test_startup_syncs_writes_left_by_killed_process():
     rig = Rig()
     rig.add(b"a")
     rig.start()
@@ -568,7 +568,7 @@ def test_a_write_that_a_killed_process_left_is_made_durable_first():
     assert rig.log == [NO_OP, (b"a", 2, 1)]
 
 
-def test_a_vote_that_the_disk_half_has_is_made_whole_at_the_start():
+def test_startup_rewrites_both_vote_copies_after_failed_sync():
     rig = Rig()
     rig.journal.setCurrentTerm(3, "b")
     rig.system.fail("sync", errno.EIO, after=1)
@@ -580,7 +580,7 @@ def test_a_vote_that_the_disk_half_has_is_made_whole_at_the_start():
     assert (rig.journal.getCurrentTerm(), rig.journal.getVotedForNodeId()) == (3, "b")
 
 
-def test_what_a_crash_left_behind_is_removed():
+def test_startup_removes_partial_and_compacted_segments():
     rig = Rig(segment_bytes=200)
     for _ in range(4):
         rig.add(bytes(100))
@@ -598,7 +598,7 @@ def test_what_a_crash_left_behind_is_removed():
     assert "0000000000000009.segment.new" not in rig.system.names(DIRECTORY)
 
 
-def test_a_start_on_a_full_disk():
+def test_startup_on_full_disk_truncates_torn_tail():
     rig = Rig()
     rig.add(b"torn")
     rig.cut_off()
@@ -613,7 +613,7 @@ def test_a_start_on_a_full_disk():
     assert list(rig.kill_and_open()[:]) == [NO_OP, (b"new", 2, 1)]
 
 
-def test_close_writes_what_gathered_and_frees_the_directory():
+def test_close_flushes_buffer_and_unlocks_directory():
     rig = Rig()
     rig.add(b"a")
     rig.journal.close()
@@ -625,7 +625,7 @@ def test_close_writes_what_gathered_and_frees_the_directory():
     rig.open()
 
 
-def test_close_on_a_full_disk_calls_nothing_committed_that_the_disk_has_otherwise():
+def test_close_on_full_disk_does_not_mark_stale_entries_committed():
     """The disk still has the replaced tail, but the commit index refers to its replacement."""
     rig = Rig(segment_bytes=400, reserve=False)
     rig.add(b"stale", b"stale")
@@ -644,7 +644,7 @@ def test_close_on_a_full_disk_calls_nothing_committed_that_the_disk_has_otherwis
     assert rig.journal.getRaftCommitIndex() == 1
 
 
-def test_a_failure_during_close_is_raised():
+def test_fsync_failure_during_close_is_raised():
     """I8 also holds for the final write."""
     rig = Rig()
     rig.add(b"a")
@@ -661,7 +661,7 @@ def test_two_processes_cannot_share_a_directory():
         rig.open()
 
 
-def test_a_directory_belongs_to_one_node_of_one_cluster():
+def test_directory_of_other_node_or_cluster_is_rejected():
     rig = Rig()
     rig.journal.close()
     for cluster, node in (("leads", "b"), ("orders", "a")):
@@ -670,7 +670,7 @@ def test_a_directory_belongs_to_one_node_of_one_cluster():
     rig.open()
 
 
-def test_a_large_entry_gets_a_segment_of_its_size():
+def test_entry_larger_than_segment_is_written_and_read_back():
     rig = Rig(segment_bytes=300)
     rig.add(b"small", b"x" * 5000, b"small")
     rig.write()
@@ -683,7 +683,7 @@ def test_a_large_entry_gets_a_segment_of_its_size():
 
 
 @pytest.mark.long
-def test_i7_a_million_entries_cost_twelve_bytes_each():
+def test_i7_stored_entry_uses_under_twelve_bytes_of_memory():
     rig = Rig(segment_bytes=1 << 24, cache_bytes=1 << 16)
     journal = rig.journal
     command = b"x"
@@ -707,7 +707,7 @@ def test_i7_a_million_entries_cost_twelve_bytes_each():
     assert journal.entry(30_000) == (b"x", 30_000, 1)
 
 
-def test_a_missing_directory_is_an_error_of_the_directory():
+def test_uncreatable_directory_raises_directory_error():
     rig = Rig()
     rig.journal.close()
 

@@ -24,7 +24,7 @@ def looked(rig):
     rig.settle()
 
 
-def test_the_newest_segment_and_the_memory_are_written_again(rig):
+def test_deleted_active_segment_and_metadata_file_are_rewritten(rig):
     log = rig.log
     for name in (rig.segments()[-1], MEMORY):
         rig.system.remove(f"{DIRECTORY}/{name}")
@@ -37,7 +37,7 @@ def test_the_newest_segment_and_the_memory_are_written_again(rig):
     assert rig.log == log
 
 
-def test_what_comes_later_is_read_from_the_new_file():
+def test_later_entries_are_read_from_rewritten_segment():
     """A reader that kept the deleted file open would not find them."""
     rig = Rig(cache_bytes=0)
     rig.add(b"first")
@@ -50,7 +50,7 @@ def test_what_comes_later_is_read_from_the_new_file():
     assert [command for command, _, _ in rig.log][-3:] == [b"first", b"later", b"last"]
 
 
-def test_nothing_is_acknowledged_in_a_file_without_a_name(rig):
+def test_entry_is_not_acknowledged_in_unlinked_file(rig):
     """The segment is rewritten before the next batch, not only by the periodic check."""
     rig.system.remove(f"{DIRECTORY}/{rig.segments()[-1]}")
     rig.add(b"later")
@@ -61,7 +61,7 @@ def test_nothing_is_acknowledged_in_a_file_without_a_name(rig):
     assert rig.log == log
 
 
-def test_an_older_segment_that_is_gone_ends_the_node(rig):
+def test_deleted_sealed_segment_is_fatal(rig):
     """The error names the file. Segments removed by compaction are not reported."""
     rig.journal.deleteEntriesTo(5)
     rig.settle()
@@ -74,13 +74,13 @@ def test_an_older_segment_that_is_gone_ends_the_node(rig):
     assert name in str(rig.fatal[0])
 
 
-def test_a_newest_segment_that_was_cut_ends_the_node(rig):
+def test_truncated_active_segment_is_fatal(rig):
     rig.inode(rig.segments()[-1]).seen.clear()
     looked(rig)
     assert "somebody cut it to 0 bytes while the node ran" in str(rig.fatal[0])
 
 
-def test_without_room_for_it_nothing_is_acknowledged_and_nothing_lost(rig):
+def test_rewrite_on_full_disk_pauses_writes_and_loses_nothing(rig):
     """The node keeps running and retries, because its open file is the only copy."""
     rig.system.remove(f"{DIRECTORY}/{rig.segments()[-1]}")
     rig.system.fail("allocate", errno.ENOSPC, times=2)

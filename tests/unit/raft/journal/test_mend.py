@@ -38,7 +38,7 @@ def old_log() -> tuple[Rig, list]:
 def scrub(rig: Rig, *, passes: int = 1) -> list:
     """Run `passes` full scrubs and return the corrupt ranges."""
     flaws, reported = [], []
-    counters = rig.journal.upkeep_counters
+    counters = rig.journal.maintenance_counters
     until = counters.passes + passes
     for _ in range(1000):
         rig.journal.scrub(reported.append)
@@ -59,22 +59,22 @@ def mend(rig: Rig, entry: tuple) -> bool:
 
 def layout(rig: Rig, name: str) -> list:
     file = rig.system.open(f"{DIRECTORY}/{name}")
-    header = next(s for s in rig.journal._holdings._places.segments if s.name == name).header
+    header = next(s for s in rig.journal._entry_store._places.segments if s.name == name).header
     return list(batches(file, header.salt, header.first_batch))
 
 
-def test_a_scrub_of_a_good_log_finds_nothing_and_goes_round():
+def test_scrub_of_intact_log_finds_nothing_and_repeats():
     rig, model = old_log()
     assert scrub(rig, passes=2) == []
-    counters = rig.journal.upkeep_counters
-    finished = rig.journal._holdings._places.segments[:-1]
+    counters = rig.journal.maintenance_counters
+    finished = rig.journal._entry_store._places.segments[:-1]
     size_bytes = sum(one.used_bytes - SEGMENT_HEADER_BYTES for one in finished)
     assert 2 * size_bytes <= counters.scrubbed_bytes < 3 * size_bytes
     assert (counters.flaws, counters.mended) == (0, 0)
     assert rig.log == model
 
 
-def test_i7_a_segment_that_was_dropped_is_open_nowhere():
+def test_i7_compacted_segment_is_closed_even_during_scrub():
     """Its disk space is freed only when the last descriptor is closed."""
     rig = Rig(segment_bytes=4 * PIECE_BYTES, cache_bytes=0)
     while len(rig.segments()) < 2:
@@ -90,7 +90,7 @@ def test_i7_a_segment_that_was_dropped_is_open_nowhere():
     assert not [file for file in rig.system.open_files if file.is_removed]
 
 
-def test_nothing_to_scrub():
+def test_scrub_without_sealed_segments_reports_in_next_turn():
     rig = Rig()
     reported = []
     rig.journal.scrub(reported.append)
@@ -99,14 +99,14 @@ def test_nothing_to_scrub():
     assert [one.read_bytes for one in reported] == [0]
 
 
-def test_a_piece_is_bounded_and_a_long_record_is_read_whole():
+def test_scrub_step_is_limited_but_reads_long_record_completely():
     rig = Rig(segment_bytes=4 * PIECE_BYTES, cache_bytes=0)
     rig.add(*(bytes(1000) for _ in range(1100)), bytes(2 * PIECE_BYTES))
     rig.write()
     rig.add(bytes(3 * PIECE_BYTES))
     rig.settle()
     sizes, reported = [], []
-    while not rig.journal.upkeep_counters.passes:
+    while not rig.journal.maintenance_counters.passes:
         rig.journal.scrub(reported.append)
         rig.settle()
         assert reported[-1].flaws == ()
@@ -115,12 +115,12 @@ def test_a_piece_is_bounded_and_a_long_record_is_read_whole():
     assert max(sizes) <= 2 * PIECE_BYTES + 4000
 
 
-def test_every_flaw_of_a_finished_segment_is_found_and_mended():
+def test_every_flipped_bit_in_sealed_segment_is_detected_and_repaired():
     """The scrub either reports the affected entries or repairs the corruption itself."""
     rig, model = old_log()
     by_index = {entry[1]: entry for entry in model}
     name = rig.segments()[1]
-    segment = rig.journal._holdings._places.segments[1]
+    segment = rig.journal._entry_store._places.segments[1]
     whole = bytes(rig.inode(name).seen)
     dead = set()
     for batch in layout(rig, name):
@@ -150,10 +150,10 @@ def test_every_flaw_of_a_finished_segment_is_found_and_mended():
         assert rig.log == model
     rig.kill_and_open()
     assert rig.log == model
-    assert rig.journal.upkeep_counters.flaws == 0
+    assert rig.journal.maintenance_counters.flaws == 0
 
 
-def test_a_bad_header_is_mended_beside_a_bad_entry():
+def test_corrupt_header_and_entry_in_different_batches_are_both_repaired():
     rig, model = old_log()
     name = rig.segments()[1]
     whole = bytes(rig.inode(name).seen)
@@ -178,7 +178,7 @@ def test_a_bad_header_is_mended_beside_a_bad_entry():
 @given(
     st.lists(st.tuples(st.integers(0, 5), st.integers(60, 760), st.binary(max_size=90)), max_size=4)
 )
-def test_any_damage_is_walked_past(places):
+def test_scrub_of_fuzzed_segments_terminates_and_reports_all_corrupt_entries(places):
     rig, model = old_log()
     names = rig.segments()[:-1]
     for place, offset, data in places:
@@ -200,10 +200,10 @@ def test_any_damage_is_walked_past(places):
             assert rig.journal.entry(entry[1]) == entry
 
 
-def test_a_lost_end_of_a_file_is_found_and_mended():
+def test_truncated_segment_is_detected_and_repaired():
     rig, model = old_log()
     name = rig.segments()[0]
-    segment = rig.journal._holdings._places.segments[0]
+    segment = rig.journal._entry_store._places.segments[0]
     del rig.inode(name).seen[300:], rig.inode(name).disk[300:]
     flaws = scrub(rig)
     named = [index for one in flaws for index in range(one.first_index, one.last_index + 1)]
@@ -216,14 +216,14 @@ def test_a_lost_end_of_a_file_is_found_and_mended():
 
 
 @pytest.mark.parametrize("size_bytes", [64, 128, 400])
-def test_a_bad_sector_is_mended_whatever_lay_there(size_bytes):
+def test_corruption_spanning_records_and_headers_is_repaired(size_bytes):
     rig = Rig(segment_bytes=2000, cache_bytes=0)
     for number in range(40):
         rig.add(*(b"%d" % number * 9 for _ in range(1 + number % 3)))
         rig.settle()
     model = rig.log
     name = rig.segments()[1]
-    segment = rig.journal._holdings._places.segments[1]
+    segment = rig.journal._entry_store._places.segments[1]
     whole = bytes(rig.inode(name).seen)
     for start in range(0, segment.used_bytes - size_bytes, 41):
         rig.damage(name, start, b"\xee" * size_bytes)
@@ -239,12 +239,12 @@ def test_a_bad_sector_is_mended_whatever_lay_there(size_bytes):
         rig.damage(name, 0, whole)
 
 
-def test_entries_end_before_a_damaged_one():
+def test_range_read_stops_before_corrupt_entry():
     """A read that starts at the corrupt entry raises an error with its index."""
     rig, model = old_log()
-    name, segment = rig.segments()[1], rig.journal._holdings._places.segments[1]
+    name, segment = rig.segments()[1], rig.journal._entry_store._places.segments[1]
     index = segment.base + 4
-    rig.flip(name, 8 * rig.journal._holdings._reader.place(index)[1] + 8 * 30)
+    rig.flip(name, 8 * rig.journal._entry_store._reader.place(index)[1] + 8 * 30)
     assert rig.journal.entries(2, 10**6) == model[1 : index - 1]
     assert rig.journal.entries(index - 1, 10**6) == [model[index - 2]]
     with pytest.raises(DamagedEntryError) as raised:
@@ -255,7 +255,7 @@ def test_entries_end_before_a_damaged_one():
     assert rig.journal.entries(2, 10**6) == model[1:]
 
 
-def test_only_a_durable_entry_of_the_log_is_written_again():
+def test_repair_accepts_only_durable_entries_before_last_batch():
     rig, model = old_log()
     last = model[-1]
     assert mend(rig, last), "a confirmation follows"
@@ -278,7 +278,7 @@ def test_only_a_durable_entry_of_the_log_is_written_again():
     assert mend(rig, rig.log[-2])
 
 
-def test_an_entry_is_not_written_over_the_one_that_it_replaces():
+def test_repair_does_not_overwrite_entry_awaiting_truncation():
     """An entry truncated in memory stays on disk until the truncation record is written."""
     rig, _ = old_log()
     rig.add(b"first", term=50)
@@ -296,7 +296,7 @@ def test_an_entry_is_not_written_over_the_one_that_it_replaces():
     assert rig.log == before
 
 
-def test_segments_that_go_meanwhile_are_no_error():
+def test_scrub_and_repair_tolerate_removed_segments():
     rig, model = old_log()
     reported = []
     rig.journal.scrub(reported.append)
@@ -312,20 +312,20 @@ def test_segments_that_go_meanwhile_are_no_error():
     assert rig.journal.entry(rig.journal.last_index) == model[-1]
 
 
-def test_a_bad_index_file_is_found_by_the_scrub():
+def test_scrub_detects_and_rebuilds_corrupt_index_file():
     rig, model = old_log()
     name = rig.indexes()[1]
     whole = bytes(rig.inode(name).disk)
     rig.flip(name, 8 * 100)
     assert scrub(rig) == []
     assert bytes(rig.inode(name).disk) == whole
-    counters = rig.journal.upkeep_counters
+    counters = rig.journal.maintenance_counters
     assert (counters.flaws, counters.mended) == (1, 1)
     assert rig.log == model
 
 
 @pytest.mark.parametrize("step", ["write", "sync"])
-def test_i8_a_disk_that_fails_while_it_is_mended_is_the_end(step):
+def test_i8_io_error_during_repair_is_fatal_but_full_disk_is_not(step):
     rig, model = old_log()
     rig.flip(rig.segments()[0], 8 * 160)
     rig.system.fail(step, errno.ENOSPC if step == "write" else errno.EIO)
@@ -336,7 +336,7 @@ def test_i8_a_disk_that_fails_while_it_is_mended_is_the_end(step):
     assert [type(error) for error in rig.fatal] == [StorageFailedError] * (step == "sync")
 
 
-def test_i8_a_disk_that_cannot_be_read_ends_the_scrub():
+def test_i8_read_error_during_scrub_is_fatal():
     """I8: bad sectors are the exception; they are repaired (see test_sectors)."""
     rig, _ = old_log()
     rig.system.fail("read", errno.ESTALE)
@@ -347,7 +347,7 @@ def test_i8_a_disk_that_cannot_be_read_ends_the_scrub():
 
 @pytest.mark.parametrize("cut", range(6))
 @pytest.mark.parametrize("part", ["record", "header"])
-def test_a_crash_while_an_entry_is_mended(part, cut):
+def test_crash_during_repair_affects_only_repaired_range(part, cut):
     """The range is either repaired or still corrupt, and the repair can be repeated."""
     for seed in range(25):
         rig, model = old_log()
@@ -361,7 +361,7 @@ def test_a_crash_while_an_entry_is_mended(part, cut):
         with contextlib.suppress(PowerCutError):
             if part == "header":
                 scrub(rig)
-                mended = rig.journal.upkeep_counters.mended == 1
+                mended = rig.journal.maintenance_counters.mended == 1
             else:
                 mended = mend(rig, model[batch.records[-1][1] - 1])
         rig.system.crash(random.Random(seed))
@@ -370,7 +370,7 @@ def test_a_crash_while_an_entry_is_mended(part, cut):
         there = bytes(rig.inode(name).disk)
         assert (there[:at], there[at + size :]) == (whole[:at], whole[at + size :])
         flaws = scrub(rig)
-        assert not (mended and (flaws or rig.journal.upkeep_counters.flaws)), "it was durable"
+        assert not (mended and (flaws or rig.journal.maintenance_counters.flaws)), "it was durable"
         for flaw in flaws:
             assert mend(rig, model[flaw.first_index - 1])
         assert scrub(rig) == []
@@ -383,7 +383,7 @@ CHECKED = {"identical": 0, "refused": 0, "mended": 0, "torn": 0}
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_d9_no_flipped_bit_is_ever_returned_as_good(part):
+def test_d9_flipped_bit_is_never_returned_as_valid_data(part):
     """D9: 1,600 bit positions across all files, with and without a checkpoint."""
     rig, model = old_log()
     rig.journal.setCurrentTerm(99, "b")

@@ -22,7 +22,7 @@ def system(request, tmp_path):
     return filesystem, directory
 
 
-def test_a_file_gives_back_what_was_written(system):
+def test_read_returns_written_bytes_and_is_short_only_at_eof(system):
     filesystem, directory = system
     file = filesystem.open(f"{directory}/one", create=True)
     file.write(b"hello", 3)
@@ -37,7 +37,7 @@ def test_a_file_gives_back_what_was_written(system):
     again.close()
 
 
-def test_room_is_zeros_and_keeps_what_is_there(system):
+def test_allocate_appends_zeros_and_truncate_shortens(system):
     filesystem, directory = system
     file = filesystem.open(f"{directory}/one", create=True)
     file.write(b"abc", 0)
@@ -50,7 +50,7 @@ def test_room_is_zeros_and_keeps_what_is_there(system):
     file.close()
 
 
-def test_created_anew_a_file_is_empty(system):
+def test_create_empties_existing_file(system):
     filesystem, directory = system
     for content in (b"older and longer", b"new"):
         file = filesystem.open(f"{directory}/one", create=True)
@@ -59,7 +59,7 @@ def test_created_anew_a_file_is_empty(system):
         file.close()
 
 
-def test_names(system):
+def test_list_rename_and_remove(system):
     filesystem, directory = system
     for name in ("b", "a", "c"):
         filesystem.open(f"{directory}/{name}", create=True).close()
@@ -81,7 +81,7 @@ def test_names(system):
     assert filesystem.free_bytes(directory) > 0
 
 
-def test_a_lock_is_had_once(system):
+def test_lock_is_exclusive_and_error_names_holder(system):
     filesystem, directory = system
     lock = filesystem.lock(f"{directory}/lock")
     with pytest.raises(DirectoryError, match=f"process {os.getpid()}"):
@@ -132,7 +132,7 @@ def writing(request):
     made.writer.close()
 
 
-def test_jobs_are_done_in_order_and_report_in_the_reactor(writing):
+def test_jobs_run_in_order_and_report_in_reactor(writing):
     done, reported = [], []
     for number in range(20):
         writing.writer.submit(lambda n=number: done.append(n) or n, reported.append)
@@ -141,7 +141,7 @@ def test_jobs_are_done_in_order_and_report_in_the_reactor(writing):
     assert done == reported == list(range(20))
 
 
-def test_a_job_that_fails_reports_its_error_and_the_next_one_runs(writing):
+def test_failed_job_reports_error_and_next_job_runs(writing):
     reported = []
     writing.writer.submit(lambda: 1 // 0, reported.append)
     writing.writer.submit(lambda: 7, reported.append)
@@ -150,7 +150,7 @@ def test_a_job_that_fails_reports_its_error_and_the_next_one_runs(writing):
     assert reported[1] == 7
 
 
-def test_soon_is_not_now(writing):
+def test_soon_defers_call_to_next_turn(writing):
     seen = []
     writing.writer.soon(lambda: seen.append(1))
     assert seen == []
@@ -158,7 +158,7 @@ def test_soon_is_not_now(writing):
     assert seen == [1]
 
 
-def test_close_waits_for_what_was_submitted(writing):
+def test_close_waits_for_submitted_jobs_and_rejects_new_ones(writing):
     done = []
     writing.writer.submit(lambda: done.append(1), lambda _: None)
     writing.writer.close()

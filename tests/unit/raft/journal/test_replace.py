@@ -37,13 +37,13 @@ def index_of_secret(rig: Rig) -> int:
 
 
 @pytest.mark.parametrize("cache_bytes", [0, 1 << 12])
-def test_an_entry_is_replaced_on_the_disk_and_for_who_reads_it(cache_bytes):
+def test_replaced_entry_leaves_no_trace_and_other_entries_are_unchanged(cache_bytes):
     rig = filled(cache_bytes=cache_bytes)
     model, index = rig.log, index_of_secret(rig)
     assert erase(rig, index) == [True]
     model[index - 1] = (bytes(len(SECRET) * 2), index, 1)
     assert rig.log == model
-    assert rig.journal.upkeep_counters.mended == 0, "nothing was bad"
+    assert rig.journal.maintenance_counters.mended == 0, "nothing was bad"
     rig.kill_and_open()
     assert rig.log == model
     for name in rig.system.names(DIRECTORY):
@@ -51,7 +51,7 @@ def test_an_entry_is_replaced_on_the_disk_and_for_who_reads_it(cache_bytes):
     assert "redo" not in rig.system.names(DIRECTORY)
 
 
-def test_who_reads_it_while_it_is_written_gets_the_new_one():
+def test_read_during_replacement_returns_new_entry():
     """The record on disk may be partly old and partly new at that time."""
     rig = filled()
     index = index_of_secret(rig)
@@ -61,7 +61,7 @@ def test_who_reads_it_while_it_is_written_gets_the_new_one():
     rig.settle()
 
 
-def test_the_last_batch_is_left_alone():
+def test_entry_in_last_batch_is_not_replaced():
     """A tear there would look like a torn append. Another batch follows within a second."""
     rig = filled()
     rig.add(SECRET)
@@ -75,7 +75,7 @@ def test_the_last_batch_is_left_alone():
 
 
 @pytest.mark.parametrize("power", [True, False])
-def test_a_crash_at_any_step_leaves_the_old_entry_or_the_new_one(power):
+def test_crash_at_any_step_leaves_old_or_new_entry(power):
     """The record must never be torn: a single-node cluster has no peer to repair it from."""
     found = set()
     for steps in range(12):
@@ -97,7 +97,7 @@ def test_a_crash_at_any_step_leaves_the_old_entry_or_the_new_one(power):
     assert found == {SECRET * 2, bytes(30)}
 
 
-def test_a_full_disk_has_no_room_for_the_note_and_it_is_erased_all_the_same():
+def test_entry_is_erased_without_redo_file_on_full_disk():
     """The data being erased may be what keeps the disk full."""
     rig = filled()
     index = index_of_secret(rig)

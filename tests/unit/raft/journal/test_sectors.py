@@ -25,7 +25,7 @@ def disk():
     return system, file
 
 
-def test_what_cannot_be_read_is_other_bytes_and_the_rest_is_as_it_was(disk):
+def test_unreadable_block_reads_as_filler_and_other_blocks_are_intact(disk):
     _, file = disk
     data = file.read(3 * BLOCK_BYTES, 10)
     assert len(data) == 2 * BLOCK_BYTES + 90
@@ -34,7 +34,7 @@ def test_what_cannot_be_read_is_other_bytes_and_the_rest_is_as_it_was(disk):
     assert set(data[BLOCK_BYTES - 10 : -100]) == {0xEE}
 
 
-def test_it_is_tried_once_and_again_when_the_disk_is_asked_anew(disk):
+def test_unreadable_block_is_retried_only_after_uncache(disk):
     """Each attempt can take seconds on a real disk."""
     system, file = disk
     file.read(BLOCK_BYTES, BLOCK_BYTES)
@@ -47,7 +47,7 @@ def test_it_is_tried_once_and_again_when_the_disk_is_asked_anew(disk):
 
 
 @pytest.mark.parametrize("size", [10, BLOCK_BYTES - 5, BLOCK_BYTES, BLOCK_BYTES + 50])
-def test_a_write_into_it_mends_the_sector_and_leaves_the_next_ones(disk, size):
+def test_overwrite_repairs_bad_sector_and_preserves_neighbours(disk, size):
     _, file = disk
     file.read(1, BLOCK_BYTES)
     file.overwrite(b"n" * size, BLOCK_BYTES + 5)
@@ -59,7 +59,7 @@ def test_a_write_into_it_mends_the_sector_and_leaves_the_next_ones(disk, size):
     assert data[max(2 * BLOCK_BYTES, BLOCK_BYTES + 5 + size) :].strip(b"c") == b""
 
 
-def test_a_sector_that_can_be_read_again_is_written_as_any_other(disk):
+def test_overwrite_preserves_sector_that_became_readable_again(disk):
     system, file = disk
     file.read(1, BLOCK_BYTES)
     system.inodes[PATH].bad.clear()
@@ -68,14 +68,14 @@ def test_a_sector_that_can_be_read_again_is_written_as_any_other(disk):
     assert file.read(BLOCK_BYTES, BLOCK_BYTES) == b"bbbbbn" + b"b" * (BLOCK_BYTES - 6)
 
 
-def test_other_errors_are_errors(disk):
+def test_other_read_errors_are_raised(disk):
     system, file = disk
     system.fail("read", errno.EACCES)
     with pytest.raises(PermissionError):
         file.read(1, 0)
 
 
-def test_a_disk_past_mending_says_so(disk, monkeypatch):
+def test_too_many_bad_blocks_raise_io_error(disk, monkeypatch):
     monkeypatch.setattr(sectors, "BLOCKS_MAX", 0)
     with pytest.raises(OSError, match="Input/output error"):
         disk[1].read(1, BLOCK_BYTES)
@@ -93,7 +93,7 @@ def filled():
     return rig
 
 
-def test_a_bad_sector_is_found_by_the_scrub_and_mended_whole():
+def test_bad_sector_is_detected_by_scrub_and_fully_repaired():
     rig = filled()
     good = {index: rig.journal.entry(index) for index in range(2, 42)}
     name = rig.segments()[0]
@@ -114,14 +114,14 @@ def test_a_bad_sector_is_found_by_the_scrub_and_mended_whole():
     assert rig.kill_and_open().last_index == 41, "each byte of it is verified"
 
 
-def test_an_entry_that_cannot_be_read_is_a_damaged_one():
+def test_unreadable_entry_is_reported_as_corrupt():
     rig = filled()
     rig.system.spoil(f"{DIRECTORY}/{rig.segments()[0]}", BLOCK_BYTES + 1500)
     with pytest.raises(DamagedEntryError):
         assert [rig.journal.entry(index) for index in range(2, 12)]
 
 
-def test_a_start_that_needs_it_says_where_it_is():
+def test_startup_reports_location_of_required_bad_sector():
     """As with a flipped bit above the newest checkpoint, the remedy is `crowd repair`."""
     rig = filled()
     rig.system.spoil(f"{DIRECTORY}/{rig.segments()[0]}", BLOCK_BYTES + 100)
@@ -131,7 +131,7 @@ def test_a_start_that_needs_it_says_where_it_is():
         rig.kill_and_open()
 
 
-def test_a_start_needs_no_header_that_an_index_file_has():
+def test_startup_uses_index_file_when_segment_header_is_unreadable():
     rig = filled()
     name = rig.segments()[0]
     rig.system.spoil(f"{DIRECTORY}/{name}", 0)
@@ -139,7 +139,7 @@ def test_a_start_needs_no_header_that_an_index_file_has():
     assert rig.inode(name).bad, "what is beside it may be read again, or comes from a peer"
 
 
-def test_one_copy_of_term_and_vote_is_enough():
+def test_one_readable_copy_of_term_and_vote_is_enough():
     rig = filled()
     rig.journal.setCurrentTerm(7, "b")
     rig.settle()

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crowd.model.errors import DamagedEntryError, DamagedError
-from crowd.raft.journal.memory import open_memory
+from crowd.raft.journal.memory import open_metadata
 from crowd.raft.journal.offsets import LOADED_MAX
 from crowd.raft.journal.recovery import recover
 from crowd.raft.journal.sidecar import index_name
@@ -31,7 +31,7 @@ def long_log(*, segments: int = 12) -> Rig:
 
 
 def found_with(rig: Rig, checkpoint_index: int):
-    memory_file, _ = open_memory(rig.system, DIRECTORY)
+    memory_file, _ = open_metadata(rig.system, DIRECTORY)
     return recover(rig.system, DIRECTORY, memory_file.memory, checkpoint_index)
 
 
@@ -43,7 +43,7 @@ def told(found) -> tuple:
 
 @settings(deadline=None, max_examples=300)
 @given(st.lists(OPERATIONS, max_size=50), st.integers(0, 120), st.integers(0, 1 << 32))
-def test_the_index_files_say_what_the_segments_say(operations, checkpoint_index, seed):
+def test_recovery_from_index_files_matches_full_scan(operations, checkpoint_index, seed):
     rig = Rig(segment_bytes=200, cache_bytes=0)
     history = History(rig)
     for operation in operations:
@@ -63,14 +63,14 @@ def test_the_index_files_say_what_the_segments_say(operations, checkpoint_index,
     assert [journal.term_at(entry[1]) for entry in history.log] == [e[2] for e in history.log]
 
 
-def test_every_finished_segment_has_an_index_file():
+def test_every_sealed_segment_has_index_file():
     rig = long_log()
     numbers = range(1, len(rig.segments()))
     assert rig.indexes() == [index_name(number) for number in numbers]
-    assert all(one.summary is None for one in rig.journal._holdings._places.segments[:-1])
+    assert all(one.summary is None for one in rig.journal._entry_store._places.segments[:-1])
 
 
-def test_a_start_reads_only_what_its_checkpoint_does_not_cover():
+def test_startup_scans_only_segments_above_checkpoint():
     rig = long_log()
     model = rig.log
     rig.journal.close()
@@ -92,7 +92,7 @@ def test_a_start_reads_only_what_its_checkpoint_does_not_cover():
     assert rig.kill_and_open().last_index == last + 1
 
 
-def test_the_commit_index_is_in_the_index_files():
+def test_commit_index_is_recovered_from_index_files():
     rig = Rig(segment_bytes=300)
     rig.add(*(bytes(20) for _ in range(5)))
     rig.write()
@@ -104,7 +104,7 @@ def test_the_commit_index_is_in_the_index_files():
 
 
 @pytest.mark.parametrize("what", ["missing", "flipped", "shortened", "another's"])
-def test_a_start_makes_a_bad_index_file_anew(what):
+def test_startup_rebuilds_bad_index_file(what):
     rig = long_log(segments=4)
     model = rig.log
     name, other = rig.indexes()[:2]
@@ -124,7 +124,7 @@ def test_a_start_makes_a_bad_index_file_anew(what):
     assert rig.log == model
 
 
-def test_a_bad_index_file_is_noticed_when_it_is_used():
+def test_index_file_corrupted_after_startup_is_rebuilt_on_use():
     rig = long_log(segments=4)
     model = rig.log
     rig.kill_and_open(checkpoint_index=model[-1][1])
@@ -137,7 +137,7 @@ def test_a_bad_index_file_is_noticed_when_it_is_used():
     rig.kill_and_open(checkpoint_index=model[-1][1])
     rig.flip(name, 8 * (len(whole) - 1))
     rig.flip(rig.segments()[1], 8 * 150)
-    index = rig.journal._holdings._places.segments[1].base
+    index = rig.journal._entry_store._places.segments[1].base
     with pytest.raises(DamagedEntryError, match=rig.segments()[1]) as raised:
         rig.journal.entry(index)
     assert raised.value.index == index
@@ -152,7 +152,7 @@ def test_a_bad_index_file_is_noticed_when_it_is_used():
     assert rig.segments()[1] in reported[-1].flaws[0].place
 
 
-def test_anothers_index_file_is_not_used():
+def test_index_file_of_other_segment_is_not_used():
     rig = long_log(segments=5)
     model = rig.log
     rig.kill_and_open(checkpoint_index=model[-1][1])
@@ -165,11 +165,11 @@ def test_anothers_index_file_is_not_used():
     assert bytes(rig.inode(name).disk) == whole
 
 
-def test_a_segment_that_lost_its_end_below_the_checkpoint_can_be_mended():
+def test_truncated_segment_below_checkpoint_can_be_repaired():
     """The node starts, and the corruption is detected when the entries are read."""
     rig = long_log(segments=4)
     model = rig.log
-    name, segment = rig.segments()[1], rig.journal._holdings._places.segments[1]
+    name, segment = rig.segments()[1], rig.journal._entry_store._places.segments[1]
     inode = rig.inode(name)
     del inode.seen[200:], inode.disk[200:]
     rig.kill_and_open(checkpoint_index=model[-1][1])
@@ -188,7 +188,7 @@ def test_a_segment_that_lost_its_end_below_the_checkpoint_can_be_mended():
     assert rig.log == model
 
 
-def test_a_bad_segment_header_is_mended_from_the_index_file():
+def test_corrupt_segment_header_is_repaired_from_index_file():
     rig = long_log(segments=4)
     model, name = rig.log, rig.segments()[1]
     whole = bytes(rig.inode(name).seen)
@@ -202,7 +202,7 @@ def test_a_bad_segment_header_is_mended_from_the_index_file():
         rig.kill_and_open()
 
 
-def test_index_files_go_with_their_segments():
+def test_index_files_are_removed_with_their_segments():
     """This includes index files being written and those that reappear after a crash."""
     rig = Rig(segment_bytes=200, cache_bytes=0)
     for _ in range(6):
@@ -219,7 +219,7 @@ def test_index_files_go_with_their_segments():
     assert rig.indexes() == [index_name(number) for number in numbers[:-1]]
 
 
-def test_no_space_for_an_index_file_is_waited_for():
+def test_index_file_write_is_retried_after_full_disk():
     """The segment's offsets stay in memory until the write succeeds."""
     rig = Rig(segment_bytes=400, cache_bytes=0)
     rig.add(bytes(200))
@@ -236,7 +236,7 @@ def test_no_space_for_an_index_file_is_waited_for():
     assert [len(entry[0]) for entry in rig.log] == [1, 200, 200]
 
 
-def test_i8_a_failed_sync_of_an_index_file_is_the_end():
+def test_i8_failed_sync_of_index_file_is_fatal():
     rig = Rig(segment_bytes=300)
     rig.add(bytes(200))
     rig.settle()
@@ -247,7 +247,7 @@ def test_i8_a_failed_sync_of_an_index_file_is_the_end():
     assert len(rig.fatal) == 1
 
 
-def test_i7_a_backlog_costs_no_memory():
+def test_i7_offsets_of_sealed_segments_are_loaded_on_demand_and_evicted():
     rig = Rig(segment_bytes=1 << 16, cache_bytes=1 << 14)
 
     def add(count: int) -> None:
@@ -278,11 +278,11 @@ def test_i7_a_backlog_costs_no_memory():
     assert (
         size - (disk() - before)
     ) / 60_000 < 3  # includes the limited cache; keeping all offsets would cost 4
-    assert len(rig.journal._holdings._reader._offsets._loaded) == LOADED_MAX
+    assert len(rig.journal._entry_store._reader._offsets._loaded) == LOADED_MAX
 
 
 @pytest.mark.parametrize("cut", range(0, 90, 3))
-def test_a_crash_while_index_files_are_made_and_removed(cut):
+def test_log_survives_crash_while_index_files_are_written_or_removed(cut):
     for seed in range(12):
         rig = Rig(segment_bytes=250, cache_bytes=0)
         durable = [rig.log[0]]
@@ -312,7 +312,7 @@ def test_a_crash_while_index_files_are_made_and_removed(cut):
 
 
 @pytest.mark.parametrize("cut", range(40))
-def test_d5_a_crash_while_a_log_begins_anew_leaves_the_old_or_the_new(cut):
+def test_d5_crash_during_log_reset_leaves_old_or_new_log(cut):
     """D5: installing a snapshot replaces the log atomically; old files are removed afterwards."""
     for seed in range(10):
         rig = Rig(segment_bytes=250, cache_bytes=0)

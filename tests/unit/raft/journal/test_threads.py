@@ -37,7 +37,7 @@ def started(tmp_path):
         journal.close()
 
 
-def test_everything_at_once(started):
+def test_concurrent_writes_reads_scrub_repair_and_compaction(started):
     reactor, start = started
     journal = start()
     fatal, mended, read_bytes = [], [], 0

@@ -20,7 +20,7 @@ class FaultyShelf:
         self._system = system
 
     def write(self, kept, gone):
-        self._look()
+        self._raise_if_corrupt()
         if getattr(self._system, "full", False):
             return NoSpaceError("no space for letters")
         self._step()
@@ -32,11 +32,11 @@ class FaultyShelf:
         return None
 
     def read(self, number):
-        self._look()
+        self._raise_if_corrupt()
         return self._system.letters.get(number)
 
     def rows(self, after, limit):
-        self._look()
+        self._raise_if_corrupt()
         numbers = sorted(number for number in self._system.letters if number > after)
         return [(number, self._system.letters[number].sha256) for number in numbers[:limit]]
 
@@ -47,7 +47,7 @@ class FaultyShelf:
     def close(self):
         pass
 
-    def _look(self):
+    def _raise_if_corrupt(self):
         if self._system.letters_damaged:
             raise DamagedError("letters that cannot be read", place="letters")
 

@@ -7,11 +7,11 @@ from twisted.internet.task import Clock
 
 from crowd.model.errors import PeerRejectedError
 from crowd.raft.letters import PENDING_BYTES_MAX, LetterStore, NodeLetters
-from crowd.raft.letters.audit import LETTERS_AT_ONCE, ROWS_AT_ONCE
+from crowd.raft.letters.audit import LETTERS_PER_STEP, ROWS_AT_ONCE
 from crowd.raft.letters.fetching import (
-    ASK_AGAIN_S,
     ASKED_AT_ONCE,
-    ASKED_BYTES_MAX,
+    REQUEST_TIMEOUT_S,
+    REQUESTED_BYTES_MAX,
     REST_S,
     SERVED_BYTES_MAX,
 )
@@ -79,17 +79,17 @@ class Node:
 # --- Reconciliation with the ledger ---
 
 
-def test_a_node_without_letters_is_whole_at_once():
+def test_node_without_letters_is_complete_immediately():
     assert Node().letters.whole
 
 
-def test_a_node_is_not_whole_before_it_has_looked():
+def test_node_is_incomplete_until_reconciled():
     node = Node(count=3, stored=[1, 2, 3])
     assert not node.letters.whole
     assert node.finish().letters.whole
 
 
-def test_what_is_lacking_is_asked_for_and_then_the_node_is_whole():
+def test_node_is_complete_after_fetching_missing_letters():
     node = Node("b", count=3, stored=[2]).finish()
     assert node.letters.lacking == 2
     node.answer(1)
@@ -100,7 +100,7 @@ def test_what_is_lacking_is_asked_for_and_then_the_node_is_whole():
     assert node.letters.fetched_letters == 2
 
 
-def test_a_fetched_letter_counts_when_it_is_durable():
+def test_fetched_letter_counts_only_when_durable():
     node = Node("b", count=1).finish()
     node.letters.fetched("b", LetterFetched(1, text(1)))
     node.writer.work()  # hash verification
@@ -110,19 +110,19 @@ def test_a_fetched_letter_counts_when_it_is_durable():
     assert node.letters.whole
 
 
-def test_a_stored_letter_with_another_hash_is_lacking():
+def test_stored_letter_with_wrong_hash_is_missing():
     node = Node("b", count=1)
     node.system.letters[1] = Row(bytes(32), b"another")
     assert node.finish().asked() == [("b", 1)]
 
 
-def test_what_the_ledger_does_not_have_is_removed():
+def test_letters_absent_from_ledger_are_removed():
     node = Node("b", count=2, stored=[1, 2, 3, 7]).finish()
     assert sorted(node.system.letters) == [1, 2]
 
 
-def test_many_letters_are_compared_in_slices():
-    count = 2 * ROWS_AT_ONCE + LETTERS_AT_ONCE
+def test_many_letters_are_reconciled_in_batches():
+    count = 2 * ROWS_AT_ONCE + LETTERS_PER_STEP
     odd = range(1, count, 2)
     node = Node("b", count=count, stored=[*odd, count + 5])
     node.takes = False
@@ -131,12 +131,12 @@ def test_many_letters_are_compared_in_slices():
     assert sorted(node.system.letters) == list(odd)
 
 
-def test_an_empty_disk_lacks_all_of_very_many():
-    node = Node(count=2 * LETTERS_AT_ONCE + 1).finish()
-    assert node.letters.lacking == 2 * LETTERS_AT_ONCE + 1
+def test_empty_disk_is_missing_all_letters_across_batches():
+    node = Node(count=2 * LETTERS_PER_STEP + 1).finish()
+    assert node.letters.lacking == 2 * LETTERS_PER_STEP + 1
 
 
-def test_what_the_log_brings_meanwhile_is_neither_lacking_nor_removed():
+def test_letters_added_during_reconciliation_are_kept():
     node = Node("b", count=2, stored=[1])
     node.letters.apply(9, [node.ledger.put(2, text(2)), node.ledger.put(3, text(3))], [])
     node.finish()
@@ -145,7 +145,7 @@ def test_what_the_log_brings_meanwhile_is_neither_lacking_nor_removed():
     assert sorted(node.system.letters) == [1, 2, 3]
 
 
-def test_what_is_gone_meanwhile_is_not_lacking():
+def test_letter_deleted_during_fetch_is_no_longer_missing():
     node = Node("b", count=2, stored=[1]).finish()
     del node.ledger.letters[2]
     node.letters.apply(9, [], [2])
@@ -154,7 +154,7 @@ def test_what_is_gone_meanwhile_is_not_lacking():
     assert sorted(node.system.letters) == [1]
 
 
-def test_another_ledger_is_compared_anew():
+def test_reconciliation_restarts_after_snapshot_install():
     node = Node("b", count=2).finish()
     node.ledger.letters.clear()
     node.ledger.put(7, text(7))
@@ -165,7 +165,7 @@ def test_another_ledger_is_compared_anew():
     assert node.asked() == [("b", 7)]
 
 
-def test_after_damage_all_is_fetched_again():
+def test_all_letters_are_refetched_after_table_corruption():
     node = Node("b", count=2, stored=[1, 2]).finish()
     node.system.letters_damaged = True
     assert node.letters.letter(1) is None
@@ -178,13 +178,13 @@ def test_after_damage_all_is_fetched_again():
 # --- Reads for delivery on the leader ---
 
 
-def test_a_letter_is_at_hand_at_once_while_it_is_new():
+def test_new_letter_is_readable_immediately():
     node = Node()
     node.letters.apply(9, [node.ledger.put(1, text(1))], [])
     assert node.letters.letter(1) == text(1)
 
 
-def test_a_stored_letter_is_read_and_the_node_says_when():
+def test_stored_letter_is_read_asynchronously_with_notification():
     node = Node(count=1, stored=[1]).finish()
     assert node.letters.letter(1) is None
     assert node.letters.letter(1) is None
@@ -195,13 +195,13 @@ def test_a_stored_letter_is_read_and_the_node_says_when():
     assert node.letters.letter(1) == text(1)
 
 
-def test_a_number_that_the_ledger_does_not_have_is_none():
+def test_letter_absent_from_ledger_reads_as_none():
     node = Node(stored=[1])
     assert node.letters.letter(1) is None
     assert node.writer.waiting <= 1
 
 
-def test_a_flipped_bit_is_found_when_it_is_read_and_mended_from_a_peer():
+def test_corrupt_letter_is_detected_on_read_and_repaired_from_peer():
     node = Node("b", count=1, stored=[1]).finish()
     node.system.letters[1] = Row(node.system.letters[1].sha256, b"letter !")
     assert node.letters.letter(1) is None
@@ -214,7 +214,7 @@ def test_a_flipped_bit_is_found_when_it_is_read_and_mended_from_a_peer():
     assert node.letters.whole
 
 
-def test_a_letter_that_somebody_waits_for_is_asked_for_first():
+def test_letter_needed_for_delivery_is_fetched_first():
     count = 3 * ASKED_AT_ONCE
     node = Node("b", count=count).finish()
     assert count not in [number for _, number in node.asked()]
@@ -227,22 +227,22 @@ def test_a_letter_that_somebody_waits_for_is_asked_for_first():
 # --- Fetching from peers ---
 
 
-def test_few_are_asked_for_at_once():
+def test_number_of_fetches_in_flight_is_limited():
     node = Node("b", count=2 * ASKED_AT_ONCE).finish()
     assert len(node.asked()) == ASKED_AT_ONCE
     node.answer(1, name="b")
     assert node.asked() == [("b", ASKED_AT_ONCE + 1)]
 
 
-def test_large_ones_are_asked_for_alone():
+def test_large_letters_are_fetched_one_at_a_time():
     node = Node("b")
     for number in (1, 2, 3):
-        node.ledger.put(number, bytes(ASKED_BYTES_MAX))
+        node.ledger.put(number, bytes(REQUESTED_BYTES_MAX))
     node.letters.begin()
     assert len(node.finish().asked()) == 1
 
 
-def test_nothing_is_asked_for_while_the_disk_does_not_keep_up():
+def test_fetching_pauses_while_write_backlog_is_full():
     node = Node("b", count=2, stored=[2])
     node.letters.apply(9, [node.ledger.put(2, bytes(PENDING_BYTES_MAX))], [])
     node.writer.work()
@@ -250,12 +250,12 @@ def test_nothing_is_asked_for_while_the_disk_does_not_keep_up():
     assert node.finish().asked() == [("b", 1)]
 
 
-def test_peers_are_asked_in_turn():
+def test_fetches_rotate_among_peers():
     node = Node("b", "c", count=4).finish()
     assert {name for name, _ in node.asked()} == {"b", "c"}
 
 
-def test_who_does_not_have_it_is_not_asked_again_before_the_others():
+def test_peer_without_letter_is_retried_only_after_other_peers():
     node = Node("b", "c", count=1).finish()
     ((first, _),) = node.asked()
     node.answer(1, b"", name=first)
@@ -266,15 +266,15 @@ def test_who_does_not_have_it_is_not_asked_again_before_the_others():
     assert node.wait(REST_S).asked()
 
 
-def test_who_says_nothing_is_followed_by_another():
+def test_fetch_moves_to_next_peer_after_timeout():
     node = Node("b", "c", count=1).finish()
     ((first, _),) = node.asked()
-    assert node.wait(ASK_AGAIN_S / 2).asked() == []
-    ((second, _),) = node.wait(ASK_AGAIN_S).asked()
+    assert node.wait(REQUEST_TIMEOUT_S / 2).asked() == []
+    ((second, _),) = node.wait(REQUEST_TIMEOUT_S).asked()
     assert {first, second} == {"b", "c"}
 
 
-def test_who_is_gone_is_followed_by_another():
+def test_fetch_moves_to_next_peer_after_disconnection():
     node = Node("b", "c", count=1).finish()
     ((first, _),) = node.asked()
     node.peers.remove(first)
@@ -282,7 +282,7 @@ def test_who_is_gone_is_followed_by_another():
     assert node.asked() == [(node.peers[0], 1)]
 
 
-def test_without_peers_it_waits_for_one():
+def test_fetch_waits_until_peer_is_available():
     node = Node(count=1).finish()
     for _ in range(5):
         assert node.wait(1).asked() == []
@@ -291,7 +291,7 @@ def test_without_peers_it_waits_for_one():
     assert node.wait(0).asked() == [("b", 1)]
 
 
-def test_a_link_that_takes_no_more_is_tried_again():
+def test_fetch_is_retried_when_send_fails():
     node = Node("b", count=1)
     node.takes = False
     node.finish()
@@ -299,7 +299,7 @@ def test_a_link_that_takes_no_more_is_tried_again():
     assert node.wait(0).asked() == [("b", 1)]
 
 
-def test_what_is_not_that_letter_is_not_kept():
+def test_payload_with_wrong_hash_is_discarded():
     node = Node("b", "c", count=1).finish()
     ((first, _),) = node.asked()
     node.answer(1, b"letter 2", name=first)
@@ -307,14 +307,14 @@ def test_what_is_not_that_letter_is_not_kept():
     assert node.asked()[0][0] != first
 
 
-def test_another_length_ends_the_link():
+def test_payload_with_wrong_length_rejects_peer():
     node = Node("b", count=1).finish()
     with pytest.raises(PeerRejectedError, match="its letter 1 has 4 bytes, here it has 8"):
         node.answer(1, b"long", name="b")
 
 
 @pytest.mark.parametrize(("name", "number"), [("c", 1), ("b", 2), ("b", 2**53)])
-def test_a_surprise_is_ignored(name, number):
+def test_unsolicited_payload_is_ignored(name, number):
     node = Node("b", count=2, stored=[2]).finish()
     node.letters.fetched(name, LetterFetched(number, text(number)))
     node.finish()
@@ -324,42 +324,42 @@ def test_a_surprise_is_ignored(name, number):
 # --- Serving peers ---
 
 
-def question(number, message=None):
+def fetch_request(number, message=None):
     return FetchLetter(number, letter_of(text(number) if message is None else message).sha256)
 
 
-def test_a_peer_gets_what_is_stored():
+def test_stored_letter_is_served_to_peer():
     node = Node("b", count=1, stored=[1]).finish()
-    node.letters.asked("b", question(1))
+    node.letters.asked("b", fetch_request(1))
     node.finish()
     assert node.sent == [("b", LetterFetched(1, text(1)))]
 
 
-def test_a_peer_gets_what_is_not_durable_yet():
+def test_letter_is_served_before_it_is_durable():
     node = Node("b")
     node.letters.apply(9, [node.ledger.put(1, text(1))], [])
-    node.letters.asked("b", question(1))
+    node.letters.asked("b", fetch_request(1))
     assert node.sent == [("b", LetterFetched(1, text(1)))]
 
 
 @pytest.mark.parametrize("number", [1, 2, 3], ids=["lacking", "another", "unknown"])
-def test_a_peer_hears_at_once_what_is_not_here(number):
+def test_unavailable_letter_gets_immediate_empty_response(number):
     node = Node("c", count=2, stored=[2]).finish()
     node.asked()
-    node.letters.asked("b", question(number, b"other"))
+    node.letters.asked("b", fetch_request(number, b"other"))
     assert node.sent == [("b", LetterFetched(number, b""))]
 
 
-def test_a_peers_question_may_find_damage():
+def test_serving_corrupt_letter_triggers_repair():
     node = Node("c", count=1, stored=[1]).finish()
     node.system.letters[1] = Row(bytes(32), b"")
-    node.letters.asked("b", question(1))
+    node.letters.asked("b", fetch_request(1))
     node.finish()
     assert node.asked() == [("c", 1)]
     assert node.sent == [("b", LetterFetched(1, b""))]
 
 
-def test_what_is_read_for_peers_is_bounded():
+def test_bytes_being_read_for_peers_are_limited():
     node = Node("b")
     for number in (1, 2, 3):
         node.ledger.put(number, bytes(SERVED_BYTES_MAX // 2))
@@ -377,7 +377,7 @@ def test_what_is_read_for_peers_is_bounded():
 # --- The scrub ------------------------------------------------------------------------------------
 
 
-def test_a_flipped_bit_in_a_letter_that_nobody_reads_is_found_and_mended():
+def test_scrub_detects_and_repairs_unread_corrupt_letter():
     count = 100
     node = Node("b", count=count, stored=range(1, count + 1)).finish()
     node.system.letters[77] = Row(node.system.letters[77].sha256, b"letter !!")
@@ -389,7 +389,7 @@ def test_a_flipped_bit_in_a_letter_that_nobody_reads_is_found_and_mended():
     assert node.system.letters[77].message == text(77)
 
 
-def test_the_scrub_comes_round_again():
+def test_scrub_repeats():
     node = Node("b", count=3, stored=[1, 2, 3]).finish()
     for _ in range(5):
         node.wait(0.5).finish()

@@ -39,10 +39,10 @@ class Node:
         return sorted(self.system.letters)
 
     def read(self, number, message):
-        heard = []
-        assert self.store.read(number, letter_of(message).sha256, heard.append)
+        results = []
+        assert self.store.read(number, letter_of(message).sha256, results.append)
         self.writer.finish()
-        return heard[0]
+        return results[0]
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def node():
     return Node()
 
 
-def test_what_gathers_in_a_turn_is_written_at_once(node):
+def test_changes_in_one_turn_share_one_write(node):
     node.keep(5, 1).keep(6, 2)
     node.writer.turn()
     assert node.writer.waiting == 1
@@ -58,16 +58,16 @@ def test_what_gathers_in_a_turn_is_written_at_once(node):
     assert node.stored == node.durable == [1, 2]
 
 
-def test_a_letter_is_at_hand_before_and_while_it_is_written(node):
+def test_letter_is_in_memory_until_written(node):
     node.keep(5, 1)
-    assert node.store.at_hand(1) == b"1" * 10
+    assert node.store.cached(1) == b"1" * 10
     node.writer.turn()
-    assert node.store.at_hand(1) == b"1" * 10
+    assert node.store.cached(1) == b"1" * 10
     node.writer.finish()
-    assert node.store.at_hand(1) is None  # now it must be read from disk
+    assert node.store.cached(1) is None  # now it must be read from disk
 
 
-def test_an_entry_is_covered_when_its_letters_are_durable(node):
+def test_durable_through_waits_for_letters_of_earlier_entries(node):
     node.keep(5, 1)
     assert [node.store.durable_through(index) for index in (4, 5, 9)] == [True, False, False]
     node.writer.turn()
@@ -78,13 +78,13 @@ def test_an_entry_is_covered_when_its_letters_are_durable(node):
     assert node.store.durable_through(8)
 
 
-def test_what_came_from_a_peer_holds_no_checkpoint_up(node):
+def test_fetched_letter_does_not_block_checkpoint(node):
     node.store.change([(1, b"fetched")], ())
     assert node.store.durable_through(100)
     assert node.store.is_pending(1)
 
 
-def test_what_is_not_durable_is_bounded_and_said(node):
+def test_pending_bytes_limit_signals_backpressure(node):
     node.keep(5, 1, size=PENDING_BYTES_MAX)
     assert node.store.holds
     node.writer.finish()
@@ -92,16 +92,16 @@ def test_what_is_not_durable_is_bounded_and_said(node):
     assert node.store.pending_bytes == 0
 
 
-def test_a_letter_that_is_gone_before_it_is_written_is_never_stored(node):
+def test_letter_deleted_before_write_is_never_stored(node):
     node.keep(5, 1, 2)
     node.store.change((), [1], index=6)
-    assert node.store.at_hand(1) is None
+    assert node.store.cached(1) is None
     node.writer.finish()
     assert node.stored == [2]
     assert node.store.pending_bytes == 0
 
 
-def test_a_letter_that_is_gone_while_it_is_written_is_removed_after_that(node):
+def test_letter_deleted_during_write_is_removed_afterwards(node):
     node.keep(5, 1)
     node.writer.turn()
     node.store.change((), [1], index=6)
@@ -109,7 +109,7 @@ def test_a_letter_that_is_gone_while_it_is_written_is_removed_after_that(node):
     assert node.stored == []
 
 
-def test_to_apply_again_what_was_kept_before_changes_nothing(node):
+def test_reapplying_entry_after_restart_is_idempotent(node):
     node.keep(5, 1, 2)
     node.writer.finish()
     before = dict(node.system.letters)
@@ -119,7 +119,7 @@ def test_to_apply_again_what_was_kept_before_changes_nothing(node):
 
 
 @pytest.mark.parametrize("power", [False, True])
-def test_what_was_not_committed_is_lost_with_the_process(node, power):
+def test_uncommitted_letters_are_lost_on_crash(node, power):
     node.keep(5, 1)
     node.writer.finish()
     node.keep(6, 2)
@@ -135,44 +135,44 @@ def test_what_was_not_committed_is_lost_with_the_process(node, power):
 # --- Reading ------------------------------------------------------------------------------------
 
 
-def test_a_letter_is_read_and_stays_at_hand(node):
+def test_letter_is_cached_after_read(node):
     node.keep(5, 1)
     node.writer.finish()
     assert node.read(1, b"1" * 10) == b"1" * 10
-    assert node.store.at_hand(1) == b"1" * 10
+    assert node.store.cached(1) == b"1" * 10
 
 
-def test_what_is_not_there_or_not_whole_is_not_served(node):
+def test_missing_or_corrupt_letter_is_not_served(node):
     node.keep(5, 1)
     node.writer.finish()
     assert node.read(2, b"2") is None
     sha256, message = node.system.letters[1]
     node.system.letters[1] = Row(sha256, message[:-1] + b"!")
     assert node.read(1, message) is None
-    assert node.store.at_hand(1) is None
+    assert node.store.cached(1) is None
 
 
-def test_a_row_that_is_another_letter_is_not_served(node):
+def test_row_with_hash_differing_from_ledger_is_not_served(node):
     node.keep(5, 1)
     node.writer.finish()
     assert node.read(1, b"what the ledger says") is None
 
 
-def test_what_was_read_is_kept_within_a_bound_and_what_was_taken_goes_first(node):
+def test_cache_is_limited_and_evicts_consumed_letters_first(node):
     size = CACHE_BYTES_MAX // 3
     for number in (1, 2, 3, 4):
         node.store.change([(number, b"%d" % number * size)], (), index=5)
         node.writer.finish()
     for number in (1, 2, 3):
         node.read(number, b"%d" % number * size)
-    node.store.at_hand(2)
+    node.store.cached(2)
     node.read(4, b"4" * size)
-    assert [node.store.at_hand(number) is None for number in (1, 2, 3, 4)] == [
+    assert [node.store.cached(number) is None for number in (1, 2, 3, 4)] == [
         False, True, False, False,
     ]  # fmt: skip
 
 
-def test_reads_are_bounded(node):
+def test_concurrent_reads_are_limited(node):
     for _ in range(READS_MAX):
         assert node.store.read(1, bytes(32), lambda _: None)
     assert not node.store.read(1, bytes(32), lambda _: None)
@@ -183,7 +183,7 @@ def test_reads_are_bounded(node):
 # --- Failures ---
 
 
-def test_a_full_disk_makes_letters_wait_and_loses_none(node):
+def test_full_disk_delays_letters_without_loss(node):
     node.system.full = True
     node.keep(5, 1)
     node.writer.finish()
@@ -204,7 +204,7 @@ def test_a_full_disk_makes_letters_wait_and_loses_none(node):
     assert (node.store.full, node.store.pending_bytes) == (False, 0)
 
 
-def test_i8_a_write_that_fails_is_the_end(node):
+def test_i8_failed_write_is_fatal(node):
     node.system.fail("letters", errno.EIO)
     node.keep(5, 1)
     node.writer.finish()
@@ -216,7 +216,7 @@ def test_i8_a_write_that_fails_is_the_end(node):
 
 
 @pytest.mark.parametrize("how", ["write", "read", "list"])
-def test_damage_begins_anew_and_has_all_looked_for_again(node, how):
+def test_corruption_recreates_table_and_calls_on_damaged(node, how):
     node.keep(5, 1)
     node.writer.finish()
     node.system.letters_damaged = True
@@ -235,7 +235,7 @@ def test_damage_begins_anew_and_has_all_looked_for_again(node, how):
     assert not node.fatal
 
 
-def test_nothing_is_reported_after_the_end(node):
+def test_closed_store_calls_no_callbacks(node):
     node.keep(5, 1)
     node.writer.turn()
     node.store.close()

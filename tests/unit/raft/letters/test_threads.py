@@ -40,7 +40,7 @@ class Node:
         assert self.fatal == []
 
 
-def test_everything_at_once(tmp_path):
+def test_concurrent_writes_reads_deletes_and_scrub_survive_restart(tmp_path):
     ledger, wanted = FakeLedger(), {}
     node = Node(str(tmp_path), ledger)
     for number in range(1, ROUNDS + 1):

@@ -206,7 +206,7 @@ class Recorder:
     def peer_disconnected(self, name, why):
         self._hear("disconnected", name, why)
 
-    def peer_lives(self, name):
+    def peer_active(self, name):
         self._hear("lives", name)
 
     def peer_message(self, name, message):

@@ -21,7 +21,7 @@ def authority():
     return make_authority("leads", now=NOW)
 
 
-def test_a_nodes_certificate_proves_one_node_for_ten_years(authority):
+def test_node_certificate_names_node_and_lasts_ten_years(authority):
     pem, _ = make_node(*authority, "leads", "a", ["127.0.0.1", "::1", "localhost"], now=NOW)
     certificate = x509.load_pem_x509_certificate(pem)
     certificate.verify_directly_issued_by(x509.load_pem_x509_certificate(authority[0]))
@@ -42,7 +42,7 @@ def test_private_keys_differ(authority):
 
 
 @pytest.mark.parametrize("name", ["", "A", "a.b", "*", "-a", "a-", "a" * 64, "a\n", "ä", "a_b"])
-def test_names_that_no_certificate_can_prove_are_refused(authority, name):
+def test_name_that_is_not_lowercase_dns_label_is_rejected(authority, name):
     with pytest.raises(ValueError, match="expected 1 to 63"):
         identity_of("leads", name)
     with pytest.raises(ValueError, match="expected 1 to 63"):
@@ -54,12 +54,12 @@ def test_names_that_no_certificate_can_prove_are_refused(authority, name):
 @pytest.mark.parametrize(
     "host", ["b.leads.crowd", "B.LEADS.CROWD", "crowd", "*.example", "", "a b"]
 )
-def test_a_host_cannot_prove_another_node(authority, host):
+def test_host_name_cannot_be_node_identity_or_wildcard(authority, host):
     with pytest.raises(ValueError, match="found host"):
         make_node(*authority, "leads", "a", [host])
 
 
-def test_an_authoritys_key_must_be_its_own(authority):
+def test_mismatched_ca_key_is_rejected(authority):
     with pytest.raises(ValueError, match="does not belong"):
         make_node(authority[0], make_authority("leads")[1], "leads", "a")
 
@@ -81,7 +81,7 @@ def problems_of(**changes):
     return ()
 
 
-def test_a_nodes_own_files_are_checked_at_start():
+def test_own_certificate_key_and_ca_are_validated_at_startup():
     assert problems_of() == ()
     assert problems_of(certificate=b"x", private_key=b"y", authority=b"") == (
         "cluster.certificate: found no certificate; expected one or more in PEM",

@@ -14,11 +14,11 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactorClock
 from zope.interface import implementer
 
-from crowd.raft.dialer import CONNECT_WITHIN_S, Dialer, delay_s, way_to
+from crowd.raft.dialer import CONNECT_WITHIN_S, Dialer, client_endpoint, delay_s
 
 
 @given(st.integers(1, 10_000), st.floats(0, 1, exclude_max=True))
-def test_delays_grow_to_a_second_and_are_spread(failures, chance):
+def test_backoff_grows_to_one_second_with_jitter(failures, chance):
     whole_s = min(1.0, 0.05 * 2.0 ** min(failures - 1, 20))
     assert whole_s / 2 <= delay_s(failures, chance) <= whole_s
 
@@ -40,38 +40,38 @@ class Deaf:
 def make(refuses):
     clock = Clock()
     endpoint = Deaf(clock, refuses=refuses)
-    words = []
-    dialer = Dialer(clock, endpoint, None, failed=words.append, chance=lambda: 0.0)
+    errors = []
+    dialer = Dialer(clock, endpoint, None, failed=errors.append, chance=lambda: 0.0)
     dialer.start()
-    return clock, endpoint, words, dialer
+    return clock, endpoint, errors, dialer
 
 
-def test_a_dead_peer_is_called_again_ever_more_rarely():
-    clock, endpoint, words, dialer = make(refuses=True)
+def test_refusing_peer_is_redialed_with_exponential_backoff():
+    clock, endpoint, errors, dialer = make(refuses=True)
     for _ in range(500):
         clock.advance(0.01)
     gaps = [b - a for a, b in zip(endpoint.calls_at_s, endpoint.calls_at_s[1:], strict=False)]
     for gap, expected in zip(gaps, [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0], strict=False):
         assert abs(gap - expected) < 0.02
-    assert len(words) == len(endpoint.calls_at_s)
+    assert len(errors) == len(endpoint.calls_at_s)
     dialer.stop()
     assert not clock.getDelayedCalls()
 
 
-def test_a_silent_peer_is_given_up_after_5_s():
-    clock, endpoint, words, dialer = make(refuses=False)
+def test_connection_attempt_times_out_after_5s():
+    clock, endpoint, errors, dialer = make(refuses=False)
     clock.advance(CONNECT_WITHIN_S)
     assert endpoint.cancelled == 1
-    assert len(words) == 1
+    assert len(errors) == 1
     clock.advance(1)
     assert len(endpoint.calls_at_s) == 2
     dialer.stop()
     assert endpoint.cancelled == 2
-    assert len(words) == 1  # a cancellation by this node is not reported as a failure
+    assert len(errors) == 1  # a cancellation by this node is not reported as a failure
     assert not clock.getDelayedCalls()
 
 
-def test_who_is_linked_already_is_called_when_that_is_over():
+def test_connected_peer_is_dialed_only_after_disconnection():
     clock = Clock()
     endpoint = Deaf(clock, refuses=True)
     dialer = Dialer(clock, endpoint, None, failed=lambda _: None, chance=lambda: 0.0)
@@ -82,21 +82,21 @@ def test_who_is_linked_already_is_called_when_that_is_over():
     assert endpoint.calls_at_s == [0.06]
 
 
-def test_a_peer_that_called_meanwhile_is_not_called():
+def test_inbound_connection_cancels_dialing_without_error():
     for refuses in (True, False):
-        clock, endpoint, words, dialer = make(refuses=refuses)
-        complaints = len(words)
+        clock, endpoint, errors, dialer = make(refuses=refuses)
+        complaints = len(errors)
         dialer.rest()
         assert not clock.getDelayedCalls()
         assert endpoint.cancelled == (not refuses)
-        assert len(words) == complaints
+        assert len(errors) == complaints
         dialer.ended(served=True)
         clock.advance(0.06)
         assert len(endpoint.calls_at_s) == 2
         dialer.stop()
 
 
-def test_a_link_that_served_is_called_again_at_once():
+def test_backoff_resets_only_after_established_connection():
     clock, _, _, dialer = make(refuses=True)
     clock.pump([0.5] * 10)
     dialer.stop()
@@ -125,12 +125,12 @@ class Names:
         receiver.resolutionComplete()
 
 
-def test_a_name_is_looked_up_for_each_call_as_it_may_lead_elsewhere():
+def test_host_name_is_resolved_for_each_attempt():
     """A container's name may resolve late, and to a different address after a restart."""
     reactor, failures = MemoryReactorClock(), []
     reactor.nameResolver = names = Names()
     dialer = Dialer(
-        reactor, way_to(reactor, "crowd-1.crowd:2105"), Factory(), failed=failures.append,
+        reactor, client_endpoint(reactor, "crowd-1.crowd:2105"), Factory(), failed=failures.append,
         chance=lambda: 0.0,
     )  # fmt: skip
     dialer.start()
@@ -143,10 +143,10 @@ def test_a_name_is_looked_up_for_each_call_as_it_may_lead_elsewhere():
         dialer.ended(served=True)
 
 
-def test_an_address_is_called_without_asking_for_names():
+def test_ip_address_is_dialed_without_dns_lookup():
     reactor = MemoryReactorClock()
     for address, host in (("10.0.0.7:2105", "10.0.0.7"), ("[::1]:2105", "::1")):
-        way_to(reactor, address).connect(Factory())
+        client_endpoint(reactor, address).connect(Factory())
         assert reactor.tcpClients[-1][:2] == (host, 2105)
     with pytest.raises(ValueError, match="not host:port"):
-        way_to(reactor, "crowd")
+        client_endpoint(reactor, "crowd")

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crowd.raft.frames import encode_frame
-from crowd.raft.links import COMPLAINTS_MAX
+from crowd.raft.links import LOGGED_ERRORS_MAX
 from crowd.raft.wire import TimeoutNow, encode_hello
 from tests.unit.raft.peers.network import Just, Network, Node, Silent, hello_of
 
@@ -35,7 +35,7 @@ def enroll(make_hello):
     return change
 
 
-def test_a_new_member_is_dialled_and_accepted(network, trio, make_node, enroll):
+def test_new_member_is_connected_only_after_it_is_added(network, trio, make_node, enroll):
     d = make_node("d", roster="abcd")
     network.pass_s(3)
     assert not d.links.connected
@@ -47,7 +47,9 @@ def test_a_new_member_is_dialled_and_accepted(network, trio, make_node, enroll):
         assert node.heard.kinds()[-1] == ("connected", "d")
 
 
-def test_a_new_member_that_sorts_first_dials(network, trio, make_node, make_hello, enroll):
+def test_new_member_with_lowest_name_dials_and_is_accepted_once_added(
+    network, trio, make_node, make_hello, enroll
+):
     node = make_node("0", roster=("0", "a", "b", "c"))
     network.pass_s(3)
     assert not node.links.connected
@@ -56,7 +58,7 @@ def test_a_new_member_that_sorts_first_dials(network, trio, make_node, make_hell
     assert set(node.links.connected) == set("abc")
 
 
-def test_who_became_a_member_during_the_handshake_is_let_in(network, make_node, make_hello):
+def test_member_added_during_handshake_is_accepted(network, make_node, make_hello):
     """Membership is checked when the hello arrives."""
     b = make_node("b", roster=("b", "c"))
     a = make_node("a", roster=("a", "b", "c"))  # connected, but the handshake is pending
@@ -67,7 +69,7 @@ def test_who_became_a_member_during_the_handshake_is_let_in(network, make_node, 
 
 
 @pytest.mark.parametrize("newcomer", ["0", "d"])
-def test_a_newcomer_reaches_a_member_that_missed_its_enrolment(
+def test_new_member_connects_to_member_that_missed_its_addition(
     network, trio, make_node, make_hello, enroll, newcomer
 ):
     """The new member dials, and is accepted because its hello has the newer configuration."""
@@ -90,7 +92,7 @@ def test_a_newcomer_reaches_a_member_that_missed_its_enrolment(
     assert network.calls == 0
 
 
-def test_a_link_with_who_is_not_known_yet_outlives_other_changes(
+def test_connection_to_not_yet_known_member_survives_other_changes(
     network, trio, make_node, make_hello
 ):
     """It closes only when the peer has been a member and is then removed."""
@@ -109,7 +111,7 @@ def test_a_link_with_who_is_not_known_yet_outlives_other_changes(
     assert b.heard.heard[-1] == ("disconnected", "d", "is no member any more")
 
 
-def test_a_peer_that_is_not_dialled_any_more_keeps_its_link(network, trio):
+def test_change_of_dialing_side_keeps_existing_connection(network, trio):
     a, c = trio["a"], trio["c"]
     before = list(a.heard.heard)
     network.calls = 0
@@ -124,7 +126,7 @@ def test_a_peer_that_is_not_dialled_any_more_keeps_its_link(network, trio):
 
 
 @pytest.mark.parametrize("ends", ["a", "c"])
-def test_who_dials_now_calls_when_the_old_link_is_lost(network, trio, ends):
+def test_current_dialing_side_reconnects_after_disconnection(network, trio, ends):
     a, c = trio["a"], trio["c"]
     network.down.add("c")
     a.follow(ABC, dialled="b")
@@ -137,7 +139,7 @@ def test_who_dials_now_calls_when_the_old_link_is_lost(network, trio, ends):
     assert a.wire_to("c").protocol.called is None
 
 
-def test_a_call_under_way_to_who_is_not_dialled_any_more_is_given_up(network, make_node):
+def test_dialing_stops_when_peer_is_no_longer_to_be_dialed(network, make_node):
     a = make_node("a")
     network.pass_s(2)
     a.follow(ABC, dialled="")
@@ -148,7 +150,7 @@ def test_a_call_under_way_to_who_is_not_dialled_any_more_is_given_up(network, ma
     assert network.calls == 1
 
 
-def test_two_that_dial_each_other_come_to_one_link(network, make_node):
+def test_nodes_dialing_each_other_converge_to_one_connection(network, make_node):
     a, b = make_node("a"), make_node("b")
     a.follow({"b": "b"}, dialled="b")
     b.follow({"a": "a"}, dialled="a")
@@ -164,7 +166,7 @@ def test_two_that_dial_each_other_come_to_one_link(network, make_node):
         network.pass_s(3)
 
 
-def test_a_peer_that_calls_meanwhile_is_not_called_when_that_was_due(network, make_node):
+def test_inbound_connection_cancels_scheduled_dial(network, make_node):
     a = make_node("a", roster=("a", "b"))
     network.pass_s(10)
     b = make_node("b", roster=("a", "b"))
@@ -175,7 +177,7 @@ def test_a_peer_that_calls_meanwhile_is_not_called_when_that_was_due(network, ma
     assert a.heard.heard == [("connected", "b")]
 
 
-def test_who_says_hello_anew_is_heard_although_another_link_was_being_made(network, make_node):
+def test_updated_hello_arrives_despite_concurrent_connection(network, make_node):
     """Both sides dialed, and the connection that would win already carries the old hello."""
     a, b = make_node("a"), make_node("b")
     a.follow({"b": "b"}, dialled="b")
@@ -194,10 +196,10 @@ def test_who_says_hello_anew_is_heard_although_another_link_was_being_made(netwo
     assert b.links.connected["a"].founding == b"founded"
 
 
-def test_two_whose_calls_cross_come_to_one_link(network, make_node):
+def test_simultaneous_dials_converge_to_one_connection(network, make_node):
     """Each side may drop the other's connection; jitter breaks the tie."""
     a, b = make_node("a"), make_node("b")
-    a.links._chance, b.links._chance = (lambda: 0.9), (lambda: 0.1)
+    a.links._rng, b.links._rng = (lambda: 0.9), (lambda: 0.1)
     a.follow({}, dialled="")
     network.settle()
     a.follow({"b": "b"}, dialled="b")
@@ -212,7 +214,7 @@ def test_two_whose_calls_cross_come_to_one_link(network, make_node):
 
 
 @pytest.mark.parametrize("gone", ["a", "b", "c"])
-def test_a_member_that_is_gone_is_disconnected_and_called_no_more(network, trio, gone, enroll):
+def test_removed_member_is_disconnected_and_not_redialed(network, trio, gone, enroll):
     rest = {name: node for name, node in trio.items() if name != gone}
     heard = {name: len(node.heard.heard) for name, node in rest.items()}
     enroll(rest.values(), {name: name for name in rest}, 7)
@@ -233,7 +235,9 @@ def test_a_member_that_is_gone_is_disconnected_and_called_no_more(network, trio,
     assert all(set(node.links.connected) == rest.keys() - {name} for name, node in rest.items())
 
 
-def test_who_was_expelled_and_does_not_know_it_is_refused_with_words(network, trio, enroll, logged):
+def test_removed_member_with_stale_configuration_is_rejected_with_reason(
+    network, trio, enroll, logged
+):
     a = trio["a"]
     enroll([trio["b"], trio["c"]], {"b": "b", "c": "c"}, 7)
     network.pass_s(3)
@@ -242,7 +246,7 @@ def test_who_was_expelled_and_does_not_know_it_is_refused_with_words(network, tr
     assert set(trio["b"].links.connected) == {"c"}
 
 
-def test_what_was_sent_before_a_member_is_gone_still_goes_out(network, trio):
+def test_queued_messages_are_flushed_to_removed_member(network, trio):
     """The last message is how the member learns of its removal."""
     a, c = trio["a"], trio["c"]
     assert a.send("c", TimeoutNow(5))
@@ -252,7 +256,7 @@ def test_what_was_sent_before_a_member_is_gone_still_goes_out(network, trio):
     assert c.heard.kinds()[-1] == ("disconnected", "a")
 
 
-def test_a_member_that_does_not_read_is_gone_nevertheless(network, trio):
+def test_removed_member_that_does_not_read_is_aborted(network, trio):
     a = trio["a"]
     a.wire_to("c").stuck = True
     a.follow({"b": "b"})
@@ -261,7 +265,7 @@ def test_a_member_that_does_not_read_is_gone_nevertheless(network, trio):
     assert a.wire_to("c").gone
 
 
-def test_a_stranger_that_is_expelled_before_its_hello_is_closed(network, trio, make_hello):
+def test_member_removed_before_its_hello_is_disconnected(network, trio, make_hello):
     b = trio["b"]
     a = trio["a"]
     a.follow({})
@@ -277,7 +281,7 @@ def test_a_stranger_that_is_expelled_before_its_hello_is_closed(network, trio, m
     assert set(b.links.connected) == {"c"}
 
 
-def test_a_peer_that_moved_is_dialled_anew(network, trio, make_node):
+def test_peer_with_changed_address_is_redialed(network, trio, make_node):
     a, c = trio["a"], trio["c"]
     network.factories["elsewhere"] = network.factories.pop("c")
     network.claims["elsewhere"] = "c"
@@ -292,7 +296,7 @@ def test_a_peer_that_moved_is_dialled_anew(network, trio, make_node):
     assert network.calls == 0, "one connection at a time"
 
 
-def test_a_peer_that_calls_may_move_unnoticed(network, trio):
+def test_address_change_of_inbound_peer_keeps_connection(network, trio):
     b = trio["b"]
     before = list(b.heard.heard)
     b.follow({"a": "elsewhere", "c": "c"})
@@ -300,7 +304,7 @@ def test_a_peer_that_calls_may_move_unnoticed(network, trio):
     assert b.heard.heard == before
 
 
-def test_a_peer_that_moved_while_it_was_called(network, make_node):
+def test_address_change_while_dialing_switches_to_new_address(network, make_node):
     a = make_node("a", roster=("a", "b"))
     network.pass_s(2)
     assert network.calls > 1
@@ -313,7 +317,7 @@ def test_a_peer_that_moved_while_it_was_called(network, make_node):
     assert set(a.links.connected) == {"b"}
 
 
-def test_members_may_be_named_before_the_start_and_while_stopped(network, make_node, trio):
+def test_members_set_while_stopped_are_dialed_after_start(network, make_node, trio):
     a = trio["a"]
     stopped = a.links.stopService()
     network.pass_s(2)
@@ -328,7 +332,7 @@ def test_members_may_be_named_before_the_start_and_while_stopped(network, make_n
     assert network.calls == 1
 
 
-def test_the_same_members_again_change_nothing(network, trio):
+def test_setting_same_members_is_idempotent(network, trio):
     a = trio["a"]
     before = list(a.heard.heard)
     for _ in range(3):
@@ -338,7 +342,7 @@ def test_the_same_members_again_change_nothing(network, trio):
     assert sum(not wire.gone for wire in network.wires) == 6
 
 
-def test_a_member_gone_and_back_in_one_turn_is_linked_anew(network, trio):
+def test_member_removed_and_readded_in_one_turn_reconnects(network, trio):
     """The listener gets the disconnection before the new connection."""
     a = trio["a"]
     a.follow({"b": "b"})
@@ -349,7 +353,7 @@ def test_a_member_gone_and_back_in_one_turn_is_linked_anew(network, trio):
     assert set(trio["c"].links.connected) == {"a", "b"}
 
 
-def test_an_address_that_is_none_is_a_peer_that_never_answers(network, trio, logged):
+def test_invalid_address_is_logged_and_treated_as_unreachable(network, trio, logged):
     """The address comes from the Raft log, so the node cannot reject it."""
     a = trio["a"]
 
@@ -368,9 +372,7 @@ def test_an_address_that_is_none_is_a_peer_that_never_answers(network, trio, log
 
 @pytest.mark.parametrize("moment", ["peer_connected", "peer_disconnected", "peer_message"])
 @pytest.mark.parametrize("peers", [{}, {"b": "b"}, {"c": "c"}, {"b": "b", "c": "elsewhere"}])
-def test_members_may_change_while_the_listener_hears_something(
-    network, make_node, trio, moment, peers
-):
+def test_members_can_change_during_listener_callback(network, make_node, trio, moment, peers):
     a = trio["a"]
     hear, done = getattr(a.heard, moment), []
 
@@ -394,7 +396,7 @@ def test_members_may_change_while_the_listener_hears_something(
         assert kinds[1::2] == ["disconnected"] * len(kinds[1::2])
 
 
-def test_a_replaced_link_may_end_the_newer_one(network, trio, make_hello):
+def test_removing_peer_during_connection_replacement_closes_both(network, trio, make_hello):
     b = trio["b"]
     hear = b.heard.peer_disconnected
 
@@ -413,7 +415,7 @@ def test_a_replaced_link_may_end_the_newer_one(network, trio, make_hello):
     assert b.heard.kinds()[2:] == [("disconnected", "a")]
 
 
-def test_what_is_remembered_of_members_that_left_is_bounded(network, make_node):
+def test_state_kept_for_departed_peers_is_limited(network, make_node):
     a = make_node("a", roster=("a",))
     for number in range(100):
         a.follow({f"n{number}": "nowhere"})
@@ -425,7 +427,7 @@ def test_what_is_remembered_of_members_that_left_is_bounded(network, make_node):
     for number in range(100):
         network.join(Just(Silent()), f"s{number}", network.factories["a"], "a")
     network.pass_s(10)
-    assert len(a.links._said) == COMPLAINTS_MAX
+    assert len(a.links._said) == LOGGED_ERRORS_MAX
     assert not [call for call in network.clock.getDelayedCalls() if "Dialer" in str(call)]
 
 
@@ -440,7 +442,7 @@ memberships = st.dictionaries(
         st.tuples(memberships, st.sets(st.sampled_from("abde")), st.integers(0, 8)), max_size=6
     )
 )
-def test_whatever_the_changes_the_links_are_those_of_the_last(changes):
+def test_connections_converge_to_last_configuration(changes):
     network = Network()
     roster = tuple("abcde")
     nodes = {name: Node(network, name, roster=roster) for name in roster}
@@ -470,11 +472,11 @@ def test_whatever_the_changes_the_links_are_those_of_the_last(changes):
     st.sampled_from(["a", "b", "ab"]),
     st.randoms(use_true_random=False),
 )
-def test_whoever_dials_two_nodes_come_to_one_link_that_stays(changes, dials, chance):
+def test_two_nodes_converge_to_one_stable_connection_if_either_dials(changes, dials, chance):
     network = Network()
     nodes = {name: Node(network, name, roster=("a", "b")) for name in "ab"}
     for node in nodes.values():
-        node.links._chance = chance.random
+        node.links._rng = chance.random
         node.links.startService()
     last = [(name, name in dials, 0) for name in "ab"]
     for name, calls, turns in [*changes, *last]:

@@ -23,7 +23,7 @@ from tests.unit.raft.peers.messages import mutated
 
 
 @given(st.lists(st.binary(max_size=50), max_size=10), st.data())
-def test_frames_survive_any_cutting(bodies, data):
+def test_frames_are_reassembled_from_arbitrary_chunks(bodies, data):
     stream = b"".join(map(encode_frame, bodies))
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=20)))
     decoder, got = FrameDecoder(), []
@@ -33,7 +33,7 @@ def test_frames_survive_any_cutting(bodies, data):
     assert decoder.held_bytes == 0
 
 
-def test_frames_survive_byte_by_byte():
+def test_frames_are_reassembled_from_single_bytes():
     bodies = [b"", b"x", b"y" * 300, b""]
     decoder = FrameDecoder()
     stream = b"".join(map(encode_frame, bodies))
@@ -42,7 +42,7 @@ def test_frames_survive_byte_by_byte():
 
 
 @given(st.lists(st.binary(max_size=30), max_size=20))
-def test_any_bytes_are_frames_or_refused(pieces):
+def test_arbitrary_bytes_yield_frames_or_malformed_error(pieces):
     decoder = FrameDecoder(64)
     try:
         for piece in pieces:
@@ -54,14 +54,14 @@ def test_any_bytes_are_frames_or_refused(pieces):
             decoder.feed(b"more")
 
 
-def test_i7_a_frame_that_claims_4_gib_is_refused_at_its_length():
+def test_i7_4_gib_length_prefix_is_rejected_before_buffering():
     decoder = FrameDecoder()
     with pytest.raises(MalformedFrameError, match="4294967295 bytes; expected at most 20971520"):
         decoder.feed(b"\xff\xff\xff\xff" + b"x" * 1000)
     assert decoder.held_bytes == 0
 
 
-def test_the_first_frame_has_its_own_bound():
+def test_first_frame_has_lower_size_limit():
     large = encode_frame(b"x" * 1000)
     with pytest.raises(MalformedFrameError):
         FrameDecoder(first_bytes_max=100).feed(large)
@@ -69,13 +69,13 @@ def test_the_first_frame_has_its_own_bound():
     assert decoder.feed(encode_frame(b"hello") + large) == [b"hello", b"x" * 1000]
 
 
-def test_a_frame_over_the_bound_is_not_sent():
+def test_oversized_frame_is_rejected_by_encoder():
     with pytest.raises(ValueError, match="expected at most"):
         encode_frame(bytes(FRAME_BYTES_MAX + 1))
     assert encode_frame(b"") == KEEP_ALIVE
 
 
-def test_a_large_frame_in_small_pieces_costs_linear_time():
+def test_large_frame_in_small_chunks_decodes_in_linear_time():
     body = bytes(16 * 1024 * 1024)
     stream = encode_frame(body)
     pieces = [stream[start : start + 16384] for start in range(0, len(stream), 16384)]
@@ -89,7 +89,7 @@ def test_a_large_frame_in_small_pieces_costs_linear_time():
 
 
 @pytest.mark.parametrize("piece", [1, 5000])
-def test_i7_pieces_take_no_more_memory_than_they_say(piece):
+def test_i7_buffered_chunks_have_little_memory_overhead(piece):
     decoder, size = FrameDecoder(), 1 << 17
     decoder.feed((size + 1).to_bytes(LENGTH_BYTES, "big"))
     tracemalloc.start()
@@ -112,7 +112,7 @@ def test_i7_pieces_take_no_more_memory_than_they_say(piece):
         max_size=12,
     )
 )
-def test_i7_what_is_held_is_less_than_a_frame(pieces):
+def test_i7_buffer_stays_below_maximum_frame_size(pieces):
     decoder = FrameDecoder(64, first_bytes_max=16)
     bound = 16
     try:
@@ -125,7 +125,7 @@ def test_i7_what_is_held_is_less_than_a_frame(pieces):
         assert decoder.held_bytes == 0
 
 
-def test_i6_a_hundred_thousand_random_pieces_are_frames_or_refused():
+def test_i6_100000_random_chunks_yield_frames_or_malformed_error():
     """I6: half of the chunks start with a short length prefix, so that frames complete."""
     chance = random.Random(100_000)
     decoder, cut = FrameDecoder(4096), 0
@@ -143,7 +143,7 @@ def test_i6_a_hundred_thousand_random_pieces_are_frames_or_refused():
 
 
 @given(st.lists(st.binary(max_size=30), max_size=20), st.integers(1, 40))
-def test_i6_the_work_grows_with_frames_and_pieces_at_most(bodies, size):
+def test_i6_decoding_work_is_linear_in_frames_and_chunks(bodies, size):
     stream = b"".join(map(encode_frame, bodies))
     pieces = [stream[start : start + size] for start in range(0, len(stream), size)]
     decoder, calls = FrameDecoder(), 0

@@ -9,7 +9,7 @@ from twisted.internet.error import CannotListenError
 from crowd.model.codec import pack
 from crowd.model.errors import FatalError
 from crowd.raft.frames import encode_frame
-from crowd.raft.link import LIVES_BYTES, PART_BYTES
+from crowd.raft.link import ACTIVITY_BYTES, PART_BYTES
 from crowd.raft.links import BULK_BYTES_MAX, QUEUED_BYTES_MAX, PeerLinks
 from crowd.raft.wire import (
     AppendEntries,
@@ -56,7 +56,7 @@ def test_messages_arrive_in_order(network, trio):
     assert not trio["c"].heard.messages()
 
 
-def test_nothing_is_sent_to_who_is_not_connected(network, make_node):
+def test_send_to_disconnected_peer_returns_false_and_queues_nothing(network, make_node):
     a = make_node("a")
     network.settle()
     assert not a.send("b", TimeoutNow(1))
@@ -64,7 +64,7 @@ def test_nothing_is_sent_to_who_is_not_connected(network, make_node):
     assert a.links.queued_bytes("b") == 0
 
 
-def test_a_lost_peer_is_called_until_it_is_back(network, trio):
+def test_restarted_peer_is_reconnected(network, trio):
     a, c = trio["a"], trio["c"]
     stopped = c.links.stopService()
     network.settle()
@@ -78,7 +78,7 @@ def test_a_lost_peer_is_called_until_it_is_back(network, trio):
     assert a.heard.kinds()[-1] == ("connected", "c")
 
 
-def test_idle_links_stay_up_and_silent_ones_end(network, trio):
+def test_idle_connection_stays_open_and_dead_connection_times_out(network, trio):
     b, c = trio["b"], trio["c"]
     network.pass_s(30)
     assert sorted(b.heard.heard) == [("connected", "a"), ("connected", "c")]
@@ -92,7 +92,7 @@ def test_idle_links_stay_up_and_silent_ones_end(network, trio):
     assert any(event[:2] == ("disconnected", "b") for event in c.heard.heard)
 
 
-def test_a_node_that_was_stopped_and_woken_drops_nobody(network, trio):
+def test_resumed_process_does_not_time_out_peers(network, trio):
     """A ten-minute pause counts as one tick, not 1,200, so pending input is read first."""
     network.clock.advance(600)
     network.settle()
@@ -107,7 +107,7 @@ def test_a_node_that_was_stopped_and_woken_drops_nobody(network, trio):
         ({"protocol": 2}, ("found protocol version 2; expected 1",)),
     ],
 )  # fmt: skip
-def test_another_cluster_roster_or_protocol_is_refused_by_both(
+def test_cluster_member_or_protocol_mismatch_is_rejected_by_both_sides(
     network, make_node, make_hello, logged, options, words
 ):
     a = make_node("a")
@@ -119,7 +119,7 @@ def test_another_cluster_roster_or_protocol_is_refused_by_both(
         assert any(word in text for text in logged), (word, logged)
 
 
-def test_a_refused_peer_is_called_rarely_and_complained_of_once(
+def test_dials_and_log_messages_for_rejected_peer_are_rate_limited(
     network, make_node, make_hello, logged
 ):
     make_node("a", roster=("a", "b"))
@@ -131,7 +131,7 @@ def test_a_refused_peer_is_called_rarely_and_complained_of_once(
     assert len([text for text in logged if "no link" in text]) <= 12
 
 
-def test_a_peer_that_is_another_than_its_name_is_refused(network, make_node, logged):
+def test_dialed_peer_with_other_identity_is_rejected(network, make_node, logged):
     network.claims["b"] = "x"
     a, b = make_node("a"), make_node("b")
     network.pass_s(3)
@@ -140,7 +140,7 @@ def test_a_peer_that_is_another_than_its_name_is_refused(network, make_node, log
     assert any("found x; expected ('b',)" in text for text in logged)
 
 
-def test_a_caller_with_this_nodes_own_name_is_refused(network, make_node, logged):
+def test_inbound_peer_with_own_name_is_rejected(network, make_node, logged):
     b = make_node("b")
     twin = Silent()
     network.join(Just(twin), "b", network.factories["b"], "b")
@@ -151,9 +151,7 @@ def test_a_caller_with_this_nodes_own_name_is_refused(network, make_node, logged
     assert any("found this node's own name b; expected another one's" in text for text in logged)
 
 
-def test_a_hello_with_another_name_than_the_certificate_is_refused(
-    network, make_node, make_hello, logged
-):
+def test_hello_name_differing_from_certificate_is_rejected(network, make_node, make_hello, logged):
     a, b = make_node("a", hello=make_hello("c")), make_node("b")
     network.pass_s(3)
     assert not b.heard.heard
@@ -161,7 +159,7 @@ def test_a_hello_with_another_name_than_the_certificate_is_refused(
     assert any("found node name 'c'; expected 'a'" in text for text in logged)
 
 
-def test_who_says_nothing_is_closed_after_5_s(network, make_node):
+def test_connection_without_hello_is_closed_after_5s(network, make_node):
     make_node("b")
     stranger = Silent()
     network.join(Just(stranger), "a", network.factories["b"], "b")
@@ -171,7 +169,7 @@ def test_who_says_nothing_is_closed_after_5_s(network, make_node):
     assert stranger.transport.gone
 
 
-def test_strangers_are_bounded(network, make_node):
+def test_unauthenticated_connections_are_limited(network, make_node):
     """I7: the 65th is closed immediately."""
     make_node("b")
     strangers = [Silent() for _ in range(80)]
@@ -182,7 +180,7 @@ def test_strangers_are_bounded(network, make_node):
     assert sum(not stranger.transport.gone for stranger in strangers) <= 64
 
 
-def test_i7_nodes_that_say_nothing_are_bounded(network, make_node):
+def test_i7_authenticated_connections_without_hello_are_limited(network, make_node):
     b = make_node("b")
     silent = [Silent() for _ in range(80)]
     for number, one in enumerate(silent):
@@ -206,7 +204,7 @@ def test_i7_nodes_that_say_nothing_are_bounded(network, make_node):
         encode_frame(pack([2, 1, 1, True, False, 0, 0])),
     ],
 )
-def test_i6_garbage_instead_of_a_hello_ends_the_connection(network, make_node, garbage):
+def test_i6_garbage_instead_of_hello_closes_connection(network, make_node, garbage):
     b = make_node("b")
     stranger = Silent()
     network.join(Just(stranger), "a", network.factories["b"], "b")
@@ -221,7 +219,7 @@ def test_i6_garbage_instead_of_a_hello_ends_the_connection(network, make_node, g
 
 
 @pytest.mark.parametrize("garbage", [b"\xff\xff\xff\xff", encode_frame(b"\x80\x04pickle")])
-def test_i6_garbage_after_the_hello_ends_the_connection(network, trio, garbage):
+def test_i6_garbage_after_hello_closes_connection_and_peer_reconnects(network, trio, garbage):
     a, b = trio["a"], trio["b"]
     a.wire_to("b").write(garbage)
     network.settle()
@@ -232,7 +230,7 @@ def test_i6_garbage_after_the_hello_ends_the_connection(network, trio, garbage):
     assert "b" in a.links.connected
 
 
-def test_a_newer_connection_of_a_peer_replaces_the_older(network, trio, make_hello):
+def test_newer_connection_replaces_older(network, trio, make_hello):
     """A peer that silently lost its connection can reconnect immediately."""
     b = trio["b"]
     again = Silent()
@@ -246,7 +244,7 @@ def test_a_newer_connection_of_a_peer_replaces_the_older(network, trio, make_hel
     ]
 
 
-def test_disconnect_takes_effect_at_once_and_is_told_later(network, trio):
+def test_disconnect_is_immediate_and_reported_in_later_turn(network, trio):
     a, b = trio["a"], trio["b"]
     b.send("a", TimeoutNow(1))
     a.heard.inside_send = True  # the recorder fails on a synchronous callback
@@ -262,7 +260,7 @@ def test_disconnect_takes_effect_at_once_and_is_told_later(network, trio):
     assert "b" in a.links.connected
 
 
-def test_i7_a_slow_peer_gets_no_more_entries_but_votes_pass(network, trio):
+def test_i7_slow_peer_gets_control_messages_but_no_bulk_data(network, trio):
     """I7: above 4 MiB queued, entries, proposals, snapshot chunks and repairs are refused."""
     a = trio["a"]
     wire = a.wire_to("b")
@@ -289,7 +287,7 @@ def test_i7_a_slow_peer_gets_no_more_entries_but_votes_pass(network, trio):
     assert len(trio["b"].heard.messages()) == taken + 4
 
 
-def test_i7_the_hard_bound_ends_the_link(network, trio):
+def test_i7_exceeding_queue_limit_closes_connection(network, trio):
     """I7: heartbeats to a peer that never reads must not accumulate without limit."""
     a = trio["a"]
     a.wire_to("b").stuck = True
@@ -307,7 +305,7 @@ def test_i7_the_hard_bound_ends_the_link(network, trio):
     assert "wait for it to read" in a.heard.heard[-1][2]
 
 
-def test_an_address_in_use_is_fatal_and_says_so(network):
+def test_address_in_use_is_fatal(network):
 
     class Busy:
         def listen(self, factory):
@@ -321,7 +319,7 @@ def test_an_address_in_use_is_fatal_and_says_so(network):
         links.startService()
 
 
-def test_stopping_waits_for_connections_at_most_a_little(network, trio):
+def test_stop_waits_only_briefly_for_unresponsive_peer(network, trio):
     a = trio["a"]
     a.wire_to("b").stuck = True
     stopped = a.links.stopService()
@@ -340,7 +338,7 @@ class Passing:
         return factory
 
 
-def test_a_large_message_on_its_way_is_a_sign_of_life(trio):
+def test_receiving_large_message_signals_liveness(trio):
     """Heartbeats are queued behind the message, so they cannot."""
     link = next(iter(trio["b"].links._open.values()))
     heard = trio["b"].heard
@@ -351,14 +349,14 @@ def test_a_large_message_on_its_way_is_a_sign_of_life(trio):
         link.dataReceived(frame[start : start + (16 << 10)])
     kinds = [what[0] for what in heard.heard[before:]]
     assert kinds[-1] == "message"
-    assert kinds[:-1] == ["lives"] * (MIB // LIVES_BYTES)
+    assert kinds[:-1] == ["lives"] * (MIB // ACTIVITY_BYTES)
 
 
-def test_a_message_that_trickles_in_is_none(trio):
+def test_trickling_message_does_not_signal_liveness(trio):
     """A leader behind such a slow connection should be replaced."""
     link = next(iter(trio["b"].links._open.values()))
     before = len(trio["b"].heard.heard)
-    for byte in encode_frame(bytes(MIB))[: LIVES_BYTES - 1]:
+    for byte in encode_frame(bytes(MIB))[: ACTIVITY_BYTES - 1]:
         link.dataReceived(bytes((byte,)))
     assert len(trio["b"].heard.heard) == before
 
@@ -366,13 +364,13 @@ def test_a_message_that_trickles_in_is_none(trio):
 @pytest.fixture
 def stuck(trio):
     """The blocked connection from a to b, and a large message queued on it."""
-    wire, large = trio["a"].links._open["b"]._wire, Offer(bytes(MIB))
+    wire, large = trio["a"].links._open["b"]._tcp_transport, Offer(bytes(MIB))
     wire.stuck = True
     assert trio["a"].send("b", large)
     return wire, large
 
 
-def test_a_large_message_leaves_in_parts_and_each_is_a_sign_of_life(network, trio, stuck):
+def test_large_message_is_sent_in_chunks_and_progress_signals_liveness(network, trio, stuck):
     """The sender gets no responses until the messages queued behind it have been sent."""
     a, b, (wire, large) = trio["a"], trio["b"], stuck
     assert a.send("b", TimeoutNow(3))
@@ -387,10 +385,10 @@ def test_a_large_message_leaves_in_parts_and_each_is_a_sign_of_life(network, tri
     assert a.links.queued_bytes("b") == 0
 
 
-def test_what_is_said_at_such_a_sign_does_not_come_between_the_parts(network, trio, stuck):
+def test_send_from_liveness_callback_does_not_interleave_with_chunks(network, trio, stuck):
     """A follower responds to its leader from this callback."""
     a, b, (wire, large) = trio["a"], trio["b"], stuck
-    a.heard.peer_lives = lambda name: a.send(name, TimeoutNow(3))
+    a.heard.peer_active = lambda name: a.send(name, TimeoutNow(3))
     wire.stuck = False
     wire.flush()
     network.settle()

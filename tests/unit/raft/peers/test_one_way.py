@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from crowd.raft.dialer import DELAY_IN_RESERVE_S
+from crowd.raft.dialer import DELAY_FALLBACK_S
 from tests.unit.raft.peers.network import Network, Node
 
-SOON_S = DELAY_IN_RESERVE_S + 1
+SOON_S = DELAY_FALLBACK_S + 1
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def check_one_link_that_stays(network, *nodes, for_s=60):
         assert len(node.links._links) == len(nodes) - 1
 
 
-def test_who_cannot_be_called_calls(network, pair):
+def test_peer_behind_inbound_firewall_dials_out(network, pair):
     """It also does so after a disconnection, and after either node restarts."""
     network.pass_s(SOON_S)
     check_one_link_that_stays(network, *pair)
@@ -45,27 +45,27 @@ def test_who_cannot_be_called_calls(network, pair):
         check_one_link_that_stays(network, *pair)
 
 
-def test_who_is_to_call_has_some_seconds_to_do_so(network, make_node):
+def test_fallback_dial_is_delayed(network, make_node):
     """Otherwise all peers would dial a restarting node at once."""
     make_node("b", roster="ab")
-    network.pass_s(DELAY_IN_RESERVE_S / 2)
+    network.pass_s(DELAY_FALLBACK_S / 2)
     assert network.calls == 0
 
 
-def test_a_node_alone_calls_nobody(network, make_node):
+def test_single_node_never_dials(network, make_node):
     make_node("a", roster="a")
     network.pass_s(60)
     assert network.calls == 0
 
 
-def test_a_wrong_address_in_one_file_keeps_nobody_apart(network, make_node):
+def test_pair_connects_despite_wrong_address_on_one_side(network, make_node):
     a, b = make_node("a", roster="ab"), make_node("b", roster="ab")
     a.follow({"b": "nowhere"})
     network.pass_s(SOON_S)
     check_one_link_that_stays(network, a, b)
 
 
-def test_who_moved_is_called_at_the_new_address(network, pair):
+def test_fallback_dial_uses_new_address_after_disconnection(network, pair):
     network.pass_s(SOON_S)
     a, b = pair
     before = len(b.heard.heard)
@@ -79,13 +79,13 @@ def test_who_moved_is_called_at_the_new_address(network, pair):
     check_one_link_that_stays(network, a, b)
 
 
-def test_a_dead_peer_that_was_to_call_costs_less_than_one_that_is_called(network, make_node):
+def test_fallback_dials_to_dead_peer_are_infrequent(network, make_node):
     make_node("b", roster="ab")
     network.pass_s(60)
-    assert network.calls <= 120 / DELAY_IN_RESERVE_S
+    assert network.calls <= 120 / DELAY_FALLBACK_S
 
 
-def test_who_was_expelled_and_does_not_know_it_is_not_let_in(network, pair, make_hello, logged):
+def test_fallback_dial_from_removed_member_is_rejected(network, pair, make_hello, logged):
     a, b = pair
     network.pass_s(SOON_S)
     a.hello = make_hello("a", roster="a", roster_index=7)
@@ -96,7 +96,7 @@ def test_who_was_expelled_and_does_not_know_it_is_not_let_in(network, pair, make
     assert any("b is not among the members 'a'" in text for text in logged)
 
 
-def test_both_logs_tell_of_two_that_cannot_call_each_other(logged, network, pair):
+def test_mutually_unreachable_nodes_both_log_failure_once_per_minute(logged, network, pair):
     network.refused.add(("b", "a"))
     network.pass_s(55)
     why = "cannot connect to {}: the connection was lost"
@@ -108,7 +108,7 @@ def test_both_logs_tell_of_two_that_cannot_call_each_other(logged, network, pair
 
 
 @pytest.mark.parametrize("latency_s", [0, 0.25, 0.5])
-def test_two_whose_calls_cross_keep_the_link_of_the_lower_name(
+def test_simultaneous_dials_keep_connection_from_lower_name(
     logged, network, make_node, make_hello, latency_s
 ):
     """Both sides choose the same connection, although each opened the other one first."""
@@ -131,7 +131,7 @@ def test_two_whose_calls_cross_keep_the_link_of_the_lower_name(
     st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 40)), max_size=4),
     st.randoms(use_true_random=False),
 )
-def test_whichever_way_calls_pass_two_nodes_come_to_one_link(
+def test_two_nodes_converge_to_one_connection_with_one_way_reachability(
     latency_s, older, refused, losses, chance
 ):
     """Covers latency, disconnections and an older node without the simultaneous-dial rule."""
@@ -139,9 +139,9 @@ def test_whichever_way_calls_pass_two_nodes_come_to_one_link(
     network.latency_s = latency_s
     nodes = {name: Node(network, name, roster="ab") for name in "ab"}
     for name, node in nodes.items():
-        node.links._chance = chance.random
+        node.links._rng = chance.random
         if name == older:
-            node.links._crossed = lambda *_: False
+            node.links._is_simultaneous_dial = lambda *_: False
         node.links.startService()
     if older != "b":  # an older b does not dial as a fallback
         network.refused = refused

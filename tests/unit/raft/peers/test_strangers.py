@@ -96,7 +96,7 @@ class Visit:
         encode_frame(b"\x80\x04pickle"),
     ],
 )
-def test_i6_before_the_handshake_no_byte_is_interpreted(data):
+def test_i6_bytes_before_handshake_are_ignored(data):
     visit = Visit()
     assert not visit.say(data)
     assert visit.held_bytes == 0
@@ -116,15 +116,15 @@ def test_i6_before_the_handshake_no_byte_is_interpreted(data):
         ("", "found ; expected one node of this cluster"),
     ],
 )
-def test_i6_who_proves_to_be_no_other_node_hears_and_says_nothing(name, words):
+def test_i6_peer_with_invalid_identity_is_closed_without_hello(name, words):
     visit = Visit(name)
     visit.handshake()
-    told = visit.say(encode_frame(encode_hello(hello_of("a"))) + SAID)
+    log_lines = visit.say(encode_frame(encode_hello(hello_of("a"))) + SAID)
     assert visit.transport.value() == b""
     assert visit.transport.disconnecting
     assert not visit.heard
     assert visit.held_bytes == 0
-    assert told == [f"no link with a stranger at 10.0.0.9:40000: {words}"]
+    assert log_lines == [f"no link with a stranger at 10.0.0.9:40000: {words}"]
 
 
 # --- The hello --------------------------------------------------------------------------------
@@ -141,19 +141,19 @@ def test_i6_who_proves_to_be_no_other_node_hears_and_says_nothing(name, words):
         ({"roster": "acd", "roster_index": 10}, "b is not among the members 'a c d'"),
     ],
 )
-def test_i6_a_hello_that_does_not_fit_is_refused_and_told(hello, words):
+def test_i6_mismatched_hello_is_rejected_and_logged(hello, words):
     visit = Visit(own=hello_of("b", roster_index=9)).handshake()
     fields = {"name": "a", "roster_index": 9, **hello}
-    told = visit.say(encode_frame(encode_hello(hello_of(**fields))) + SAID)
-    assert told == [f"no link with a at 10.0.0.9:40000: {words}"]
+    log_lines = visit.say(encode_frame(encode_hello(hello_of(**fields))) + SAID)
+    assert log_lines == [f"no link with a at 10.0.0.9:40000: {words}"]
     assert not visit.heard
     assert visit.transport.value(), "b's own hello tells a why"
 
 
-def test_i6_the_hello_of_who_is_no_member_any_more_is_refused():
+def test_i6_hello_from_removed_member_is_rejected():
     visit = Visit(own=hello_of("b", roster="bc", roster_index=9)).handshake()
-    told = visit.say(encode_frame(encode_hello(hello_of("a", roster_index=4))))
-    assert told == ["no link with a at 10.0.0.9:40000: a is not among the members 'b c'"]
+    log_lines = visit.say(encode_frame(encode_hello(hello_of("a", roster_index=4))))
+    assert log_lines == ["no link with a at 10.0.0.9:40000: a is not among the members 'b c'"]
     assert not visit.heard
 
 
@@ -165,17 +165,15 @@ def test_i6_the_hello_of_who_is_no_member_any_more_is_refused():
         ("acx", 10, "b is not among the members 'a c x'"),
     ],
 )
-def test_i6_a_node_that_no_newer_members_speak_for_is_refused_with_words(
-    roster, roster_index, words
-):
+def test_i6_node_absent_from_newest_configuration_is_rejected(roster, roster_index, words):
     visit = Visit("x", own=hello_of("b", roster_index=9)).handshake()
     hello = hello_of("x", roster, roster_index=roster_index)
-    told = visit.say(encode_frame(encode_hello(hello)) + SAID)
-    assert told == [f"no link with x at 10.0.0.9:40000: {words}"]
+    log_lines = visit.say(encode_frame(encode_hello(hello)) + SAID)
+    assert log_lines == [f"no link with x at 10.0.0.9:40000: {words}"]
     assert not visit.heard
 
 
-def test_a_node_that_newer_members_speak_for_is_welcome():
+def test_unknown_node_with_newer_configuration_is_accepted():
     """A node that missed the addition might otherwise never learn of it."""
     visit = Visit("x", own=hello_of("b", roster_index=9)).handshake()
     visit.greet(hello_of("x", "abcx", roster_index=10))
@@ -183,7 +181,7 @@ def test_a_node_that_newer_members_speak_for_is_welcome():
     assert visit.heard == [("connected", "x"), ("message", "x", TimeoutNow(5))]
 
 
-def test_a_peer_that_has_not_heard_of_the_last_change_is_welcome():
+def test_peer_is_accepted_when_either_configuration_is_stale():
     for own, theirs in ((9, 4), (4, 9)):
         rosters = {4: "abc", 9: "abcd"}
         visit = Visit(own=hello_of("b", roster=rosters[own], roster_index=own)).handshake()
@@ -210,23 +208,23 @@ GOOD = [MAGIC, 1, 1, "leads", "a", bytes(16), ["a", "b", "c"], 0, b"", True]
         ([5, 1], "not a hello: it does not begin with 'crowd-peer'"),
     ],
 )
-def test_i6_a_hello_of_the_wrong_shape_says_what_is_wrong(value, words):
+def test_i6_malformed_hello_is_rejected_with_reason(value, words):
     visit = Visit().handshake()
-    (told,) = visit.say(encode_frame(pack(value)))
-    assert told.startswith(f"no link with a at 10.0.0.9:40000: {words}"), told
+    (log_lines,) = visit.say(encode_frame(pack(value)))
+    assert log_lines.startswith(f"no link with a at 10.0.0.9:40000: {words}"), log_lines
     assert not visit.heard
 
 
-def test_i6_an_empty_first_frame_is_no_hello():
+def test_i6_keepalive_before_hello_is_rejected():
     visit = Visit().handshake()
-    (told,) = visit.say(KEEP_ALIVE)
-    assert "not a hello: not CBOR" in told
+    (log_lines,) = visit.say(KEEP_ALIVE)
+    assert "not a hello: not CBOR" in log_lines
 
 
-def test_i7_the_first_frame_has_a_bound_of_its_own():
+def test_i7_first_frame_over_64_kib_is_rejected_before_buffering():
     visit = Visit().handshake()
-    (told,) = visit.say((HELLO_BYTES_MAX + 1).to_bytes(4, "big"))
-    assert "a frame claims 65537 bytes; expected at most 65536" in told
+    (log_lines,) = visit.say((HELLO_BYTES_MAX + 1).to_bytes(4, "big"))
+    assert "a frame claims 65537 bytes; expected at most 65536" in log_lines
     assert visit.held_bytes == 0
 
 
@@ -265,11 +263,11 @@ def test_i7_the_first_frame_has_a_bound_of_its_own():
         (b"\x80\x04pickle", "after the end of a CBOR value"),
     ],
 )
-def test_i6_a_message_of_the_wrong_shape_says_what_is_wrong(frame, words):
+def test_i6_malformed_message_disconnects_with_reason(frame, words):
     """I6: messages before it are delivered, and those after it are not."""
     visit = Visit().handshake().greet()
-    told = visit.say(SAID + encode_frame(frame) + SAID)
-    (line,) = [text for text in told if text.startswith("lost peer a: ")]
+    log_lines = visit.say(SAID + encode_frame(frame) + SAID)
+    (line,) = [text for text in log_lines if text.startswith("lost peer a: ")]
     assert words in line
     assert visit.heard[:2] == [("connected", "a"), ("message", "a", TimeoutNow(5))]
     assert visit.heard[2:] == [("disconnected", "a", line.removeprefix("lost peer a: "))]
@@ -277,20 +275,20 @@ def test_i6_a_message_of_the_wrong_shape_says_what_is_wrong(frame, words):
     assert not visit.node.links.connected
 
 
-def test_i7_a_frame_over_the_bound_is_refused_at_its_length():
+def test_i7_frame_over_20_mib_is_rejected_before_buffering():
     visit = Visit().handshake().greet()
-    told = visit.say((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
-    assert told == ["lost peer a: a frame claims 20971521 bytes; expected at most 20971520"]
+    log_lines = visit.say((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
+    assert log_lines == ["lost peer a: a frame claims 20971521 bytes; expected at most 20971520"]
     assert visit.held_bytes == 0
 
 
-def test_i7_what_a_peer_sends_fills_no_log():
+def test_i7_decode_error_is_logged_as_one_short_printable_line():
     key = b"\x7a\x00\x01\x86\xa0" + b"\n" * 100_000
     visit = Visit().handshake().greet()
-    told = visit.say(encode_frame(b"\xa2" + 2 * (key + b"\x00")))
-    assert len(told) == 1
-    assert len(told[0]) < 300
-    assert told[0].isprintable()
+    log_lines = visit.say(encode_frame(b"\xa2" + 2 * (key + b"\x00")))
+    assert len(log_lines) == 1
+    assert len(log_lines[0]) < 300
+    assert log_lines[0].isprintable()
 
 
 # --- Fuzzing ---
@@ -310,27 +308,27 @@ def test_i7_what_a_peer_sends_fills_no_log():
     ),
     st.booleans(),
 )
-def test_i6_any_bytes_of_a_peer_are_messages_or_the_end(pieces, greeted):
+def test_i6_arbitrary_bytes_yield_valid_messages_or_disconnection(pieces, greeted):
     visit = Visit().handshake()
     if greeted:
         visit.greet()
-    told = []
+    log_lines = []
     for piece in pieces:
-        told += visit.say(piece)
+        log_lines += visit.say(piece)
         assert visit.held_bytes < LENGTH_BYTES + FRAME_BYTES_MAX
         assert visit.held_bytes <= sum(map(len, pieces))
     messages = [event[2] for event in visit.heard if event[0] == "message"]
     for message in messages:
         assert decode_peer_message(encode_peer_message(message)) == message
     if visit.lost:
-        assert any(text.startswith(("lost peer a: ", "no link with a ")) for text in told)
+        assert any(text.startswith(("lost peer a: ", "no link with a ")) for text in log_lines)
         assert not visit.node.links.connected
     assert [kind for kind, _ in visit.node.heard.kinds() if kind == "connected"] == [
         "connected"
     ] * (bool(visit.heard))
 
 
-def test_i6_ten_thousand_random_strangers_change_nothing():
+def test_i6_node_survives_10000_mutated_messages():
     chance = random.Random(6)
     visit = Visit().handshake().greet()
     hello = encode_frame(encode_hello(hello_of("a")))
@@ -359,7 +357,7 @@ def test_i6_ten_thousand_random_strangers_change_nothing():
     assert len(visit.node.links._links) == 1
 
 
-def test_the_examples_are_decoded_as_they_are():
+def test_fuzz_examples_round_trip():
     """Mutating examples that are already invalid would test nothing."""
     for message in EXAMPLES:
         assert decode_peer_message(encode_peer_message(message)) == message

@@ -147,7 +147,7 @@ def options_of(certificate, key, **more):
     return make_options(read_certificates(certificate), read_key(key), **more)
 
 
-def test_i6_two_nodes_prove_themselves_and_talk(start, spin, logged):
+def test_i6_nodes_authenticate_and_exchange_messages_over_tls_1_3(start, spin, logged):
     b, b_heard = start("b")
     a, a_heard = start("a", {"b": b.address.port})
     spin(lambda: a.connected and b.connected)
@@ -162,7 +162,7 @@ def test_i6_two_nodes_prove_themselves_and_talk(start, spin, logged):
     assert a_heard.messages() == small
 
 
-def test_a_node_that_stops_is_noticed_and_met_again(start, spin, reactor):
+def test_stopped_peer_is_reported_as_disconnected(start, spin, reactor):
     b, _ = start("b")
     a, a_heard = start("a", {"b": b.address.port})
     spin(lambda: a.connected and b.connected)
@@ -171,7 +171,7 @@ def test_a_node_that_stops_is_noticed_and_met_again(start, spin, reactor):
     spin(lambda: ("disconnected", "b") in a_heard.kinds())
 
 
-def test_i6_a_certificate_proves_a_node_and_the_hello_a_member(
+def test_i6_authenticated_node_is_connected_only_while_member(
     start, spin, logged, hellos, make_hello
 ):
     hellos["b"] = make_hello("b", roster="b", roster_index=5)
@@ -191,7 +191,7 @@ def test_i6_a_certificate_proves_a_node_and_the_hello_a_member(
 
 
 @pytest.mark.parametrize(("newcomer", "member"), [("a", "b"), ("b", "a")])
-def test_a_newcomer_proves_itself_to_a_member_that_missed_its_enrolment(
+def test_new_member_authenticates_to_member_that_missed_its_addition(
     start, spin, hellos, make_hello, newcomer, member
 ):
     hellos[member] = make_hello(member, roster=member, roster_index=5)
@@ -206,7 +206,7 @@ def test_a_newcomer_proves_itself_to_a_member_that_missed_its_enrolment(
     spin(old_heard.messages)
 
 
-def test_a_peer_that_moved_is_met_at_its_new_address(start, spin):
+def test_peer_is_reconnected_at_new_address(start, spin):
     b, _ = start("b")
     a, a_heard = start("a", {"b": b.address.port})
     spin(lambda: a.connected and b.connected)
@@ -230,7 +230,7 @@ def test_i6_a_peer_without_a_certificate_is_refused(start, spin, visit, make_hel
     spin(lambda: any("peer did not return a certificate" in text for text in logged))
 
 
-def test_i6_a_peer_of_another_authority_is_refused(start, spin, visit, make_hello, logged):
+def test_i6_certificate_from_other_ca_is_rejected(start, spin, visit, make_hello, logged):
     b, heard = start("b")
     forged = make_node(*make_authority("leads"), "leads", "a")
     stranger = visit(b, good_hello(make_hello), options_of(*forged))
@@ -251,7 +251,7 @@ def test_i6_a_peer_with_this_nodes_own_name_is_refused(
     spin(lambda: any(words in text for text in logged))
 
 
-def test_i6_a_peer_with_another_nodes_name_is_refused(
+def test_i6_hello_name_differing_from_certificate_is_rejected(
     start, spin, visit, authority, make_hello, logged
 ):
     b, heard = start("b")
@@ -262,7 +262,7 @@ def test_i6_a_peer_with_another_nodes_name_is_refused(
     assert any("found node name 'a'; expected 'x'" in text for text in logged)
 
 
-def test_i6_a_node_that_is_no_member_is_refused_with_words(
+def test_i6_authenticated_non_member_is_rejected_with_reason(
     start, spin, visit, authority, make_hello, logged
 ):
     b, heard = start("b")
@@ -286,7 +286,7 @@ def test_i6_a_certificate_of_another_cluster_is_refused(
     spin(lambda: any("found a certificate for a.other.crowd" in text for text in logged))
 
 
-def test_i6_a_wildcard_proves_nobody(start, spin, visit, authority, make_hello, logged):
+def test_i6_wildcard_certificate_is_rejected(start, spin, visit, authority, make_hello, logged):
     b, heard = start("b")
     pattern = certificate_for(authority, "*.leads.crowd")
     stranger = visit(b, good_hello(make_hello), options_of(*pattern))
@@ -305,7 +305,7 @@ def test_tls_below_1_3_is_refused(start, visit, authority, make_hello):
     assert not heard.heard
 
 
-def test_i6_the_connecting_side_checks_the_name_too(start, spin, authority, logged):
+def test_i6_dialer_verifies_peer_name(start, spin, authority, logged):
     b, b_heard = start("b", proved_by=make_node(*authority, "leads", "c"))
     a, a_heard = start("a", {"b": b.address.port})
     words = "found a certificate for c.leads.crowd; expected one for b.leads.crowd"
@@ -324,7 +324,9 @@ def test_i6_garbage_on_the_peer_port_is_refused(start, spin, visit, garbage):
     spin(lambda: a.connected and b.connected)
 
 
-def test_i7_a_proved_peer_that_claims_4_gib_is_disconnected(start, spin, visit, authority, logged):
+def test_i7_authenticated_peer_announcing_4_gib_frame_is_disconnected(
+    start, spin, visit, authority, logged
+):
     b, heard = start("b")
     proved = make_node(*authority, "leads", "a")
     visit(b, b"\xff\xff\xff\xff", options_of(*proved))
@@ -332,7 +334,7 @@ def test_i7_a_proved_peer_that_claims_4_gib_is_disconnected(start, spin, visit, 
     spin(lambda: any("a frame claims 4294967295 bytes" in text for text in logged))
 
 
-def test_a_certificate_that_openssl_refuses_is_a_problem_at_the_start(reactor, authority):
+def test_certificate_rejected_by_openssl_fails_at_startup(reactor, authority):
     """Otherwise the node would start and then fail every connection."""
     weak = rsa.generate_private_key(65537, 1024)
     certificate, key = certificate_for(authority, "a.leads.crowd", key=weak)
@@ -382,7 +384,7 @@ def identify_member(reactor, authority):
         ["x.leads.crowd", "*.leads.crowd", "y.x.leads.crowd"],
     ],
 )
-def test_i6_a_certificate_proves_its_one_node(identify_member, authority, names):
+def test_i6_certificate_with_one_node_name_identifies_that_node(identify_member, authority, names):
     """I6: additional host names, names in other clusters and wildcards are ignored."""
     assert identify_member(certificate_for(authority, *names)[0]) == "x"
 
@@ -408,12 +410,14 @@ def test_i6_a_certificate_proves_its_one_node(identify_member, authority, names)
         [],
     ],
 )
-def test_i6_a_certificate_proves_one_node_or_none(identify_member, authority, names):
+def test_i6_certificate_without_exactly_one_valid_node_name_is_rejected(
+    identify_member, authority, names
+):
     with pytest.raises(PeerRejectedError, match=r"expected one for one node of cluster leads"):
         identify_member(certificate_for(authority, *names)[0])
 
 
-def test_i6_no_certificate_proves_nobody(identify_member):
+def test_i6_identity_check_rejects_missing_certificate(identify_member):
     """I6: TLS already requires one, but the check does not rely on that."""
     with pytest.raises(PeerRejectedError, match="found no certificate; expected one for one node"):
         identify_member(None)
@@ -480,7 +484,7 @@ class Socket:
     ("room", "waiting", "taken"),
     [(100, b"", 35), (25, b"", 25), (0, b"", 0), (None, b"", 0), (100, b"before", 0)],
 )
-def test_all_that_a_socket_takes_is_sent_at_once(room, waiting, taken):
+def test_socket_is_written_immediately_and_remainder_is_buffered_in_order(room, waiting, taken):
     data = bytes(range(35))
     socket = Socket(room, waiting)
     EagerSocket(socket).write(data)
@@ -488,7 +492,7 @@ def test_all_that_a_socket_takes_is_sent_at_once(room, waiting, taken):
     assert b"".join(socket._tempDataBuffer) == data[taken:]
 
 
-def test_a_certificate_that_does_not_hold_now_is_not_taken(authority, reactor):
+def test_renewal_rejects_expired_or_not_yet_valid_certificate(authority, reactor):
     """It would lock this node out at its next connection."""
     now = datetime.now(UTC)
     certificate, key = make_node(*authority, "leads", "a")

@@ -19,7 +19,7 @@ from crowd.raft.link import HELLO_BYTES_MAX
 from crowd.raft.wire import (
     MAGIC,
     PROTOCOL,
-    SNAPSHOT_PIECE_BYTES_MAX,
+    SNAPSHOT_CHUNK_BYTES_MAX,
     Hello,
     PeerMessage,
     SnapshotPiece,
@@ -34,26 +34,26 @@ from tests.unit.raft.peers.network import hello_of
 
 
 @given(PEER_MESSAGES)
-def test_a_message_arrives_as_it_was_sent(message):
+def test_message_round_trips(message):
     again = decode_peer_message(encode_peer_message(message))
     assert again == message
     assert type(again) is type(message)
 
 
 @given(HELLOS)
-def test_a_hello_arrives_as_it_was_sent(hello):
+def test_hello_round_trips(hello):
     assert decode_hello(encode_hello(hello)) == hello
 
 
 @given(st.binary(max_size=200))
-def test_i6_any_bytes_are_a_message_or_refused(data):
+def test_i6_arbitrary_bytes_decode_or_are_rejected(data):
     for decode in (decode_peer_message, decode_hello):
         with suppress(MalformedFrameError, PeerRejectedError):
             decode(data)
 
 
 @given(PLAIN)
-def test_i6_any_value_is_a_message_or_refused(value):
+def test_i6_arbitrary_cbor_decodes_or_is_rejected(value):
     try:
         message = decode_peer_message(pack(value))
     except MalformedFrameError:
@@ -62,7 +62,7 @@ def test_i6_any_value_is_a_message_or_refused(value):
 
 
 @given(PEER_MESSAGES, st.data())
-def test_a_changed_byte_is_a_message_or_refused(message, data):
+def test_message_with_flipped_bit_decodes_or_is_rejected(message, data):
     encoded = bytearray(encode_peer_message(message))
     place = data.draw(st.integers(0, len(encoded) - 1))
     encoded[place] ^= 1 << data.draw(st.integers(0, 7))
@@ -88,7 +88,7 @@ def test_a_changed_byte_is_a_message_or_refused(message, data):
         7,
     ],
 )
-def test_what_is_not_exactly_a_known_kind_is_refused(value):
+def test_unknown_type_or_invalid_fields_are_rejected(value):
     with pytest.raises(MalformedFrameError):
         decode_peer_message(pack(value))
 
@@ -103,12 +103,12 @@ def test_what_is_not_exactly_a_known_kind_is_refused(value):
         [[b"x", 10]],
     ],
 )
-def test_entries_that_no_log_could_hold_are_refused(entries):
+def test_entries_with_invalid_indices_or_terms_are_rejected(entries):
     with pytest.raises(MalformedFrameError):
         decode_peer_message(pack([1, 5, 0, 9, 3, 0, entries]))
 
 
-def test_a_hello_of_another_protocol_says_so(make_hello):
+def test_other_protocol_version_is_distinguished_from_garbage(make_hello):
     with pytest.raises(PeerRejectedError, match="found protocol version 7; expected 1"):
         decode_hello(pack([MAGIC, 7, ["what", "ever"]]))
     with pytest.raises(MalformedFrameError):
@@ -126,12 +126,12 @@ def test_a_hello_of_another_protocol_says_so(make_hello):
         ({"name": "c"}, "found node name 'c'; expected 'b'"),
     ],
 )
-def test_an_objection_says_what_was_found_and_expected(make_hello, change, words):
+def test_hello_rejection_states_found_and_expected(make_hello, change, words):
     found = make_hello(**{"name": "b", **change})
     assert objection(make_hello("a"), found, "b") == words
 
 
-def test_every_kind_stands_in_the_reference():
+def test_every_message_type_is_documented():
     page = Path(__file__).parents[4] / "docs" / "internals" / "peer-protocol.md"
     lines = page.read_text().splitlines()
     for kind in get_args(PeerMessage):
@@ -142,7 +142,7 @@ def test_every_kind_stands_in_the_reference():
         assert any(line.startswith(f"| `{field}` |") for line in lines), field
 
 
-def test_two_nodes_of_one_cluster_have_no_objection(make_hello):
+def test_hellos_of_same_cluster_are_compatible(make_hello):
     """Journal IDs, formats and bootstrap records may differ in a healthy cluster."""
     assert objection(make_hello("a"), make_hello("b"), "b") is None
 
@@ -150,12 +150,12 @@ def test_two_nodes_of_one_cluster_have_no_objection(make_hello):
 # --- I6: fuzzing ---
 
 
-def test_the_fuzz_knows_every_kind():
+def test_fuzz_examples_cover_every_message_type():
     assert {type(message) for message in EXAMPLES} == set(get_args(PeerMessage))
 
 
 @given(mutated(PEER_MESSAGES.map(encode_peer_message)))
-def test_i6_a_message_with_changed_bytes_is_a_message_or_refused(data):
+def test_i6_mutated_message_decodes_or_is_rejected(data):
     try:
         message = decode_peer_message(data)
     except MalformedFrameError as error:
@@ -166,7 +166,7 @@ def test_i6_a_message_with_changed_bytes_is_a_message_or_refused(data):
 
 
 @given(mutated(HELLOS.map(encode_hello)))
-def test_i6_a_hello_with_changed_bytes_is_a_hello_or_refused(data):
+def test_i6_mutated_hello_decodes_or_is_rejected(data):
     try:
         hello = decode_hello(data)
     except (MalformedFrameError, PeerRejectedError) as error:
@@ -177,7 +177,7 @@ def test_i6_a_hello_with_changed_bytes_is_a_hello_or_refused(data):
 
 
 @given(st.sampled_from(EXAMPLES), PLAIN, st.data())
-def test_i6_a_field_of_any_value_is_taken_or_its_kind_is_named(message, value, data):
+def test_i6_arbitrary_field_value_decodes_or_error_names_message_type(message, value, data):
     fields = list(unpack(encode_peer_message(message)))
     place = data.draw(st.integers(1, len(fields) - 1))
     fields[place] = value
@@ -191,7 +191,7 @@ def test_i6_a_field_of_any_value_is_taken_or_its_kind_is_named(message, value, d
         assert encode_peer_message(taken) == pack(fields)
 
 
-def test_i6_twenty_thousand_random_inputs_are_taken_or_refused():
+def test_i6_20000_random_inputs_decode_or_are_rejected():
     chance = random.Random(20_000)
     heads = [encode_peer_message(message) for message in EXAMPLES]
     heads.append(pack([MAGIC, PROTOCOL, 1, "leads", "a", bytes(16), ["a", "b"], 0, b"", True]))
@@ -207,7 +207,7 @@ def test_i6_twenty_thousand_random_inputs_are_taken_or_refused():
 @pytest.mark.parametrize(
     "item", [b"\x80", b"\xa0", b"\x81\x80", b"\x83\x40\x01\x01", b"\x00", b"\x60"]
 )
-def test_i7_what_a_hello_can_make_of_its_64_kib_is_bounded(item):
+def test_i7_decoding_64_kib_hello_uses_under_10_mib(item):
     count = (HELLO_BYTES_MAX - 5) // len(item)
     data = b"\x9a" + count.to_bytes(4, "big") + item * count
     tracemalloc.start()
@@ -238,7 +238,7 @@ def lines_run(function, *arguments):
     return ran
 
 
-def test_i6_the_work_for_an_input_grows_with_its_length_at_most():
+def test_i6_decoding_work_is_linear_in_input_length():
     chance = random.Random(7)
     entries = pack([1, 9, 0, 0, 0, 0, [[b"", index, 9] for index in range(1, 200)]])
     most = lines_run(decode_peer_message, entries) / len(entries)
@@ -257,7 +257,7 @@ few = st.lists(st.sampled_from("abcd"), min_size=1, unique=True).map(sorted).map
 
 
 @st.composite
-def met(draw):
+def hello_pairs(draw):
     """Draw the hellos of two nodes in one cluster, with arbitrary configurations."""
     nodes = draw(st.permutations("abcd"))[:2]
     rosters = {index: draw(few) for index in range(3)} if draw(st.booleans()) else None
@@ -269,8 +269,8 @@ def met(draw):
     return tuple(hellos)
 
 
-@given(met())
-def test_both_sides_decide_alike(hellos):
+@given(hello_pairs())
+def test_hello_compatibility_is_symmetric(hellos):
     one, other = hellos
     there, back = objection(one, other, other.node), objection(other, one, one.node)
     assert (there is None) == (back is None)
@@ -278,8 +278,8 @@ def test_both_sides_decide_alike(hellos):
         assert there == back
 
 
-@given(met())
-def test_members_differ_only_while_a_member_has_not_heard_of_the_last_change(hellos):
+@given(hello_pairs())
+def test_newer_configuration_decides_hello_compatibility(hellos):
     one, other = sorted(hellos, key=lambda hello: hello.roster_index)
     if one.roster_index == other.roster_index:
         fits = one.roster == other.roster and {one.node, other.node} <= set(one.roster)
@@ -288,7 +288,7 @@ def test_members_differ_only_while_a_member_has_not_heard_of_the_last_change(hel
     assert (objection(one, other, other.node) is None) == fits
 
 
-def test_who_was_expelled_may_still_tell_the_last_member_so(make_hello):
+def test_removed_node_can_connect_to_member_that_missed_removal(make_hello):
     """In a two-node cluster, only the removed node can inform the one that still needs two votes."""
     expelled = make_hello("a", roster="b", roster_index=9)
     left = make_hello("b", roster="ab", roster_index=4)
@@ -296,12 +296,12 @@ def test_who_was_expelled_may_still_tell_the_last_member_so(make_hello):
     assert objection(expelled, left, "b") is None
 
 
-def test_a_piece_of_a_snapshot_ends_with_it():
+def test_snapshot_chunk_beyond_total_or_size_limit_is_rejected():
     last = SnapshotPiece(1, 9, 1, bytes(32), 10, 7, b"abc")
     assert decode_peer_message(encode_peer_message(last)) == last
     beyond = SnapshotPiece(1, 9, 1, bytes(32), 10, 8, b"abc")
     with pytest.raises(MalformedFrameError, match="up to 11 of its 10 bytes"):
         decode_peer_message(encode_peer_message(beyond))
-    large = SnapshotPiece(1, 9, 1, bytes(32), 2**40, 0, bytes(SNAPSHOT_PIECE_BYTES_MAX + 1))
+    large = SnapshotPiece(1, 9, 1, bytes(32), 2**40, 0, bytes(SNAPSHOT_CHUNK_BYTES_MAX + 1))
     with pytest.raises(MalformedFrameError, match="no SnapshotPiece"):
         decode_peer_message(encode_peer_message(large))

@@ -26,23 +26,23 @@ from twisted.logger import Logger
 from twisted.python.usage import Options as UsageOptions
 from twisted.python.usage import UsageError
 
-from crowd.admin.backup import BackupPages
-from crowd.admin.cluster_pages import ClusterPages
-from crowd.admin.consumers import EngineConsumers
-from crowd.admin.deliveries import Deliveries
-from crowd.admin.erase_pages import ErasePages
+from crowd.admin.backup import BackupApi
+from crowd.admin.cluster_pages import ClusterApi
+from crowd.admin.consumers import ConsumerAdmin
+from crowd.admin.deliveries import LeaderQueries
+from crowd.admin.erase_pages import EraseApi
 from crowd.admin.last_backup import LastBackup
-from crowd.admin.letters import EngineLetters
-from crowd.admin.members import EngineMembers
+from crowd.admin.letters import LetterAdmin
+from crowd.admin.members import MemberAdmin
 from crowd.admin.operator_commands import OperatorCommands
-from crowd.admin.orders import Orders
+from crowd.admin.orders import LetterJobs
 from crowd.admin.overview import Overview
-from crowd.admin.replays import EngineReplays
+from crowd.admin.replays import ReplayAdmin
 from crowd.admin.search import Searches
-from crowd.admin.site import Operators, admin_site
+from crowd.admin.site import AdminServices, admin_site
 from crowd.admin.token import open_token
-from crowd.admin.view import EngineView
-from crowd.admin.why import EngineWhy
+from crowd.admin.view import NodeStatusView
+from crowd.admin.why import MessageExplainer
 from crowd.config import options
 from crowd.config.file import definitions, load_file, single_node
 from crowd.config.kinds import admin_url, is_shared, split_address, split_port
@@ -62,30 +62,30 @@ from crowd.model.errors import (
 )
 from crowd.node import garbage, polling
 from crowd.node.agreement import agreement, difference, overridden_consumers
-from crowd.node.announcements import Announcements
+from crowd.node.announcements import ReadinessReporter
 from crowd.node.consumer_warnings import ConsumerWarnings
 from crowd.node.history import History
 from crowd.node.leftovers import PidFile, remove_stale_socket
-from crowd.node.messages import EngineMessageLog, EngineStandings
-from crowd.node.notices import Notices
+from crowd.node.messages import EngineMessageLog, EngineMessageStatuses
+from crowd.node.notices import WebhookNotifier
 from crowd.node.peer_files import PeerFiles
 from crowd.node.reload import Reload
 from crowd.node.systemd import Systemd
 from crowd.node.waits import EngineWaits
 from crowd.producers.checks import make_spawner
-from crowd.producers.ingress import Behind, OwnIngress, keyrings, utc_now, wall_us
+from crowd.producers.ingress import IngressBackend, LocalIngress, keyrings, utc_now, wall_us
 from crowd.raft import guard
 from crowd.raft.dialer import client_endpoint
 from crowd.raft.engine import Engine
 from crowd.raft.journal import DiskFileSystem, ThreadWriter
-from crowd.raft.letters import LetterStore, SqliteShelf
+from crowd.raft.letters import LetterStore, SqliteLetterBackend
 from crowd.raft.links import PeerLinks
-from crowd.raft.seams import Bounds, Identity, Seams, Space
+from crowd.raft.seams import EngineDependencies, EngineLimits, Identity, Space
 from crowd.raft.storage import open_storage
 from crowd.sockets.descriptors import raise_limit
 from crowd.sockets.lookups import install_threaded_resolver
 from crowd.sockets.words import describe_failure
-from crowd.workers.crew import Crew
+from crowd.workers.crew import WorkerSupervisor
 from crowd.workers.process import Spawner
 from crowd.workers.state import state_of
 from crowd.workers.worker import EngineSide
@@ -94,7 +94,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.config.file import Configuration
-    from crowd.ledger.unclaimed import LooseEnd
+    from crowd.ledger.unclaimed import ConfigWarning
     from crowd.producers.ingress import Ingress
     from crowd.raft.wire import Hello
 
@@ -245,12 +245,12 @@ class Node(Service):
         self._is_leader = False
         self.engine = self._make_engine()
         self.dispatcher = self._make_dispatcher()
-        self._deliveries = Deliveries(reactor, self.engine, self.dispatcher.progress)
+        self._deliveries = LeaderQueries(reactor, self.engine, self.dispatcher.progress)
         self._waits = EngineWaits(reactor, self.engine, self.dispatcher.awaited)
         self._admin_port: Any = None
         self._searches: Searches | None = None
         self._operator_commands = OperatorCommands(self.engine, reactor.seconds, self._rng)
-        self._letter_jobs = Orders(reactor, self._operator_commands)
+        self._letter_jobs = LetterJobs(reactor, self._operator_commands)
         self._notifier = self._make_notifier()
         self._history = History(
             reactor, wall_us, self.engine.ledger, lambda: self.engine.proposer.has_session
@@ -345,7 +345,7 @@ class Node(Service):
         self._log.info("stopped")
 
     def _listen(self, admin: str, token: str) -> None:
-        view = EngineView(
+        view = NodeStatusView(
             self.engine,
             self.dispatcher,
             self.ingress,
@@ -362,7 +362,7 @@ class Node(Service):
             security = self._peer_files.security
             view.peer_certificate_expiry = lambda: security.expires
         systemd = Systemd(os.environ, os.getpid())
-        self._readiness_reporter = Announcements(
+        self._readiness_reporter = ReadinessReporter(
             self._reactor, systemd, view.readiness, self._config_warnings, self._log_ready
         )
         self._readiness_reporter.start()
@@ -400,7 +400,7 @@ class Node(Service):
     def _own_routes(self) -> list[str]:
         return [route.path for route in self._configuration.routes]
 
-    def _config_warnings(self) -> list[LooseEnd]:
+    def _config_warnings(self) -> list[ConfigWarning]:
         """Return warnings about mismatched routes and consumers."""
         own, ledger = self._configuration, self.engine.ledger
         if ledger.file_hashes.get(own.node.name) != own.file_hash:
@@ -410,30 +410,30 @@ class Node(Service):
     def _on_admin_listening(self, port: Any) -> None:
         self._admin_port = port
 
-    def _make_operators(self, overview: Overview, last_backup: LastBackup) -> Operators:
+    def _make_operators(self, overview: Overview, last_backup: LastBackup) -> AdminServices:
         node = self._configuration.node.name
-        letters = EngineLetters(
+        letters = LetterAdmin(
             self._reactor, self.engine, self._operator_commands, self._letter_jobs
         )
         start = make_spawner(self._reactor, "crowd.admin.searcher")
         self._searches = Searches(self._reactor, self.engine, letters, start)
-        return Operators(
-            EngineMembers(self.engine),
-            EngineConsumers(
+        return AdminServices(
+            MemberAdmin(self.engine),
+            ConsumerAdmin(
                 self._operator_commands, node, self._deliveries.progress, self._own_routes
             ),
             letters,
-            EngineWhy(self._reactor, self.engine, self.dispatcher, self._deliveries),
+            MessageExplainer(self._reactor, self.engine, self.dispatcher, self._deliveries),
             self._searches,
-            partial(ErasePages, self.engine, self._operator_commands),
+            partial(EraseApi, self.engine, self._operator_commands),
             partial(
-                BackupPages,
+                BackupApi,
                 self._reactor,
                 self.engine,
                 record=partial(self._run_in_thread, last_backup.record),
             ),
-            partial(ClusterPages, overview),
-            EngineReplays(
+            partial(ClusterApi, overview),
+            ReplayAdmin(
                 self.engine,
                 self._operator_commands,
                 self._deliveries.progress,
@@ -497,7 +497,7 @@ class Node(Service):
         cluster = configuration.cluster
         peers = cluster.peers if cluster is not None else {}
         limits = configuration.limits
-        dependencies = Seams(
+        dependencies = EngineDependencies(
             open_storage=lambda: open_storage(
                 node.directory,
                 cluster=configuration.cluster_name,
@@ -505,7 +505,7 @@ class Node(Service):
                 filesystem=self._filesystem,
                 writer=self._writer,
                 background=self._background,
-                letters=lambda: LetterStore(SqliteShelf(node.directory), self._letters),
+                letters=lambda: LetterStore(SqliteLetterBackend(node.directory), self._letters),
             ),
             make_links=self._make_links() if cluster is not None else None,
             space=self._disk_space,
@@ -517,7 +517,7 @@ class Node(Service):
             self._rng,
             Identity(node.name, configuration.cluster_name, peers),
             dependencies,
-            Bounds(
+            EngineLimits(
                 limits.acknowledge_within_s,
                 limits.backlog_bytes,
                 limits.retention_us,
@@ -613,12 +613,12 @@ class Node(Service):
         dispatcher.memory.limit_bytes = options.DELIVERY_MEMORY.of(self._configuration.limits)
         return dispatcher
 
-    def _make_notifier(self) -> Notices | None:
+    def _make_notifier(self) -> WebhookNotifier | None:
         notify, reactor = self._configuration.notify, self._reactor
         if notify is None:
             return None
         sender = make_sender(reactor, notify, lambda: True, lambda _: None)
-        return Notices(reactor, wall_us, self.engine, self.dispatcher, sender)
+        return WebhookNotifier(reactor, wall_us, self.engine, self.dispatcher, sender)
 
     def _make_ingress(self) -> Ingress:
         """Return an in-process ingress, or a worker supervisor if workers are configured."""
@@ -628,11 +628,11 @@ class Node(Service):
         # restart.
         name = b"%016x" % self._rng.getrandbits(64)
         self._waits.first = [consumer.name for consumer in configuration.consumers]
-        seen = EngineStandings(engine)
+        seen = EngineMessageStatuses(engine)
         if not configuration.node.workers:
-            behind = Behind(EngineMessageLog(engine), seen, self._waits)
-            return OwnIngress(self._reactor, configuration, behind, endpoints, name, self._tls)
-        return Crew(
+            behind = IngressBackend(EngineMessageLog(engine), seen, self._waits)
+            return LocalIngress(self._reactor, configuration, behind, endpoints, name, self._tls)
+        return WorkerSupervisor(
             self._reactor,
             configuration,
             endpoints,

@@ -3,7 +3,7 @@
 Changing anything, or reading what producers sent, requires the node's bearer token. Binding to
 loopback is not enough, because a web page can send requests there too. A page cannot know the
 token, and cannot send ``Authorization`` cross-origin without CORS permission. A request with a
-foreign ``Origin`` is rejected even if its token is valid.
+foreign ``PredecessorCluster`` is rejected even if its token is valid.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ _PROBLEM_BY_ERROR: Final[tuple[tuple[type[ChangeRefusedError], Problem], ...]] =
 """Maps errors to problem types. The first matching class wins."""
 
 
-class AskedWrongError(Exception):
+class AdminRequestError(Exception):
     """A rejected admin request. `reply` is the error response to send."""
 
     def __init__(self, reply: Reply) -> None:
@@ -76,7 +76,7 @@ class AskedWrongError(Exception):
         self.reply = reply
 
 
-class AccessCheck:
+class AdminAuth:
     """Bearer token check for admin requests. An empty `token` rejects every request."""
 
     def __init__(self, token: str) -> None:
@@ -111,7 +111,7 @@ class AccessCheck:
         """Return whether the request is authenticated, for endpoints where that is optional."""
         try:
             self.check(request)
-        except AskedWrongError:
+        except AdminRequestError:
             return False
         return True
 
@@ -149,9 +149,9 @@ def redact_consumer(consumer: dict[str, Any]) -> dict[str, Any]:
     return seen
 
 
-def wrong(problem: Problem, detail: str, **facts: int) -> AskedWrongError:
+def wrong(problem: Problem, detail: str, **facts: int) -> AdminRequestError:
     """Return an exception that carries the error response for `problem`."""
-    return AskedWrongError(problem_reply(problem, detail, facts=tuple(facts.items())))
+    return AdminRequestError(problem_reply(problem, detail, facts=tuple(facts.items())))
 
 
 def answered(make: Callable[[], Reply], problem: Problem = BAD_CHANGE) -> Reply:
@@ -161,7 +161,7 @@ def answered(make: Callable[[], Reply], problem: Problem = BAD_CHANGE) -> Reply:
     """
     try:
         return make()
-    except AskedWrongError as error:
+    except AdminRequestError as error:
         return error.reply
     except ConfigurationError as error:
         return wrong(problem, "; ".join(error.problems)).reply

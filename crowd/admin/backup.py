@@ -19,7 +19,7 @@ from twisted.internet.interfaces import IPullProducer
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from crowd.admin.access_check import AskedWrongError, told, wrong
+from crowd.admin.access_check import AdminRequestError, told, wrong
 from crowd.admin.query import Query
 from crowd.http.server.problems import BAD_QUERY, CHANGE_REFUSED, NOT_HERE
 from crowd.model.errors import CrowdError, DamagedEntryError
@@ -30,7 +30,7 @@ from crowd.raft.frames import encode_frame
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from crowd.admin.access_check import AccessCheck
+    from crowd.admin.access_check import AdminAuth
     from crowd.http.server.reply import Reply
     from crowd.model.clock import Clock, Timer
     from crowd.raft.checkpoints import Checkpoint
@@ -59,7 +59,7 @@ POLL_S: Final = 0.01
 NO_BACKUP: Final = msgspec.structs.replace(NOT_HERE, title="No backup from this node")
 
 
-class NotHereError(CrowdError):
+class BackupUnavailableError(CrowdError):
     """This node cannot serve the backup."""
 
 
@@ -94,7 +94,9 @@ async def confirm_current(clock: Clock, engine: Engine) -> None:
     reason = "is still catching up" if is_behind else "cannot reach a leader and a quorum"
     newest_us = engine.ledger.log_time_us
     age = f"; its newest entry is from {format_utc_time(newest_us)}" if newest_us else ""
-    raise NotHereError(f"node {engine.member.node} {reason}, so its data may be stale{age}")
+    raise BackupUnavailableError(
+        f"node {engine.member.node} {reason}, so its data may be stale{age}"
+    )
 
 
 class BackupSource:
@@ -108,17 +110,21 @@ class BackupSource:
         Raises NotHereError if this node cannot serve one.
         """
         if engine.ledger.tag is None:
-            raise NotHereError("the cluster has not been bootstrapped yet, so it has no data")
+            raise BackupUnavailableError(
+                "the cluster has not been bootstrapped yet, so it has no data"
+            )
         if engine.ledger.members_index < engine.roster_index():
             # Its ledger may still carry the tag of the cluster that this one was restored from.
-            raise NotHereError("this node is still loading the log; use another node, or try again")
+            raise BackupUnavailableError(
+                "this node is still loading the log; use another node, or try again"
+            )
         self._taken_us, self._is_current = taken_us, is_current
         self._engine = engine
         journal, floor = engine.journal, engine.store.floor
         last_index = min(engine.raft.applied_index, journal.durable_index)
         goes_on = journal.first_index <= after <= last_index and journal.term_at(after) == term
         if not goes_on and floor is None and journal.first_index > 1:
-            raise NotHereError(
+            raise BackupUnavailableError(
                 "found no checkpoint that a copy could begin with; ask another node, or again in some minutes"
             )
         self.checkpoint = None if goes_on else floor
@@ -164,7 +170,7 @@ class BackupSource:
         # Read this after the letters, so that the entries cover any letter removed in the meantime.
         last_index = min(engine.raft.applied_index, engine.journal.durable_index)
         if ledger.tag != tag:
-            raise NotHereError("the cluster's identity changed during the backup")
+            raise BackupUnavailableError("the cluster's identity changed during the backup")
         index = self.first_index
         while index <= last_index:
             for command, at, term in engine.journal.entries(index, PIECE_BYTES):
@@ -185,7 +191,7 @@ class BackupSource:
 
 
 @implementer(IPullProducer)
-class BackupAnswer:
+class BackupStream:
     """Streams one backup. Twisted pulls the next chunk when the previous one has been sent."""
 
     _log = Logger()
@@ -240,7 +246,7 @@ class BackupAnswer:
         if self._waiting_since_s is None:
             self._waiting_since_s = now_s
         elif now_s - self._waiting_since_s > LETTER_TIMEOUT_S:
-            raise NotHereError(
+            raise BackupUnavailableError(
                 "a dead letter's message is not at hand, on no node that can be reached"
             )
         self._clock.callLater(AGAIN_S, self.resumeProducing)
@@ -267,7 +273,7 @@ class BackupAnswer:
         self._idle = None
 
 
-class BackupPages:
+class BackupApi:
     """Handles ``/api/backup``; every request needs the token.
 
     `record` stores the time of a verified backup, outside the reactor.
@@ -277,7 +283,7 @@ class BackupPages:
         self,
         clock: Clock,
         engine: Engine,
-        access_check: AccessCheck,
+        access_check: AdminAuth,
         *,
         record: Callable[[int], Deferred[None]],
         wall_us: Callable[[], int] = _wall_us,
@@ -307,13 +313,13 @@ class BackupPages:
             source = BackupSource(
                 self._engine, after, term, taken_us=taken_us, is_current=is_current
             )
-        except AskedWrongError as error:
+        except AdminRequestError as error:
             return error.reply
         except ValueError as error:
             return wrong(BAD_QUERY, str(error)).reply
-        except NotHereError as error:
+        except BackupUnavailableError as error:
             return wrong(NO_BACKUP, str(error)).reply
-        sending = BackupAnswer(request, source, self._engine, self._clock)
+        sending = BackupStream(request, source, self._engine, self._clock)
         sending.begin()
         await sending.done
         return None
@@ -323,7 +329,7 @@ class BackupPages:
         example = '{"tag": "5f0c21aa", "taken_us": 1795521600000000}'
         try:
             backup = self._access_check.body(request, VerifiedBackup, example)
-        except AskedWrongError as error:
+        except AdminRequestError as error:
             return error.reply
         if backup.tag != self._engine.ledger.tag:
             return wrong(CHANGE_REFUSED, "that backup is of another cluster").reply

@@ -50,7 +50,7 @@ _AUTH_STATUSES: Final = {401, 403}
 """Statuses for a missing or wrong token, and for a foreign origin."""
 
 
-class ChangeLog:
+class AuditLog:
     """Logs operators' changes and authentication failures. Reactor thread only."""
 
     _log = Logger()

@@ -12,7 +12,7 @@ from crowd.http.server.reply import make_reply
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
-    from crowd.admin.access_check import AccessCheck
+    from crowd.admin.access_check import AdminAuth
     from crowd.admin.overview import Overview
     from crowd.http.server.reply import Reply
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 _HEADERS: Final = ((b"Content-Type", JSON), (b"Cache-Control", b"no-store"))
 
 
-class ClusterPages:
+class ClusterApi:
     """Serves the cluster overview. No token is needed, but without one URLs are redacted."""
 
-    def __init__(self, overview: Overview, access_check: AccessCheck) -> None:
+    def __init__(self, overview: Overview, access_check: AdminAuth) -> None:
         self._overview = overview
         self._access_check = access_check
 

@@ -18,33 +18,33 @@ from crowd.model.value import INTEGER_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.admin.access_check import AccessCheck
-    from crowd.admin.consumers import EngineConsumers
+    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.consumers import ConsumerAdmin
     from crowd.http.server.reply import Reply
 
 _TABLE: Final = '{"name": "audit", "url": "http://127.0.0.1:8080"}'
 
 
-class Skipping(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SkipRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of ``POST /api/consumers/NAME/skip``."""
 
     through: Annotated[int, Meta(ge=1, le=INTEGER_MAX)] | None = None
 
 
-class Removal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class RemoveConsumerRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of ``POST /api/consumers/NAME/remove``."""
 
     backlog: Literal["drop"] | None = None
 
 
-class Nothing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class EmptyRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of a request that takes no parameters."""
 
 
-class ConsumerPages:
+class ConsumerApi:
     """Handlers for ``/api/consumers``. Changes require the token."""
 
-    def __init__(self, consumers: EngineConsumers, access_check: AccessCheck) -> None:
+    def __init__(self, consumers: ConsumerAdmin, access_check: AdminAuth) -> None:
         self._consumers = consumers
         self._access_check = access_check
         self._changes: dict[str, Callable[[Any, str], dict[str, Any]]] = {
@@ -78,21 +78,21 @@ class ConsumerPages:
         return self._consumers.apply(table)
 
     def _pause(self, request: Any, name: str) -> dict[str, Any]:
-        self._access_check.words(request, Nothing)
+        self._access_check.words(request, EmptyRequest)
         self._consumers.control(name, "pause")
         return {}
 
     def _resume(self, request: Any, name: str) -> dict[str, Any]:
-        self._access_check.words(request, Nothing)
+        self._access_check.words(request, EmptyRequest)
         self._consumers.control(name, "resume")
         return {}
 
     def _skip(self, request: Any, name: str) -> dict[str, Any]:
-        body = self._access_check.words(request, Skipping)
+        body = self._access_check.words(request, SkipRequest)
         return {"through": self._consumers.skip(name, body.through)}
 
     def _remove(self, request: Any, name: str) -> dict[str, Any]:
-        body = self._access_check.words(request, Removal)
+        body = self._access_check.words(request, RemoveConsumerRequest)
         self._consumers.remove(name, drop=body.backlog == "drop")
         return {} if body.backlog is None else {"backlog": body.backlog}
 

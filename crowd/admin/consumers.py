@@ -8,7 +8,7 @@ import msgspec
 
 from crowd.config.file import read_consumer
 from crowd.ledger.unclaimed import left_behind
-from crowd.model.command import NO_FILE, Control, Define, Dismiss, Skip
+from crowd.model.command import NO_FILE, Control, Define, RemoveConsumer, Skip
 from crowd.model.errors import BacklogLeftError, ChangeRefusedError, UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
 
@@ -23,7 +23,7 @@ SOURCE: Final = "the body"
 """Used in place of a file name in the errors of a posted consumer table."""
 
 
-class EngineConsumers:
+class ConsumerAdmin:
     """Describes consumers and proposes changes to them. Reactor thread only.
 
     Methods return as soon as the change is proposed; `describe` shows whether it took effect. They
@@ -111,7 +111,7 @@ class EngineConsumers:
                 backlog=consumer.backlog,
             )
         # Messages may arrive before this commits, so "refuse" makes the ledger check again.
-        command = Dismiss(consumer=consumer.id, backlog="drop" if drop else "refuse")
+        command = RemoveConsumer(consumer=consumer.id, backlog="drop" if drop else "refuse")
         self._operator_commands.ask(f"removal of {name}", command)
 
     def _consumer(self, name: str) -> Consumer:

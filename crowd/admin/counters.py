@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from crowd.delivery.dispatcher import Dispatcher
-    from crowd.model.timings import Timings
+    from crowd.model.timings import LatencyHistogram
     from crowd.node.waits import EngineWaits
     from crowd.raft.engine import Engine
 
@@ -39,14 +39,14 @@ def _letters(name: str, counts: Mapping[str, int]) -> dict[str, float]:
     }
 
 
-def of_node(engine: Engine, producers: Mapping[str, float]) -> dict[str, float | Timings]:
+def of_node(engine: Engine, producers: Mapping[str, float]) -> dict[str, float | LatencyHistogram]:
     """Return the engine's metrics, merged with the ingress's counters in `producers`."""
     ledger, journal = engine.ledger, engine.journal
     store, scrub = engine.store, journal.maintenance_counters
     votes = [member.votes for member in ledger.members.values()]
     keys, space = ledger.key_counters, engine.room.space
     backlog = backlog_of(ledger)
-    values: dict[str, float | Timings] = {
+    values: dict[str, float | LatencyHistogram] = {
         f'crowd_build_info{{version="{__version__}"}}': 1,
         "crowd_log_format": ledger.format,
         "crowd_disk_bytes": space.total_bytes,
@@ -112,12 +112,12 @@ def wait_metrics(waits: EngineWaits) -> dict[str, float]:
 
 def of_consumers(
     engine: Engine, dispatcher: Dispatcher, ages_s: Mapping[str, float]
-) -> dict[str, float | Timings]:
+) -> dict[str, float | LatencyHistogram]:
     """Return each consumer's metrics. Only the leader has values for attempts.
 
     `ages_s` maps each consumer's name to the age of its oldest pending message.
     """
-    values: dict[str, float | Timings] = {}
+    values: dict[str, float | LatencyHistogram] = {}
     for name, age_s in ages_s.items():
         values[f'crowd_consumer_oldest_seconds{{consumer="{name}"}}'] = age_s
     for consumer in engine.ledger.consumers.values():

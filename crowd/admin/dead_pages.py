@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
 import msgspec
 from msgspec import Meta
 
-from crowd.admin.access_check import AskedWrongError, answered, shown, told, wrong
-from crowd.admin.letters import Reason, Selection
+from crowd.admin.access_check import AdminRequestError, answered, shown, told, wrong
+from crowd.admin.letters import LetterSelection, Reason
 from crowd.admin.query import Query, parse_period
 from crowd.admin.sought import State
 from crowd.http.server.problems import BAD_QUERY, NOT_HERE
@@ -30,8 +30,8 @@ from crowd.model.value import INTEGER_MAX
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
-    from crowd.admin.access_check import AccessCheck
-    from crowd.admin.letters import EngineLetters
+    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.letters import LetterAdmin
     from crowd.http.server.reply import Reply
 
 PAGE_MAX: Final = 1_000
@@ -48,7 +48,7 @@ _CONTROL: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 _EXAMPLE: Final = '{"letters": [7]} or {"consumer": "rest-api", "all": true}'
 
 
-class OrderBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class LetterJobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of ``POST /api/dead/replay`` and, without ``to``, of ``POST /api/dead/purge``."""
 
     letters: (
@@ -68,10 +68,10 @@ class OrderBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     to: str | None = None
 
 
-class DeadPages:
+class DeadLetterApi:
     """Handlers for ``/api/dead``. All of them require the token."""
 
-    def __init__(self, letters: EngineLetters, access_check: AccessCheck) -> None:
+    def __init__(self, letters: LetterAdmin, access_check: AdminAuth) -> None:
         self._letters = letters
         self._access_check = access_check
 
@@ -91,7 +91,7 @@ class DeadPages:
 
         try:
             letter()
-        except (AskedWrongError, UnknownLetterError):
+        except (AdminRequestError, UnknownLetterError):
             return show(None)
         return self._letters.message(number).addCallback(show)
 
@@ -141,11 +141,11 @@ class DeadPages:
     def _selection(
         self, consumer: str | None, reason: Reason | None, state: State | None,
         since: str | None, until: str | None,
-    ) -> Selection:  # fmt: skip
+    ) -> LetterSelection:  # fmt: skip
         period = parse_period(since, until, self._letters.position_of)
-        return Selection(consumer, reason, state, **msgspec.structs.asdict(period))
+        return LetterSelection(consumer, reason, state, **msgspec.structs.asdict(period))
 
-    def _select_letters(self, selection: OrderBody) -> tuple[int, ...] | Selection:
+    def _select_letters(self, selection: LetterJobRequest) -> tuple[int, ...] | LetterSelection:
         """Return the letter numbers or the selection; raise ValueError for both or neither."""
         filters = (
             selection.consumer,
@@ -163,7 +163,7 @@ class DeadPages:
         return self._selection(*filters)
 
     def _order(self, request: Any, kind: str) -> Reply:
-        selection = self._access_check.body(request, OrderBody, _EXAMPLE)
+        selection = self._access_check.body(request, LetterJobRequest, _EXAMPLE)
         letters = self._select_letters(selection)
         rate = None if selection.rate is None else rate_per_s(selection.rate)
         if rate is not None and rate > RATE_MAX:

@@ -16,7 +16,7 @@ SAMPLES_MAX: Final = 8
 """Maximum consumers sampled per call. The others are sampled by later calls."""
 
 
-class DeadReasons:
+class DeadLetterReasons:
     """Caches each consumer's dead letter reasons until its counts change. Reactor thread only."""
 
     def __init__(self, ledger: Ledger) -> None:

@@ -17,7 +17,7 @@ from twisted.logger import Logger
 from crowd.delivery.dispatcher import DeliveryProgress
 from crowd.model.message import Position
 from crowd.model.value import INTEGER_MAX
-from crowd.raft.wire import STATUS_REPLY_BYTES_MAX, Ask, Told
+from crowd.raft.wire import STATUS_REPLY_BYTES_MAX, StatusQuery, StatusReply
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -50,7 +50,7 @@ NODE_REPORT_QUERY: Final = Position(INTEGER_MAX)
 """
 
 
-class Silence(msgspec.Struct, frozen=True):
+class LeaderUnavailable(msgspec.Struct, frozen=True):
     """Why there is no report from the leader: a machine-readable kind, a reason and a remedy."""
 
     kind: str
@@ -58,7 +58,7 @@ class Silence(msgspec.Struct, frozen=True):
     do: str
 
 
-class Deliveries:
+class LeaderQueries:
     """Sends and serves queries about deliveries. Reactor thread only.
 
     `own` returns the local dispatcher's progress for each consumer. The `explain` attribute must be
@@ -72,7 +72,7 @@ class Deliveries:
     ) -> None:
         self.explain: Callable[[Position], Deferred[dict[str, Any]]] = lambda _: succeed({})
         self.own_report: Callable[[], bytes] = lambda: b""
-        """Returns this node's encoded status for peers. Set by `NodeWords`."""
+        """Returns this node's encoded status for peers. Set by `NodeReports`."""
         self._clock = clock
         self._engine = engine
         self._local_progress = own
@@ -113,7 +113,7 @@ class Deliveries:
         return tuple(self._annotate(each, age_s, silence if is_old else None) for each in own)
 
     def _annotate(
-        self, own: DeliveryProgress, age_s: float, silence: Silence | None
+        self, own: DeliveryProgress, age_s: float, silence: LeaderUnavailable | None
     ) -> DeliveryProgress:
         reports = self._leader_progress.get(own.consumer)
         if reports is None:  # the consumer is new, or did not fit in the leader's reply
@@ -130,7 +130,7 @@ class Deliveries:
         return replace(reports, age_s=age_s, troubles={"unknown": detail + before})
 
     @property
-    def silence(self) -> Silence:
+    def silence(self) -> LeaderUnavailable:
         """The current reason why there is no report from the leader."""
         engine = self._engine
         leader = engine.raft.leader
@@ -140,17 +140,17 @@ class Deliveries:
             absent = [name for name in names if not membership.is_present(name)]
             why = "no node leads, so nothing is delivered"
             if emptied := membership.emptied:
-                return Silence(
+                return LeaderUnavailable(
                     "no_majority",
                     f"{why}: {_join_names(emptied)} came back without their data, and the others are no majority",
                     "Give them their old disks again. If those are lost for ever, stop all nodes, and go on with one "
                     "that has its data: `crowd recover`",
                 )
             if not absent:
-                return Silence(
+                return LeaderUnavailable(
                     "no_majority", why, "Wait a moment: the members are choosing a leader"
                 )
-            return Silence(
+            return LeaderUnavailable(
                 "no_majority",
                 f"{why}: {engine.member.node} is not connected with {_join_names(absent)}",
                 f"Start {_join_names(absent)}, or mend the network between them: a majority of "
@@ -162,7 +162,9 @@ class Deliveries:
             why = f"{leader} leads, and runs an older crowd, which tells other nodes nothing"
         else:
             why = f"{leader} leads, and does not answer {engine.member.node}"
-        return Silence("leader_silent", why, f"Ask {leader} itself (`--admin`), or wait a moment")
+        return LeaderUnavailable(
+            "leader_silent", why, f"Ask {leader} itself (`--admin`), or wait a moment"
+        )
 
     # --- Outgoing queries
     # ---------------------------------------------------------------------------
@@ -189,7 +191,7 @@ class Deliveries:
         number = self._number = self._number + 1
         if len(self._pending) >= ASKED_MAX or not self._engine.formats.knows(name, FORMAT_MIN):
             return succeed(b"")
-        if not self._engine.send(name, Ask(number, position)):
+        if not self._engine.send(name, StatusQuery(number, position)):
             return succeed(b"")
         reply: Deferred[bytes] = Deferred()
         timer = self._clock.callLater(REPLY_TIMEOUT_S, self._answered, number, b"")
@@ -229,16 +231,16 @@ class Deliveries:
     # --- Incoming messages
     # --------------------------------------------------------------------------
 
-    def _said(self, name: str, message: Ask | Told) -> None:
-        if isinstance(message, Told):
+    def _said(self, name: str, message: StatusQuery | StatusReply) -> None:
+        if isinstance(message, StatusReply):
             self._answered(message.number, message.document)
         else:
             # Use a separate reactor turn, so that an error is logged and does not stop the node.
             self._clock.callLater(0, self._send, name, message)
 
-    def _send(self, name: str, message: Ask) -> None:
+    def _send(self, name: str, message: StatusQuery) -> None:
         def send(document: bytes) -> None:
-            self._engine.send(name, Told(message.number, document))
+            self._engine.send(name, StatusReply(message.number, document))
 
         if message.position == NODE_REPORT_QUERY:
             send(self.own_report())

@@ -16,7 +16,7 @@ from crowd.model.command import ERASE_BATCH_MAX, Erase
 from crowd.model.errors import ChangeRefusedError
 
 if TYPE_CHECKING:
-    from crowd.admin.access_check import AccessCheck
+    from crowd.admin.access_check import AdminAuth
     from crowd.admin.operator_commands import OperatorCommands
     from crowd.http.server.reply import Reply
     from crowd.model.message import Position
@@ -42,11 +42,11 @@ def is_erasing(engine: Engine) -> bool:
     return bool(engine.erasing.entries_left) or not (is_reconciled and is_durable)
 
 
-class ErasePages:
+class EraseApi:
     """Handlers for ``/api/erase``. Reactor thread only."""
 
     def __init__(
-        self, engine: Engine, operator_commands: OperatorCommands, access_check: AccessCheck
+        self, engine: Engine, operator_commands: OperatorCommands, access_check: AdminAuth
     ) -> None:
         self._engine = engine
         self._operator_commands = operator_commands

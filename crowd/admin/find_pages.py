@@ -16,14 +16,14 @@ from zope.interface import implementer
 from crowd.admin.access_check import answered, told, wrong
 from crowd.admin.dead_pages import describe_message
 from crowd.admin.query import Query, parse_period
-from crowd.admin.sought import State, Wanted
+from crowd.admin.sought import SearchCriteria, State
 from crowd.http.server.problems import BAD_QUERY, NOT_HERE, TOO_MANY_READS, UNKNOWN_MESSAGE
 from crowd.model.blank import is_blank
 from crowd.model.quantity import duration_us
 
 if TYPE_CHECKING:
-    from crowd.admin.access_check import AccessCheck
-    from crowd.admin.search import EngineSearch, Searches
+    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.search import MessageSearch, Searches
     from crowd.http.server.reply import Reply
     from crowd.model.message import Position
 
@@ -42,15 +42,15 @@ _NDJSON_HEADERS: Final = (
 
 
 @implementer(IPushProducer)
-class _Answer:
+class _SearchStream:
     """A streaming response that pauses its search while the client reads slowly."""
 
     def __init__(self, request: Any) -> None:
         self.done: Deferred[None] = Deferred(lambda _: self.stopProducing())
-        self.search: EngineSearch | None = None
+        self.search: MessageSearch | None = None
         self._request = request
 
-    def begin(self, search: EngineSearch) -> None:
+    def begin(self, search: MessageSearch) -> None:
         """Set the response headers and register for flow control."""
         self.search = search
         for name, value in _NDJSON_HEADERS:
@@ -83,18 +83,18 @@ class _Answer:
             search.stop()
 
 
-class FindPages:
+class FindApi:
     """Handlers for ``/api/find``. All of them require the token."""
 
     _log = Logger()
 
-    def __init__(self, searches: Searches, access_check: AccessCheck) -> None:
+    def __init__(self, searches: Searches, access_check: AdminAuth) -> None:
         self._searches = searches
         self._access_check = access_check
 
     def find(self, request: Any) -> Reply | Deferred[None]:
         """Handle ``GET /api/find``, streaming results until the search ends."""
-        going_on = _Answer(request)
+        going_on = _SearchStream(request)
 
         def begin() -> Reply:
             self._access_check.check(request)
@@ -108,11 +108,11 @@ class FindPages:
         reply = answered(begin, BAD_QUERY)
         return reply if going_on.search is None else going_on.done
 
-    def _parse_query(self, request: Any) -> tuple[Wanted, int, float]:
+    def _parse_query(self, request: Any) -> tuple[SearchCriteria, int, float]:
         query = Query(request.args)
         after = query.text("after")
         period = parse_period(query.text("since"), query.text("until"), self._position)
-        criteria = Wanted(
+        criteria = SearchCriteria(
             text=query.text("text") or "",
             header=query.text("header") or "",
             path=query.text("path") or "",

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
     from crowd.admin.operator_commands import OperatorCommands
-    from crowd.admin.orders import Orders, Slice
+    from crowd.admin.orders import LetterJobs, Slice
     from crowd.admin.sought import State
     from crowd.ledger import Ledger
     from crowd.ledger.letters import Letter
@@ -42,7 +42,7 @@ WAITING_MAX: Final = 64
 Reason: TypeAlias = Literal["answer", "attempts", "age", "undeliverable", "operator", "window"]
 
 
-class Selection(msgspec.Struct, frozen=True):
+class LetterSelection(msgspec.Struct, frozen=True):
     """Filter for letters. A letter must match every criterion that is set.
 
     The letter was created at or after ``since_us`` and before ``until_us`` (log time, in
@@ -60,17 +60,17 @@ class Selection(msgspec.Struct, frozen=True):
     end: int = INTEGER_MAX
 
 
-class EngineLetters:
+class LetterAdmin:
     """Lists letters and starts jobs that replay or purge them. Reactor thread only.
 
-    Letters are specified by number, or by a `Selection` for one consumer. A job (an *order* in the
+    Letters are specified by number, or by a `LetterSelection` for one consumer. A job (an *order* in the
     API) runs in slices, and its number is returned immediately. Starting one raises
     ChangeRefusedError if the current state rules it out, UnknownConsumerError, or
     UnknownLetterError for a number that does not exist.
     """
 
     def __init__(
-        self, clock: Clock, engine: Engine, operator_commands: OperatorCommands, orders: Orders
+        self, clock: Clock, engine: Engine, operator_commands: OperatorCommands, orders: LetterJobs
     ) -> None:
         self._clock = clock
         self._operator_commands = operator_commands
@@ -83,7 +83,7 @@ class EngineLetters:
     # --- Reading ------------------------------------------------------------------------------
 
     def page(
-        self, selection: Selection, after: int, limit: int
+        self, selection: LetterSelection, after: int, limit: int
     ) -> tuple[list[dict[str, Any]], int | None]:
         """Return up to `limit` JSON-ready letters numbered above `after`, and a cursor.
 
@@ -171,7 +171,7 @@ class EngineLetters:
 
     # --- Selecting ----------------------------------------------------------------------------
 
-    def _predicate(self, selection: Selection) -> Callable[[Letter], bool]:
+    def _predicate(self, selection: LetterSelection) -> Callable[[Letter], bool]:
         """Return a predicate for the selection. Raises UnknownConsumerError."""
         whose = None if selection.consumer is None else self._ids(selection.consumer)
 
@@ -198,7 +198,7 @@ class EngineLetters:
     # --- Jobs ---------------------------------------------------------------------------------
 
     def replay(
-        self, letters: tuple[int, ...] | Selection, *, to: str | None, rate: float | None
+        self, letters: tuple[int, ...] | LetterSelection, *, to: str | None, rate: float | None
     ) -> int:
         """Start a job that redelivers letters; return its number.
 
@@ -206,22 +206,22 @@ class EngineLetters:
         """
         consumers = self._operator_commands.consumers
         target = None if to is None else consumer_of(self._ledger, to)
-        if isinstance(letters, Selection):
+        if isinstance(letters, LetterSelection):
             if target is None:
                 self._check_name(letters)
         else:
             for number in letters:
                 self._check_replay(self._letter(number), target, consumers)
-        work = _Replaying(self._source(letters), self._ledger, target)
+        work = _ReplayWork(self._source(letters), self._ledger, target)
         return self._jobs.begin("replay", work, rate=rate)
 
-    def purge(self, letters: tuple[int, ...] | Selection, *, rate: float | None) -> int:
+    def purge(self, letters: tuple[int, ...] | LetterSelection, *, rate: float | None) -> int:
         """Start a job that permanently deletes letters; return its number."""
         _ = self._operator_commands.consumers  # raises until the cluster is bootstrapped
-        if not isinstance(letters, Selection):
+        if not isinstance(letters, LetterSelection):
             for number in letters:
                 self._letter(number)
-        work = _Purging(self._source(letters), self._ledger)
+        work = _PurgeWork(self._source(letters), self._ledger)
         return self._jobs.begin("purge", work, rate=rate)
 
     def orders(self) -> list[dict[str, Any]]:
@@ -246,7 +246,7 @@ class EngineLetters:
                 'removed; expected "to" with another consumer'
             )
 
-    def _check_name(self, selection: Selection) -> None:
+    def _check_name(self, selection: LetterSelection) -> None:
         """Refuse to replay to a consumer that was removed."""
         assert selection.consumer is not None
         self._ids(selection.consumer)
@@ -255,18 +255,18 @@ class EngineLetters:
                 f'found {selection.consumer} removed; expected "to" with another consumer'
             )
 
-    def _source(self, letters: tuple[int, ...] | Selection) -> _Source:
-        if not isinstance(letters, Selection):
+    def _source(self, letters: tuple[int, ...] | LetterSelection) -> _JobLetters:
+        if not isinstance(letters, LetterSelection):
             known = ((self._letter(number).position, number) for number in letters)
-            return _Source(self._ledger, [number for _, number in sorted(known)])
+            return _JobLetters(self._ledger, [number for _, number in sorted(known)])
         # Default to dead letters, so that those still awaiting delivery are left alone.
         selection = msgspec.structs.replace(letters, state=letters.state or "dead")
         assert selection.consumer is not None, "an order is about one consumer's letters"
         numbers = self._ledger.letters_in_order(self._ids(selection.consumer))
-        return _Source(self._ledger, numbers, self._predicate(selection))
+        return _JobLetters(self._ledger, numbers, self._predicate(selection))
 
 
-class _Source:
+class _JobLetters:
     """The letters of a job, sorted by message position, which is the order of redelivery.
 
     The list is fixed when the job starts, so the job ends even if replayed letters fail again.
@@ -281,7 +281,7 @@ class _Source:
         self._matches = fits
 
     def slice(self, after: int, limit: int) -> tuple[Slice, int | None]:
-        """Return the next slice of letters; see `crowd.admin.orders.OrderWork.slice`."""
+        """Return the next slice of letters; see `crowd.admin.orders.LetterJobWork.slice`."""
         through = after + limit
         found = (
             (number, self._ledger.letters.get(number)) for number in self._numbers[after:through]
@@ -290,10 +290,10 @@ class _Source:
         return meant, through if through < len(self._numbers) else None
 
 
-class _Replaying:
-    """`OrderWork` that redelivers letters to `target`, or else to their own consumer."""
+class _ReplayWork:
+    """`LetterJobWork` that redelivers letters to `target`, or else to their own consumer."""
 
-    def __init__(self, source: _Source, ledger: Ledger, target: ConsumerId | None) -> None:
+    def __init__(self, source: _JobLetters, ledger: Ledger, target: ConsumerId | None) -> None:
         self.slice = source.slice
         self._ledger = ledger
         self._target = target
@@ -331,12 +331,12 @@ class _Replaying:
         return letter.state == "replay" and letter.target == command.consumer
 
 
-class _Purging:
-    """`OrderWork` that permanently deletes letters."""
+class _PurgeWork:
+    """`LetterJobWork` that permanently deletes letters."""
 
     problem = None
 
-    def __init__(self, source: _Source, ledger: Ledger) -> None:
+    def __init__(self, source: _JobLetters, ledger: Ledger) -> None:
         self.slice = source.slice
         self._ledger = ledger
 

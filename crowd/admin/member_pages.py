@@ -10,8 +10,8 @@ from crowd.admin.access_check import answered, shown, told
 from crowd.config.kinds import NAME, split_address
 
 if TYPE_CHECKING:
-    from crowd.admin.access_check import AccessCheck
-    from crowd.admin.members import EngineMembers
+    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.members import MemberAdmin
     from crowd.http.server.reply import Reply
 
 ADDRESS_CHARACTERS_MAX: Final = 255
@@ -20,17 +20,17 @@ ADDRESS_CHARACTERS_MAX: Final = 255
 _EXAMPLE: Final = '{"name": "d", "address": "10.0.0.4:2105"}'
 
 
-class Enrollment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class AddMemberRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of ``POST /api/members``."""
 
     name: str
     address: str
 
 
-class MemberPages:
+class MemberApi:
     """Handlers for ``/api/members`` and ``/api/format``. All of them require the token."""
 
-    def __init__(self, members: EngineMembers, access_check: AccessCheck) -> None:
+    def __init__(self, members: MemberAdmin, access_check: AdminAuth) -> None:
         self._members = members
         self._access_check = access_check
 
@@ -38,7 +38,7 @@ class MemberPages:
         """Handle ``POST /api/members``."""
 
         def add() -> Reply:
-            member = self._access_check.body(request, Enrollment, _EXAMPLE)
+            member = self._access_check.body(request, AddMemberRequest, _EXAMPLE)
             _check(member)
             return self._propose("enroll", member.name, member.address)
 
@@ -73,7 +73,7 @@ class MemberPages:
         return told(202, change_json)
 
 
-def _check(member: Enrollment) -> None:
+def _check(member: AddMemberRequest) -> None:
     """Raise ValueError if the name or the address is invalid."""
     try:
         NAME.parse(member.name)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _NOT_BOOTSTRAPPED: Final = "the cluster is not born yet; expected a leader, and its log"
 
 
-class EngineMembers:
+class MemberAdmin:
     """Proposes membership changes and log format upgrades. Reactor thread only.
 
     Methods return as soon as the change is proposed; the node's status shows whether it took

@@ -11,17 +11,17 @@ import msgspec
 from twisted.internet.defer import Deferred, gatherResults, succeed
 
 from crowd.admin.deliveries import EVERY_S, NODE_REPORT_QUERY
-from crowd.node.alerts import Alert  # noqa: TC001  msgspec resolves the types of `NodeWord`
+from crowd.node.alerts import Alert  # noqa: TC001  msgspec resolves the types of `NodeReport`
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.admin.deliveries import Deliveries
+    from crowd.admin.deliveries import LeaderQueries
     from crowd.model.clock import Clock
     from crowd.raft.engine import Engine
 
 
-class NodeWord(msgspec.Struct, frozen=True):
+class NodeReport(msgspec.Struct, frozen=True):
     """A node's report of its own status. Later versions may add fields."""
 
     name: str
@@ -40,17 +40,17 @@ class NodeWord(msgspec.Struct, frozen=True):
     """Damaged log entries that an erasure had to skip."""
 
 
-class NodeWords:
+class NodeReports:
     """Cache of each node's latest status. `own` returns this node's. Reactor thread only."""
 
     def __init__(
-        self, clock: Clock, engine: Engine, deliveries: Deliveries, own: Callable[[], NodeWord]
+        self, clock: Clock, engine: Engine, deliveries: LeaderQueries, own: Callable[[], NodeReport]
     ) -> None:
         self._clock = clock
         self._engine = engine
         self._deliveries = deliveries
         self._own_report = own
-        self._heard: dict[str, tuple[float, NodeWord]] = {}
+        self._heard: dict[str, tuple[float, NodeReport]] = {}
         self._asked_s = float("-inf")
         deliveries.own_report = lambda: msgspec.json.encode(own())
 
@@ -70,12 +70,15 @@ class NodeWords:
 
     def _store_report(self, document: bytes, name: str) -> None:
         try:
-            self._heard[name] = self._clock.seconds(), msgspec.json.decode(document, type=NodeWord)
+            self._heard[name] = (
+                self._clock.seconds(),
+                msgspec.json.decode(document, type=NodeReport),
+            )
         except msgspec.MsgspecError:
             # The peer timed out or is too old for this query. Its previous status is stale.
             self._heard.pop(name, None)
 
-    def last(self, name: str) -> tuple[float | None, NodeWord | None]:
+    def last(self, name: str) -> tuple[float | None, NodeReport | None]:
         """Return the age in seconds and a node's latest status, or ``(None, None)``."""
         if name == self._engine.member.node:
             return 0.0, self._own_report()

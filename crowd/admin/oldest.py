@@ -26,7 +26,7 @@ LETTERS_MAX: Final = 64
 """Maximum letters examined per consumer to find the first parked one."""
 
 
-class Oldest:
+class BacklogAges:
     """Computes backlog ages, caching entry timestamps between calls. Reactor thread only."""
 
     def __init__(self, engine: Engine) -> None:

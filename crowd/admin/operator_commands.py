@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.ledger.heard import REQUEST_ID_BYTES
-from crowd.model.command import Once, decode_command, encode_command
+from crowd.model.command import OperatorRequest, decode_command, encode_command
 from crowd.model.errors import ChangeRefusedError, MalformedError
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from crowd.ledger import Consumer, Ledger
-    from crowd.model.command import Control, Define, Dismiss, Erase, Purge, Replay, Skip
+    from crowd.model.command import Control, Define, Erase, Purge, RemoveConsumer, Replay, Skip
     from crowd.model.message import ConsumerId
     from crowd.raft.engine import Engine
 
@@ -48,7 +48,7 @@ class OperatorCommands:
     def ask(
         self,
         name: str,
-        command: Define | Control | Replay | Purge | Dismiss | Skip | Erase,
+        command: Define | Control | Replay | Purge | RemoveConsumer | Skip | Erase,
         is_redundant: Callable[[], bool] = lambda: False,
     ) -> bytes:
         """Propose `command` until it is applied, `is_redundant` is true or `PATIENCE_S` passes.
@@ -57,7 +57,7 @@ class OperatorCommands:
         `name`. Raises ChangeRefusedError if the command is invalid, or a member would not
         understand it.
         """
-        once = Once(self._rng.randbytes(REQUEST_ID_BYTES), command)
+        once = OperatorRequest(self._rng.randbytes(REQUEST_ID_BYTES), command)
         try:
             decode_command(encode_command(once))
         except MalformedError as error:

@@ -40,7 +40,7 @@ Slice: TypeAlias = "dict[int, Letter]"
 """Letters by number, in processing order."""
 
 
-class OrderWork(Protocol):
+class LetterJobWork(Protocol):
     """The letters of a job, and the commands that process them."""
 
     @property
@@ -60,10 +60,10 @@ class OrderWork(Protocol):
         """Return whether the ledger reflects `command` for the letter `number`."""
 
 
-class _Order:
+class _LetterJob:
     """The state of one job. ``problem`` is the reason why it did not complete."""
 
-    def __init__(self, number: int, kind: str, work: OrderWork, rate: float | None) -> None:
+    def __init__(self, number: int, kind: str, work: LetterJobWork, rate: float | None) -> None:
         self.number = number
         self.kind = kind
         self.work = work
@@ -76,7 +76,7 @@ class _Order:
         self.timer: Timer | None = None
 
 
-class Orders:
+class LetterJobs:
     """Runs this node's letter jobs. Reactor thread only."""
 
     _log = Logger()
@@ -84,10 +84,10 @@ class Orders:
     def __init__(self, clock: Clock, operator_commands: OperatorCommands) -> None:
         self._clock = clock
         self._operator_commands = operator_commands
-        self._jobs: dict[int, _Order] = {}
+        self._jobs: dict[int, _LetterJob] = {}
         self._last_number = 0
 
-    def begin(self, kind: str, work: OrderWork, *, rate: float | None) -> int:
+    def begin(self, kind: str, work: LetterJobWork, *, rate: float | None) -> int:
         """Start a job, limited to `rate` letters per second; return its number.
 
         Raises ChangeRefusedError if `JOBS_MAX` jobs are running.
@@ -99,7 +99,7 @@ class Orders:
         for number in ended[: max(0, len(ended) - JOBS_MAX + 1)]:
             del self._jobs[number]
         self._last_number += 1
-        job = self._jobs[self._last_number] = _Order(self._last_number, kind, work, rate)
+        job = self._jobs[self._last_number] = _LetterJob(self._last_number, kind, work, rate)
         self._advance(job)
         return job.number
 
@@ -131,7 +131,7 @@ class Orders:
             if not job.ended:
                 self._end(job, "the node stops")
 
-    def _advance(self, job: _Order) -> None:
+    def _advance(self, job: _LetterJob) -> None:
         """Propose the next command, schedule the next slice, or finish the job."""
         job.timer = None
         if not job.commands and job.after is not None:
@@ -145,7 +145,7 @@ class Orders:
         else:
             job.timer = self._clock.callLater(0, self._advance, job)
 
-    def _propose(self, job: _Order, command: Replay | Purge) -> None:
+    def _propose(self, job: _LetterJob, command: Replay | Purge) -> None:
         def is_done() -> bool:
             return all(job.work.is_done(command, number) for number in command.letters)
 
@@ -158,7 +158,11 @@ class Orders:
         self._poll(job, command, is_done, self._clock.seconds())
 
     def _poll(
-        self, job: _Order, command: Replay | Purge, is_done: Callable[[], bool], proposed_s: float
+        self,
+        job: _LetterJob,
+        command: Replay | Purge,
+        is_done: Callable[[], bool],
+        proposed_s: float,
     ) -> None:
         """Poll until the command proposed at `proposed_s` takes effect; then continue at the rate."""
         waited_s = self._clock.seconds() - proposed_s
@@ -177,7 +181,7 @@ class Orders:
         else:
             job.timer = self._clock.callLater(LOOK_S, self._poll, job, command, is_done, proposed_s)
 
-    def _end(self, job: _Order, problem: str | None) -> None:
+    def _end(self, job: _LetterJob, problem: str | None) -> None:
         job.ended, job.problem = True, problem
         if job.timer is not None and job.timer.active():
             job.timer.cancel()

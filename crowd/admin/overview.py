@@ -12,10 +12,10 @@ import msgspec
 from twisted.internet.defer import gatherResults
 
 from crowd import __version__
-from crowd.admin.dead_reasons import DeadReasons
+from crowd.admin.dead_reasons import DeadLetterReasons
 from crowd.admin.erase_pages import is_erasing
-from crowd.admin.node_words import NodeWord, NodeWords
-from crowd.admin.oldest import Oldest
+from crowd.admin.node_words import NodeReport, NodeReports
+from crowd.admin.oldest import BacklogAges
 from crowd.node.alerts import (
     Alert,
     absent_member_alert,
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.admin.deliveries import Deliveries
-    from crowd.ledger.unclaimed import LooseEnd
+    from crowd.admin.deliveries import LeaderQueries
+    from crowd.ledger.unclaimed import ConfigWarning
     from crowd.model.clock import Clock
     from crowd.node.history import History
     from crowd.raft.engine import Engine
@@ -50,9 +50,9 @@ class Overview:
     """
 
     def __init__(
-        self, clock: Clock, engine: Engine, deliveries: Deliveries, history: History,
+        self, clock: Clock, engine: Engine, deliveries: LeaderQueries, history: History,
         readiness: Callable[[], list[tuple[str, bool, str]]],
-        config_warnings: Callable[[], list[LooseEnd]], connections: Callable[[], int],
+        config_warnings: Callable[[], list[ConfigWarning]], connections: Callable[[], int],
     ) -> None:  # fmt: skip
         self._clock = clock
         self._engine = engine
@@ -61,9 +61,9 @@ class Overview:
         self._readiness = readiness
         self._config_warnings = config_warnings
         self._connections = connections
-        self._nodes = NodeWords(clock, engine, deliveries, self._own_report)
-        self._oldest = Oldest(engine)
-        self._reasons = DeadReasons(engine.ledger)
+        self._nodes = NodeReports(clock, engine, deliveries, self._own_report)
+        self._oldest = BacklogAges(engine)
+        self._reasons = DeadLetterReasons(engine.ledger)
 
     def heard(self) -> Deferred[None]:
         """Refresh the peers' statuses and the leader's progress; fire when both are done."""
@@ -168,11 +168,11 @@ class Overview:
             })  # fmt: skip
         return found, alerts
 
-    def _own_report(self) -> NodeWord:
+    def _own_report(self) -> NodeReport:
         """Return this node's status report."""
         engine, space = self._engine, self._engine.room.space
         parts = {part: (is_ok, detail) for part, is_ok, detail in self._readiness()}
-        return NodeWord(
+        return NodeReport(
             name=engine.member.node,
             version=__version__,
             role=engine.role,

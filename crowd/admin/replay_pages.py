@@ -8,26 +8,26 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.logger import Logger
 
 from crowd.admin.access_check import REDACTED, answered, told, wrong
-from crowd.admin.consumer_pages import Nothing
+from crowd.admin.consumer_pages import EmptyRequest
 from crowd.admin.replays import ReplayRequest
 from crowd.http.server.problems import NOT_FOUND
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
-    from crowd.admin.access_check import AccessCheck
-    from crowd.admin.replays import EngineReplays
+    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.replays import ReplayAdmin
     from crowd.http.server.reply import Reply
 
 _EXAMPLE: Final = '{"consumer": "crm", "since": "2026-11-24T10:00:00Z"}'
 
 
-class ReplayPages:
+class ReplayApi:
     """Handlers for ``/api/replays``."""
 
     _log = Logger()
 
-    def __init__(self, replays: EngineReplays, access_check: AccessCheck) -> None:
+    def __init__(self, replays: ReplayAdmin, access_check: AdminAuth) -> None:
         self._replays = replays
         self._access_check = access_check
 
@@ -65,7 +65,7 @@ class ReplayPages:
         """Handle ``POST /api/replays/NAME/CHANGE``."""
 
         def ask() -> Reply:
-            self._access_check.words(request, Nothing)
+            self._access_check.words(request, EmptyRequest)
             found: dict[str, Any] = {}
             if change == "cancel":
                 found = self._replays.cancel(name)

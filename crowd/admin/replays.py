@@ -15,11 +15,11 @@ from twisted.internet.defer import Deferred, succeed
 
 from crowd.admin.consumers import consumer_of
 from crowd.admin.replay_risks import ReplayRisks
-from crowd.admin.sought import Wanted
+from crowd.admin.sought import SearchCriteria
 from crowd.config import options
 from crowd.config.options import TEXT_MAX
 from crowd.config.replays import new_replay
-from crowd.model.command import NO_FILE, Control, Define, Dismiss, split_entry
+from crowd.model.command import NO_FILE, Control, Define, RemoveConsumer, split_entry
 from crowd.model.errors import ChangeRefusedError, DamagedEntryError, UnknownConsumerError
 from crowd.model.message import Position
 from crowd.model.quantity import canonical_rate, rate_per_s, time_us
@@ -69,7 +69,7 @@ class ReplayRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     text: str | None = None
 
 
-class EngineReplays:
+class ReplayAdmin:
     """Previews, starts, controls and describes replays. Reactor thread only.
 
     Invalid requests raise ValueError or ChangeRefusedError. Methods return as soon as the change is
@@ -139,7 +139,7 @@ class EngineReplays:
                     matches.append(record["position"])
 
         until_us = self._accepted_us(last) + 1
-        criteria = Wanted(text=text, until_us=until_us, after=after)
+        criteria = SearchCriteria(text=text, until_us=until_us, after=after)
         searches = self._searches
         if searches is None or not searches.begin(criteria, COUNTED_MAX, COUNT_WITHIN_S, say):
             return succeed(None)
@@ -172,7 +172,7 @@ class EngineReplays:
         """Propose cancelling a replay; return its backlog and a request that would continue it."""
         replay = self._replay(name)
         self._operator_commands.ask(
-            f"removal of {name}", Dismiss(consumer=replay.id, backlog="drop")
+            f"removal of {name}", RemoveConsumer(consumer=replay.id, backlog="drop")
         )
         return {
             "left": replay.backlog,

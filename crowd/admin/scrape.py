@@ -14,7 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from crowd.model.metrics import METRICS, MetricType, parse_sample
-from crowd.model.timings import BOUNDS_S, Timings
+from crowd.model.timings import BOUNDS_S, LatencyHistogram
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -32,7 +32,7 @@ _BOUNDS: Final = (*(f"{bound:g}" for bound in BOUNDS_S), "+Inf")
 class _Values(Collector):
     """Collector for a snapshot of a node's metric values."""
 
-    def __init__(self, values: Mapping[str, float | Timings]) -> None:
+    def __init__(self, values: Mapping[str, float | LatencyHistogram]) -> None:
         self._values = values
 
     def collect(self) -> Iterable[Metric]:
@@ -42,7 +42,7 @@ class _Values(Collector):
         }
         for key, value in self._values.items():
             metric, labels = parse_sample(key)
-            if isinstance(value, Timings):
+            if isinstance(value, LatencyHistogram):
                 counts = zip(_BOUNDS, accumulate(value.counts), strict=True)
                 families[metric.name].add_metric(labels, list(counts), value.seconds)
             else:
@@ -50,7 +50,7 @@ class _Values(Collector):
         return [family for family in families.values() if family.samples]
 
 
-def exposition(values: Mapping[str, float | Timings]) -> bytes:
+def exposition(values: Mapping[str, float | LatencyHistogram]) -> bytes:
     """Render `values`, whose keys `parse_sample` parses, as Prometheus text. Thread-safe."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Values(values))

@@ -23,14 +23,14 @@ from crowd.admin.consumers import consumer_of
 from crowd.admin.searcher import SearchRequest, SearchResult
 from crowd.model.errors import DamagedEntryError, StorageFailedError
 from crowd.model.message import MessageIds, Position
-from crowd.producers.checks import CheckerLink
+from crowd.producers.checks import HelperConnection
 from crowd.raft.frames import encode_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.admin.letters import EngineLetters
-    from crowd.admin.sought import Found, Wanted
+    from crowd.admin.letters import LetterAdmin
+    from crowd.admin.sought import MessageSummary, SearchCriteria
     from crowd.ledger.letters import Letter
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId
@@ -73,14 +73,14 @@ class Searches:
     """
 
     def __init__(
-        self, clock: Clock, engine: Any, letters: EngineLetters,
-        start: Callable[[CheckerLink], Callable[[], None]],
+        self, clock: Clock, engine: Any, letters: LetterAdmin,
+        start: Callable[[HelperConnection], Callable[[], None]],
     ) -> None:  # fmt: skip
         self.clock = clock
         self.engine = engine
         self.letters = letters
         self.start = start
-        self._running: set[EngineSearch] = set()
+        self._running: set[MessageSearch] = set()
 
     @property
     def ids(self) -> MessageIds:
@@ -90,11 +90,11 @@ class Searches:
 
     def begin(
         self,
-        criteria: Wanted,
+        criteria: SearchCriteria,
         limit: int,
         within_s: float,
         emit: Callable[[bytes | None], None],
-    ) -> EngineSearch | None:
+    ) -> MessageSearch | None:
         """Start a search for up to `limit` messages; None if `SEARCHES_MAX` are running.
 
         The search ends after `within_s` at the latest. `emit` is called with each output line and
@@ -102,7 +102,7 @@ class Searches:
         """
         if len(self._running) >= SEARCHES_MAX:
             return None
-        search = EngineSearch(self, criteria, limit, emit)
+        search = MessageSearch(self, criteria, limit, emit)
         self._running.add(search)
         search.begin(within_s).addBoth(lambda _: self._running.discard(search))
         return search
@@ -160,7 +160,7 @@ def shown(states: list[State]) -> list[dict[str, Any]]:
     ]
 
 
-class EngineSearch:
+class MessageSearch:
     """One running search. It passes JSON lines to `say`, and None at the end."""
 
     _log = Logger()
@@ -168,7 +168,7 @@ class EngineSearch:
     def __init__(
         self,
         searches: Searches,
-        criteria: Wanted,
+        criteria: SearchCriteria,
         limit: int,
         say: Callable[[bytes | None], None],
     ) -> None:
@@ -285,7 +285,7 @@ class EngineSearch:
 
     async def _run(self) -> None:
         await self._wait(lambda: self._clock.callLater(0, self._wake, None))
-        self._link = CheckerLink(self._wake, self._on_process_lost, SearchResult)
+        self._link = HelperConnection(self._wake, self._on_process_lost, SearchResult)
         try:
             self._kill = self._start(self._link)
         except OSError as error:
@@ -488,7 +488,7 @@ class EngineSearch:
     # --- Output -----------------------------------------------------------------------------------
 
     def _emit_hit(
-        self, position: Position, accepted_us: int, route: int | None, found: Found
+        self, position: Position, accepted_us: int, route: int | None, found: MessageSummary
     ) -> None:
         criteria, states = self._wanted, states_of(self._ledger, position)
         if criteria.state is not None or criteria.consumer is not None:

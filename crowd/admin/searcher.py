@@ -16,11 +16,11 @@ from typing import Final
 
 import msgspec
 
-from crowd.admin.sought import Found, Sought, Wanted
+from crowd.admin.sought import MessageMatcher, MessageSummary, SearchCriteria
 from crowd.model.command import Accept, read_command, split_entry
 from crowd.model.errors import MalformedError
 from crowd.producers.beside import failure, run
-from crowd.raft.journal.reader import Stretch  # noqa: TC001 - msgspec resolves it
+from crowd.raft.journal.reader import EntryExtent  # noqa: TC001 - msgspec resolves it
 from crowd.raft.journal.shape import RECORD_HEADER_BYTES, decode_entry
 from crowd.raft.ports import REGULAR
 
@@ -37,8 +37,8 @@ class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
     The first `skipped` messages of the extent's first entry were already searched.
     """
 
-    wanted: Wanted
-    stretch: Stretch | None = None
+    wanted: SearchCriteria
+    stretch: EntryExtent | None = None
     skipped: int = 0
     message: bytes = b""
 
@@ -50,7 +50,7 @@ class Hit(msgspec.Struct, frozen=True, array_like=True):
     offset: int
     route: int
     accepted_us: int
-    found: Found
+    found: MessageSummary
 
 
 class SearchResult(msgspec.Struct, array_like=True):
@@ -72,8 +72,8 @@ class SearchResult(msgspec.Struct, array_like=True):
 
 
 @lru_cache(maxsize=1)
-def _matcher(criteria: Wanted) -> Sought:
-    return Sought(criteria)
+def _matcher(criteria: SearchCriteria) -> MessageMatcher:
+    return MessageMatcher(criteria)
 
 
 def answer(request: SearchRequest) -> SearchResult:
@@ -89,7 +89,7 @@ def answer(request: SearchRequest) -> SearchResult:
         return SearchResult(broken=failure(error))
 
 
-def _scan_extent(stretch: Stretch, skipped: int, criteria: Wanted) -> SearchResult:
+def _scan_extent(stretch: EntryExtent, skipped: int, criteria: SearchCriteria) -> SearchResult:
     starts = array("I")
     starts.frombytes(stretch.starts)
     result = SearchResult(stretch.index + len(starts))
@@ -142,7 +142,7 @@ def _accepted_us(data: bytes, start: int) -> int:
 
 
 def _scan_entry(
-    entry: bytes, index: int, skipped: int, matcher: Sought, result: SearchResult
+    entry: bytes, index: int, skipped: int, matcher: MessageMatcher, result: SearchResult
 ) -> None:
     """Add an entry's matches from offset `skipped` on to `result`, up to `HITS_MAX`."""
     accepted_us, body = split_entry(entry, len(REGULAR))

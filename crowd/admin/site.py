@@ -19,16 +19,16 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.logger import Logger
 from twisted.web.server import Request, Site
 
-from crowd.admin.access_check import AccessCheck, redact_consumer
-from crowd.admin.change_log import ChangeLog
-from crowd.admin.consumer_pages import ConsumerPages
+from crowd.admin.access_check import AdminAuth, redact_consumer
+from crowd.admin.change_log import AuditLog
+from crowd.admin.consumer_pages import ConsumerApi
 from crowd.admin.dashboard import file, front
-from crowd.admin.dead_pages import DeadPages
-from crowd.admin.find_pages import FindPages
-from crowd.admin.member_pages import MemberPages
-from crowd.admin.replay_pages import ReplayPages
+from crowd.admin.dead_pages import DeadLetterApi
+from crowd.admin.find_pages import FindApi
+from crowd.admin.member_pages import MemberApi
+from crowd.admin.replay_pages import ReplayApi
 from crowd.admin.scrape import exposition
-from crowd.admin.why_pages import WhyPages
+from crowd.admin.why_pages import WhyApi
 from crowd.http.server.problems import (
     BODY_TOO_LARGE,
     FOREIGN_HOST,
@@ -46,16 +46,16 @@ if TYPE_CHECKING:
 
     from twisted.python.failure import Failure
 
-    from crowd.admin.backup import BackupPages
-    from crowd.admin.cluster_pages import ClusterPages
-    from crowd.admin.consumers import EngineConsumers
-    from crowd.admin.erase_pages import ErasePages
-    from crowd.admin.letters import EngineLetters
-    from crowd.admin.members import EngineMembers
-    from crowd.admin.replays import EngineReplays
+    from crowd.admin.backup import BackupApi
+    from crowd.admin.cluster_pages import ClusterApi
+    from crowd.admin.consumers import ConsumerAdmin
+    from crowd.admin.erase_pages import EraseApi
+    from crowd.admin.letters import LetterAdmin
+    from crowd.admin.members import MemberAdmin
+    from crowd.admin.replays import ReplayAdmin
     from crowd.admin.search import Searches
-    from crowd.admin.view import EngineView
-    from crowd.admin.why import EngineWhy
+    from crowd.admin.view import NodeStatusView
+    from crowd.admin.why import MessageExplainer
     from crowd.http.server.reply import Reply
 
 REQUEST_BYTES_MAX: Final = 16 * 1024
@@ -67,21 +67,21 @@ _JSON: Final = (b"Content-Type", b"application/json;charset=UTF-8")
 _METRICS: Final = (b"Content-Type", b"text/plain;version=0.0.4;charset=utf-8")
 
 
-class Operators(msgspec.Struct, frozen=True):
+class AdminServices(msgspec.Struct, frozen=True):
     """The services behind the admin API.
 
     ``heard`` returns a Deferred that fires once the leader's delivery progress is refreshed.
     """
 
-    members: EngineMembers
-    consumers: EngineConsumers
-    letters: EngineLetters
-    explanations: EngineWhy
+    members: MemberAdmin
+    consumers: ConsumerAdmin
+    letters: LetterAdmin
+    explanations: MessageExplainer
     searches: Searches
-    erase_pages: Callable[[AccessCheck], ErasePages]
-    backup_pages: Callable[[AccessCheck], BackupPages]
-    cluster_pages: Callable[[AccessCheck], ClusterPages]
-    replays: EngineReplays
+    erase_pages: Callable[[AdminAuth], EraseApi]
+    backup_pages: Callable[[AdminAuth], BackupApi]
+    cluster_pages: Callable[[AdminAuth], ClusterApi]
+    replays: ReplayAdmin
     heard: Callable[[], Deferred[None]] = lambda: succeed(None)
 
 
@@ -92,27 +92,27 @@ class Admin:
 
     def __init__(
         self,
-        view: EngineView,
-        operators: Operators,
+        view: NodeStatusView,
+        operators: AdminServices,
         token: str,
         away: Callable[..., Deferred[Any]],
         name: str,
     ) -> None:
         self.app = Klein()
-        self.access_check = access_check = AccessCheck(token)
-        self._members = MemberPages(operators.members, access_check)
-        self._consumers = ConsumerPages(operators.consumers, access_check)
-        self._dead = DeadPages(operators.letters, access_check)
-        self._find = FindPages(operators.searches, access_check)
-        self._why = WhyPages(operators.explanations, access_check)
+        self.access_check = access_check = AdminAuth(token)
+        self._members = MemberApi(operators.members, access_check)
+        self._consumers = ConsumerApi(operators.consumers, access_check)
+        self._dead = DeadLetterApi(operators.letters, access_check)
+        self._find = FindApi(operators.searches, access_check)
+        self._why = WhyApi(operators.explanations, access_check)
         self._erase = operators.erase_pages(access_check)
         self._backup = operators.backup_pages(access_check)
         self._cluster = operators.cluster_pages(access_check)
-        self._replays = ReplayPages(operators.replays, access_check)
+        self._replays = ReplayApi(operators.replays, access_check)
         self._heard = operators.heard
         self._view = view
         self._away = away
-        self._change_log = ChangeLog()
+        self._change_log = AuditLog()
         names = ("localhost", socket.gethostname(), name)
         self._names = {each.lower().encode("utf-8") for each in names}
         self.app.url_map.strict_slashes = False
@@ -280,7 +280,7 @@ class AdminSite(Site):
 
     noisy = False
     requestFactory = _BoundedRequest  # noqa: N815  Twisted interface
-    access_check: AccessCheck
+    access_check: AdminAuth
     """Exposed so that the token can be rotated."""
 
     def buildProtocol(self, addr: Any) -> Any:  # noqa: N802  Twisted interface
@@ -294,7 +294,7 @@ class AdminSite(Site):
 
 
 def admin_site(
-    view: EngineView, operators: Operators, token: str,
+    view: NodeStatusView, operators: AdminServices, token: str,
     away: Callable[..., Deferred[Any]] = maybeDeferred, name: str = "localhost",
 ) -> AdminSite:  # fmt: skip
     """Return the admin port's site. Changes require `token`.

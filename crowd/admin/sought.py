@@ -1,7 +1,7 @@
 """Search criteria and matching for `crowd find`. No I/O.
 
 ``crowd.model.body_text`` supplies the encodings in which a text may appear. Most of a log does not
-match, so `Sought.may_match` first scans the raw bytes at about 1 GB/s, which is a hundred times
+match, so `MessageMatcher.may_match` first scans the raw bytes at about 1 GB/s, which is a hundred times
 faster than decoding each message.
 """
 
@@ -36,7 +36,7 @@ TARGET_MAX: Final = 200
 _KEY: Final = b"idempotency-key"
 
 
-class Wanted(msgspec.Struct, frozen=True, array_like=True):
+class SearchCriteria(msgspec.Struct, frozen=True, array_like=True):
     """Search criteria. A message must match every criterion that is set.
 
     ``text`` is searched for in the body, and ``path`` in the request target. ``header`` is a header
@@ -58,7 +58,7 @@ class Wanted(msgspec.Struct, frozen=True, array_like=True):
     before: int = INTEGER_MAX
 
 
-class Found(msgspec.Struct, frozen=True, array_like=True):
+class MessageSummary(msgspec.Struct, frozen=True, array_like=True):
     """A one-line summary of a matching message."""
 
     method: str
@@ -68,10 +68,10 @@ class Found(msgspec.Struct, frozen=True, array_like=True):
     received_us: int
 
 
-class Sought:
-    """Matches messages against the content criteria of a `Wanted`."""
+class MessageMatcher:
+    """Matches messages against the content criteria of a `SearchCriteria`."""
 
-    def __init__(self, criteria: Wanted) -> None:
+    def __init__(self, criteria: SearchCriteria) -> None:
         name, _, value = criteria.header.partition(":")
         self._name = name.strip().lower().encode("latin-1", "replace")
         self._value = encodings_of(value.strip()) if value.strip() else ()
@@ -98,7 +98,7 @@ class Sought:
         find = lowered.find
         return all(any(find(one, start, end) >= 0 for one in each) for each in self._needed)
 
-    def look(self, stored: bytes) -> Found | None:
+    def look(self, stored: bytes) -> MessageSummary | None:
         """Return the summary of an encoded message, or None if it does not match.
 
         Raises MalformedMessageError.
@@ -120,7 +120,7 @@ class Sought:
                 return None
         begin = max(0, offset - _EXCERPT_LEAD_BYTES)
         excerpt = body[begin : begin + EXCERPT_BYTES].decode("utf-8", "replace")
-        return Found(
+        return MessageSummary(
             message.method.decode("latin-1"),
             message.target[:TARGET_MAX].decode("latin-1"),
             len(message.body),

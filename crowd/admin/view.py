@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from crowd.admin.consumers import describe_consumer
 from crowd.admin.counters import of_consumers, of_node, wait_metrics
-from crowd.admin.oldest import Oldest
+from crowd.admin.oldest import BacklogAges
 from crowd.raft.membership import MembershipState
 from crowd.raft.status import describe
 
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
     from crowd.delivery.dispatcher import DeliveryProgress, Dispatcher
     from crowd.http.server.tls import ProducerTLS
-    from crowd.ledger.unclaimed import LooseEnd
-    from crowd.model.timings import Timings
+    from crowd.ledger.unclaimed import ConfigWarning
+    from crowd.model.timings import LatencyHistogram
     from crowd.node.waits import EngineWaits
     from crowd.producers.ingress import Ingress
     from crowd.raft.engine import Engine
@@ -29,7 +29,7 @@ been missed.
 """
 
 
-class EngineView:
+class NodeStatusView:
     """Supplies ``/api/status``, ``/readyz`` and ``/metrics``. Reactor thread only."""
 
     def __init__(
@@ -46,7 +46,7 @@ class EngineView:
         self.told: Callable[[], Iterable[DeliveryProgress]] = dispatcher.progress
         """Returns the delivery progress. Replaced later by a source that also queries the leader.
         """
-        self.config_warnings: Callable[[], Iterable[LooseEnd]] = tuple
+        self.config_warnings: Callable[[], Iterable[ConfigWarning]] = tuple
         """Returns the warnings about mismatched routes and consumers. Set after construction."""
         self.own_routes: Callable[[], Iterable[str]] = tuple
         """Returns the route paths in this node's configuration file. Set after construction."""
@@ -63,7 +63,7 @@ class EngineView:
         self._dispatcher = dispatcher
         self._ingress = ingress
         self._within_s = within_s
-        self._oldest = Oldest(engine)
+        self._oldest = BacklogAges(engine)
 
     def status(self) -> dict[str, Any]:
         """Return this node's state for ``/api/status``."""
@@ -228,9 +228,9 @@ class EngineView:
             )
         return detail
 
-    def counters(self) -> Mapping[str, float | Timings]:
+    def counters(self) -> Mapping[str, float | LatencyHistogram]:
         """Return the metrics' values by name, labels in braces as in the exposition format."""
-        values: dict[str, float | Timings] = {
+        values: dict[str, float | LatencyHistogram] = {
             "crowd_node_ready": all(ok for _, ok, _ in self.readiness()),
             **of_node(self._engine, self._ingress.counters()),
             "crowd_last_backup_timestamp_seconds": self.last_backup_s(),

@@ -15,17 +15,17 @@ from crowd.config import options
 from crowd.delivery.planning.attempts import DELIVERED_MAX, FAILED_MAX, PER_MESSAGE_MAX
 from crowd.delivery.planning.outcome import Answered, in_words, last_words, printable
 from crowd.delivery.planning.trial import letter_place
-from crowd.delivery.reason import SoughtMessage, WaitReason, reason_of
-from crowd.ledger.standings import WORST_FIRST, WithConsumer, consumer_status_of
+from crowd.delivery.reason import QueriedMessage, WaitReason, reason_of
+from crowd.ledger.standings import WORST_FIRST, PerConsumerStatus, consumer_status_of
 from crowd.model.errors import DamagedEntryError, MalformedMessageError
 from crowd.model.message import decode_message
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.admin.deliveries import Deliveries
+    from crowd.admin.deliveries import LeaderQueries
     from crowd.delivery.dispatcher import Dispatcher
-    from crowd.delivery.planning.attempts import Tried
+    from crowd.delivery.planning.attempts import AttemptRecord
     from crowd.ledger.letters import Letter
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
@@ -53,11 +53,11 @@ _ID_HINT: Final = (
 )
 
 
-class EngineWhy:
+class MessageExplainer:
     """Explains messages, using the leader's knowledge if available. Reactor thread only."""
 
     def __init__(
-        self, clock: Clock, engine: Engine, dispatcher: Dispatcher, deliveries: Deliveries
+        self, clock: Clock, engine: Engine, dispatcher: Dispatcher, deliveries: LeaderQueries
     ) -> None:
         self._clock = clock
         self._engine = engine
@@ -143,12 +143,12 @@ class EngineWhy:
                 )
         return found
 
-    def _message_state(self, consumer: ConsumerId, position: Position) -> WithConsumer | None:
+    def _message_state(self, consumer: ConsumerId, position: Position) -> PerConsumerStatus | None:
         """Return a message's state for a consumer; None if it is not known to be a recipient."""
         ledger = self._engine.ledger
         has_letter = ledger.letter_at(consumer, position) is not None
         if consumer in ledger.gone:
-            return WithConsumer(ledger.gone[consumer].name, "dead") if has_letter else None
+            return PerConsumerStatus(ledger.gone[consumer].name, "dead") if has_letter else None
         if consumer not in ledger.consumers:
             return None  # removed while this coroutine yielded
         try:
@@ -161,8 +161,8 @@ class EngineWhy:
         self,
         consumer: ConsumerId,
         position: Position,
-        status: WithConsumer,
-        tried: Sequence[Tried],
+        status: PerConsumerStatus,
+        tried: Sequence[AttemptRecord],
     ) -> dict[str, Any]:
         """Return the JSON-ready explanation of a message for one consumer."""
         ledger, now_s = self._engine.ledger, self._clock.seconds()
@@ -175,7 +175,7 @@ class EngineWhy:
         if reason is not None and letter is not None and self._was_not_repeated(letter):
             reason = _explain_unrepeated(status.name, letter)
         if reason is None:
-            queried = SoughtMessage(position, position, tried)
+            queried = QueriedMessage(position, position, tried)
             if letter is not None:
                 queried = queried._replace(place=letter_place(letter.number))
             reason = self._wait_reason(consumer if letter is None else letter.target, queried)
@@ -209,7 +209,7 @@ class EngineWhy:
             return False
         return letter.status >= 500 or (letter.reason == "attempts" and not letter.status)
 
-    def _wait_reason(self, consumer: ConsumerId, queried: SoughtMessage) -> WaitReason:
+    def _wait_reason(self, consumer: ConsumerId, queried: QueriedMessage) -> WaitReason:
         """Return why a message waits for a consumer."""
         engine, ledger = self._engine, self._engine.ledger
         known = ledger.consumers[consumer]
@@ -291,7 +291,7 @@ def _format_target(target: bytes) -> str:
 
 
 def _ended(
-    name: str, state: str, letter: Letter | None, tried: Sequence[Tried]
+    name: str, state: str, letter: Letter | None, tried: Sequence[AttemptRecord]
 ) -> WaitReason | None:
     """Return a message's final outcome for a consumer, or None if it is still pending."""
     if state == "delivered":

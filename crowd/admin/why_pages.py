@@ -13,17 +13,17 @@ from crowd.http.server.problems import MESSAGE_GONE, UNKNOWN_MESSAGE, problem_re
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
-    from crowd.admin.access_check import AccessCheck
-    from crowd.admin.why import EngineWhy
+    from crowd.admin.access_check import AdminAuth
+    from crowd.admin.why import MessageExplainer
     from crowd.http.server.reply import Reply
 
 _ABSENT: Final = {"unknown": UNKNOWN_MESSAGE, "gone": MESSAGE_GONE}
 
 
-class WhyPages:
+class WhyApi:
     """Handler for ``/api/why/ID``."""
 
-    def __init__(self, explanations: EngineWhy, access_check: AccessCheck) -> None:
+    def __init__(self, explanations: MessageExplainer, access_check: AdminAuth) -> None:
         self._explanations = explanations
         self._access_check = access_check
 

@@ -36,7 +36,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 def _run(options: argparse.Namespace) -> int:
     from crowd.tools.backup import sources_of, take
     from crowd.tools.backup_folder import read_retention, timestamp
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
     from crowd.tools.terminal import ProgressLine, print_error
 
     keep = None if options.keep is None else read_retention(options.keep)
@@ -75,7 +75,7 @@ def _run(options: argparse.Namespace) -> int:
         "newest_us": header.log_time_us,
         "pruned": [str(path) for path in result.pruned],
     }
-    return show(options, lambda: Shown(value, lines, status=0 if result.current else 1))
+    return show(options, lambda: CommandOutput(value, lines, status=0 if result.current else 1))
 
 
 def _summary(result: Result, size_bytes: int) -> str:

@@ -25,7 +25,7 @@ from crowd.tools.terminal import confirmed, print_error
 if TYPE_CHECKING:
     import argparse
 
-    from crowd.tools.shown import Shown
+    from crowd.tools.shown import CommandOutput
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
@@ -99,26 +99,26 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 def _list(options: argparse.Namespace) -> int:
     from crowd.tools.consumer import consumer_lines, consumers
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
 
     ports = ports_of(options)
 
-    def look() -> Shown:
+    def look() -> CommandOutput:
         found = consumers(ports)
-        return Shown(found, consumer_lines(found))
+        return CommandOutput(found, consumer_lines(found))
 
     return show(options, look)
 
 
 def _show(options: argparse.Namespace) -> int:
     from crowd.tools.consumer import consumers, detail_lines, find_by_name
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
 
     ports = ports_of(options)
 
-    def look() -> Shown:
+    def look() -> CommandOutput:
         found = find_by_name(consumers(ports), options.name)
-        return Shown(found, detail_lines(found))
+        return CommandOutput(found, detail_lines(found))
 
     return show(options, look)
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     import argparse
 
     from crowd.tools.dead import Filters
-    from crowd.tools.shown import Shown
+    from crowd.tools.shown import CommandOutput
 
 REASONS = ("answer", "attempts", "age", "undeliverable", "operator", "window")
 
@@ -119,7 +119,7 @@ def _list(options: argparse.Namespace) -> int:
     from crowd.tools.admin_port import best_port
     from crowd.tools.dead import last_letter_of, letter_lines, letters
     from crowd.tools.freshness import warn_if_stale
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
 
     ports, filters = ports_of(options), _filters(options)
     limit = options.limit or (sys.maxsize if options.json else LIMIT_DEFAULT)
@@ -127,39 +127,41 @@ def _list(options: argparse.Namespace) -> int:
     if isinstance(after, str):
         after = last_letter_of(ports, after)
 
-    def look() -> Shown:
+    def look() -> CommandOutput:
         port = best_port(ports)
         is_stale = warn_if_stale(port)
         found, following = letters(port, filters, after=after, limit=limit)
         is_partial = is_stale or (following is not None and options.limit is None)
         value = {"letters": found, "next": following}
-        return Shown(value, letter_lines(found, following), int(is_partial))
+        return CommandOutput(value, letter_lines(found, following), int(is_partial))
 
     return show(options, look)
 
 
 def _show(options: argparse.Namespace) -> int:
     from crowd.tools.dead import get_from_any, letter_detail_lines
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
 
     ports = ports_of(options)
 
-    def look() -> Shown:
+    def look() -> CommandOutput:
         found, is_stale = get_from_any(ports, f"/api/dead/{options.number}")
-        return Shown(found, letter_detail_lines(found, reveal=options.reveal), int(is_stale))
+        return CommandOutput(
+            found, letter_detail_lines(found, reveal=options.reveal), int(is_stale)
+        )
 
     return show(options, look)
 
 
 def _orders(options: argparse.Namespace) -> int:
     from crowd.tools.dead import job_lines, orders
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
 
     ports = ports_of(options)
 
-    def look() -> Shown:
+    def look() -> CommandOutput:
         found = orders(ports)
-        return Shown(found, job_lines(found))
+        return CommandOutput(found, job_lines(found))
 
     return show(options, look)
 

@@ -43,10 +43,10 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
 
     paths = [str(path) for path in _write_files(options)]
-    return show(options, lambda: Shown({"files": paths}, paths))
+    return show(options, lambda: CommandOutput({"files": paths}, paths))
 
 
 def _write_files(options: argparse.Namespace) -> list[Path]:

@@ -24,9 +24,9 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 def _run(options: argparse.Namespace) -> int:
     from crowd.tools.key import key_lines, make_key
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
 
     key = make_key()
     lines = key_lines(options.name, key)
     value = {"name": options.name, "key": key, "table": "\n".join(lines[2:]) + "\n"}
-    return show(options, lambda: Shown(value, lines))
+    return show(options, lambda: CommandOutput(value, lines))

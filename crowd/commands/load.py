@@ -58,7 +58,7 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 def _run(options: argparse.Namespace) -> int:
     from crowd.tools.load import BODY_DEFAULT, Load, LoadPlan
     from crowd.tools.loop import Loop
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
     from crowd.tools.tally import report_lines
 
     if options.connections < 1 or options.rate < 0 or options.seconds <= 0:
@@ -83,7 +83,7 @@ def _run(options: argparse.Namespace) -> int:
     report = load.finish()
     loop.close()
     status = 0 if report.succeeded else 1
-    return show(options, lambda: Shown(report, report_lines(report), status))
+    return show(options, lambda: CommandOutput(report, report_lines(report), status))
 
 
 def _target(text: str) -> LoadTarget:

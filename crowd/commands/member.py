@@ -19,7 +19,7 @@ from crowd.tools.arguments import (
 if TYPE_CHECKING:
     import argparse
 
-    from crowd.tools.shown import Shown
+    from crowd.tools.shown import CommandOutput
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
@@ -57,20 +57,20 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 def _list(options: argparse.Namespace) -> int:
     from crowd.tools.member import member_lines, members
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
     from crowd.tools.surroundings import cluster_status
 
     ports = ports_of(options)
 
-    def look() -> Shown:
+    def look() -> CommandOutput:
         found = members(cluster_status(ports))
-        return Shown(found, member_lines(found))
+        return CommandOutput(found, member_lines(found))
 
     return show(options, look)
 
 
 def _change(options: argparse.Namespace) -> int:
-    from crowd.tools.member import Change, change_members
+    from crowd.tools.member import MemberChange, change_members
 
-    change_members(ports_of(options), Change(options.name, options.address), wait_of(options))
+    change_members(ports_of(options), MemberChange(options.name, options.address), wait_of(options))
     return 0

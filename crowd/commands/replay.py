@@ -55,7 +55,7 @@ def _run(options: argparse.Namespace) -> int:
     from crowd.tools.admin_port import best_port
     from crowd.tools.freshness import warn_if_stale
     from crowd.tools.replay import begin, change, replay_lines, replays
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
 
     is_of_one = options.what in VERBS[1:]
     if is_of_one != (options.replay is not None):
@@ -65,11 +65,11 @@ def _run(options: argparse.Namespace) -> int:
         )
     ports = ports_of(options)
 
-    def look() -> Shown:
+    def look() -> CommandOutput:
         port = best_port(ports)
         is_stale = warn_if_stale(port)
         found = replays(port)
-        return Shown(found, replay_lines(found), int(is_stale))
+        return CommandOutput(found, replay_lines(found), int(is_stale))
 
     if options.what == "list":
         return show(options, look)

@@ -9,7 +9,7 @@ from crowd.tools.arguments import add_node_options, add_output_options, explain,
 if TYPE_CHECKING:
     import argparse
 
-    from crowd.tools.shown import Shown
+    from crowd.tools.shown import CommandOutput
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
@@ -29,14 +29,14 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
     from crowd.tools.status import status_lines
     from crowd.tools.surroundings import cluster_status
 
     ports = ports_of(options)
 
-    def look() -> Shown:
+    def look() -> CommandOutput:
         status = cluster_status(ports, at=options.at)
-        return Shown(status, status_lines(status), 0 if status["leader"] is not None else 1)
+        return CommandOutput(status, status_lines(status), 0 if status["leader"] is not None else 1)
 
     return show(options, look)

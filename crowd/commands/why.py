@@ -9,7 +9,7 @@ from crowd.tools.arguments import add_node_options, add_output_options, explain,
 if TYPE_CHECKING:
     import argparse
 
-    from crowd.tools.shown import Shown
+    from crowd.tools.shown import CommandOutput
 
 
 def add_arguments(command: argparse.ArgumentParser) -> None:
@@ -26,14 +26,14 @@ def add_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def _run(options: argparse.Namespace) -> int:
-    from crowd.tools.shown import Shown, show
+    from crowd.tools.shown import CommandOutput, show
     from crowd.tools.why import explain as explained
     from crowd.tools.why import why_lines
 
     ports = ports_of(options)
 
-    def look() -> Shown:
+    def look() -> CommandOutput:
         found = explained(ports, options.id)
-        return Shown(found, why_lines(found))
+        return CommandOutput(found, why_lines(found))
 
     return show(options, look)

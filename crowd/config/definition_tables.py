@@ -14,27 +14,27 @@ from crowd.config import destinations, kinds, options
 from crowd.config.policy import ANY_METHOD
 from crowd.config.table import REQUIRED, show
 from crowd.model.definition import (
-    Answers,
-    BatchBounds,
+    BatchLimits,
     Breaker,
     ConsumerDefinition,
     DeadLetterRetention,
-    Proof,
-    Reach,
+    EgressRules,
     Retry,
     RouteDefinition,
+    StatusRules,
+    TlsFiles,
     origin_of,
 )
 
 if TYPE_CHECKING:
-    from crowd.config.table import Table
+    from crowd.config.table import TableReader
 
 METHODS_DEFAULT: Final = ["POST", "PUT", "PATCH", "DELETE"]
 RESERVED: Final = "/.crowd"
 """Path prefix reserved for crowd's own endpoints."""
 
 
-def read_route(table: Table) -> tuple[RouteDefinition, bool]:
+def read_route(table: TableReader) -> tuple[RouteDefinition, bool]:
     """Read a ``[[route]]`` table, and return its definition and whether it stores requests.
 
     The caller must read the admission policy and then close the table.
@@ -85,13 +85,13 @@ def read_route(table: Table) -> tuple[RouteDefinition, bool]:
             table.idle(name, 'the route\'s reads are not "proxy"')
     if route.reads != "proxy" and not route.methods and table.has("methods"):
         table.problem("methods", 'one or more, or reads = "proxy": this route takes nothing')
-    if route.proof != Proof() and (route.upstream or "").startswith("http://"):
+    if route.proof != TlsFiles() and (route.upstream or "").startswith("http://"):
         table.problem("upstream", "a url that begins with https://, as tls is set")
     _check_credentials(table, options.UPSTREAM_LOGIN, route)
     return route, stores
 
 
-def read_consumer(table: Table, paths: frozenset[str] | None) -> ConsumerDefinition:
+def read_consumer(table: TableReader, paths: frozenset[str] | None) -> ConsumerDefinition:
     """Read a ``[[consumer]]`` table. Its routes must be in `paths`, unless that is None."""
     consumer = ConsumerDefinition(
         name=table.read("name", kinds.NAME, about="""
@@ -140,7 +140,7 @@ def read_consumer(table: Table, paths: frozenset[str] | None) -> ConsumerDefinit
         backlog_messages=table.read("backlog_messages", kinds.MESSAGES, 20_000_000, """
             The same as `backlog`, in messages."""),
     )  # fmt: skip
-    if consumer.proof != Proof() and consumer.url.startswith("http://"):
+    if consumer.proof != TlsFiles() and consumer.url.startswith("http://"):
         table.problem("url", "a url that begins with https://, as tls is set")
     if consumer.batch is not None and consumer.form == "cloudevents-binary":
         table.problem("form", "none beside batch, or the structured one, as a batch has no headers")
@@ -159,7 +159,7 @@ def read_consumer(table: Table, paths: frozenset[str] | None) -> ConsumerDefinit
     return consumer
 
 
-def read_notify(root: Table) -> ConsumerDefinition | None:
+def read_notify(root: TableReader) -> ConsumerDefinition | None:
     """Read ``[notify]`` as a consumer definition, so it shares the consumers' client and limits."""
     table = root.optional_table("notify")
     if table is None:
@@ -175,20 +175,22 @@ def read_notify(root: Table) -> ConsumerDefinition | None:
         reach=_reach(table.table("reach")),
         options=options.NOTIFY.read(table),
     )  # fmt: skip
-    if notify.proof != Proof() and url.startswith("http://"):
+    if notify.proof != TlsFiles() and url.startswith("http://"):
         table.problem("url", "a url that begins with https://, as tls is set")
     _check_credentials(table, options.NOTIFY_LOGIN, notify)
     table.close()
     return notify
 
 
-def _signing_secrets(table: Table) -> tuple[str, ...]:
+def _signing_secrets(table: TableReader) -> tuple[str, ...]:
     return table.read("secrets", kinds.SECRETS, [], """
         Where the secrets are with which requests are [signed](forms.md#signatures), each by all of them.""")  # fmt: skip
 
 
 def _check_credentials(
-    table: Table, login: options.Login, definition: ConsumerDefinition | RouteDefinition
+    table: TableReader,
+    login: options.CredentialOptions,
+    definition: ConsumerDefinition | RouteDefinition,
 ) -> None:
     """Report incomplete or conflicting credentials. A request has one Authorization header."""
     user, password = login.user.of(definition), login.password.of(definition)
@@ -205,7 +207,7 @@ def _check_credentials(
         table.problem(login.fields, f"no Authorization, as {login.auth} is set")
 
 
-def _retry(table: Table) -> Retry:
+def _retry(table: TableReader) -> Retry:
     retry = Retry(
         first_us=table.read("first", kinds.DELAY, "1 s", """
             The longest wait before the second attempt."""),
@@ -234,8 +236,8 @@ def _retry(table: Table) -> Retry:
     return retry
 
 
-def _answers(table: Table) -> Answers:
-    answers = Answers(
+def _answers(table: TableReader) -> StatusRules:
+    answers = StatusRules(
         retry=table.read("retry", kinds.STATUSES, [], """
             Statuses after which a message is tried again for as long as `retry.for`.
             [Examples](../deliver.md#when-a-status-means-something-else-at-your-service)."""),
@@ -248,14 +250,14 @@ def _answers(table: Table) -> Answers:
     return answers
 
 
-def _check_answers(table: Table, consumer: ConsumerDefinition) -> None:
+def _check_answers(table: TableReader, consumer: ConsumerDefinition) -> None:
     rules = consumer.answers
     named = [*rules.retry, *rules.hold, *rules.dead, *options.DONE.of(consumer)]
     for status in sorted({status for status in named if named.count(status) > 1}):
         table.findings.problem(table.key(status), f"{show(status)} twice", "each status once")
 
 
-def _breaker(table: Table) -> Breaker:
+def _breaker(table: TableReader) -> Breaker:
     breaker = Breaker(
         failures=table.read("failures", kinds.FAILURES, 10, """
             After how many failures in a row the consumer is [held](../deliver.md#what-each-answer-means). The default counts
@@ -273,13 +275,13 @@ def _breaker(table: Table) -> Breaker:
     return breaker
 
 
-def _batch(consumer: Table) -> BatchBounds | None:
+def _batch(consumer: TableReader) -> BatchLimits | None:
     table = consumer.optional_table("batch", """
         With this table, [many messages go in one request](../deliver.md#many-messages-in-one-request).""")  # fmt: skip
     if table is None:
         return None
     is_http = destinations.destination_of(consumer.text("url")) is None
-    batch = BatchBounds(
+    batch = BatchLimits(
         form=table.read("form", kinds.BATCH_FORM, REQUIRED if is_http else "ndjson", """
             What the [body](forms.md#batches) is. Queues and tables have no need of it."""),
         count=table.read("count", kinds.BATCH_COUNT, 500 if is_http else 100, """
@@ -293,8 +295,8 @@ def _batch(consumer: Table) -> BatchBounds | None:
     return batch
 
 
-def _tls_config(table: Table) -> Proof:
-    tls = Proof(
+def _tls_config(table: TableReader) -> TlsFiles:
+    tls = TlsFiles(
         authority=table.read_optional("authority", kinds.FILE, """
             The authorities (PEM) of the service's certificate, [in place of the system's](../deliver.md#tls-and-certificates)."""),
         certificate=table.read_optional("certificate", kinds.FILE, """
@@ -308,12 +310,12 @@ def _tls_config(table: Table) -> Proof:
     return tls
 
 
-def _reach(table: Table) -> Reach:
-    reach = Reach(
+def _reach(table: TableReader) -> EgressRules:
+    reach = EgressRules(
         allow=table.read("allow", kinds.NETWORKS, [], """
             The only [networks that crowd connects to](../deliver.md#which-addresses-crowd-connects-to) here; `[]` is any that
             `deny` does not name."""),
-        deny=table.read("deny", kinds.NETWORKS, list(Reach().deny), """
+        deny=table.read("deny", kinds.NETWORKS, list(EgressRules().deny), """
             Networks that crowd does not connect to here, if `allow` is empty."""),
     )  # fmt: skip
     if reach.allow:
@@ -322,7 +324,7 @@ def _reach(table: Table) -> Reach:
     return reach
 
 
-def _dead(table: Table) -> DeadLetterRetention:
+def _dead(table: TableReader) -> DeadLetterRetention:
     dead = DeadLetterRetention(
         for_us=table.read("for", kinds.DELAY, "30 d", """
             How long its dead letters are kept."""),

@@ -34,13 +34,13 @@ from crowd.config.node_tables import (
 from crowd.config.policy import Policy  # noqa: TC001  needed at runtime to decode a Configuration
 from crowd.config.policy_tables import for_pass_through, read_policy
 from crowd.config.saved import text_of
-from crowd.config.table import Findings, Setting, Table, host_of, show
+from crowd.config.table import Findings, Setting, TableReader, host_of, show
 from crowd.model.codec import pack
 from crowd.model.definition import (
     CONSUMERS_MAX,
     ROUTES_MAX,
     ConsumerDefinition,
-    KeyBounds,
+    KeyLimits,
     RouteDefinition,
     plain_fields,
 )
@@ -73,7 +73,7 @@ class Configuration(msgspec.Struct, frozen=True):
     limits: Limits
     routes: tuple[RouteDefinition, ...]
     consumers: tuple[ConsumerDefinition, ...]
-    idempotency: KeyBounds
+    idempotency: KeyLimits
     file_hash: bytes
     policies: tuple[Policy, ...] = ()
     notify: ConsumerDefinition | None = None
@@ -148,7 +148,7 @@ def read_consumer(
     ConfigurationError listing every problem.
     """
     findings = Findings(source)
-    (table,) = Table({"consumer": [content]}, "", findings).tables("consumer")
+    (table,) = TableReader({"consumer": [content]}, "", findings).tables("consumer")
     paths = None if routes is None else frozenset(routes)
     consumer = definition_tables.read_consumer(table, paths)
     if findings.problems:
@@ -204,7 +204,7 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
 
 
 def _configuration(text: str, findings: Findings) -> Configuration:
-    root = Table(_parse_toml(text, findings.source), "", findings)
+    root = TableReader(_parse_toml(text, findings.source), "", findings)
     in_cluster = root.has("cluster")
     node = read_node(root.table("node"), in_cluster=in_cluster)
     table = root.table("cluster")
@@ -251,7 +251,7 @@ def _configuration(text: str, findings: Findings) -> Configuration:
 
 
 def _routes(
-    root: Table, body_bytes: int
+    root: TableReader, body_bytes: int
 ) -> tuple[tuple[RouteDefinition, ...], tuple[RouteDefinition, ...], tuple[Policy, ...]]:
     """Return the stored routes, the pass-through routes, and the policies that are not empty."""
     if not root.has("route"):
@@ -329,7 +329,7 @@ def _check_count(findings: Findings, what: str, count: int, maximum: int) -> Non
 def _hash(
     routes: tuple[RouteDefinition, ...],
     consumers: tuple[ConsumerDefinition, ...],
-    idempotency: KeyBounds,
+    idempotency: KeyLimits,
     policies: tuple[Policy, ...],
     pass_through: tuple[RouteDefinition, ...],
 ) -> bytes:

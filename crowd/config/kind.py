@@ -1,4 +1,4 @@
-"""`Kind`, the type of a configuration value, and factories for common types.
+"""`ValueType`, the type of a configuration value, and factories for common types.
 
 A factory derives the validation and its description from the same limits, so the two cannot
 diverge. The concrete types are in `crowd.config.kinds` and `crowd.config.policy_kinds`.
@@ -30,7 +30,7 @@ class WrongItemError(ValueError):
         self.item = item
 
 
-class Kind(msgspec.Struct, Generic[T], frozen=True):
+class ValueType(msgspec.Struct, Generic[T], frozen=True):
     """The type of a configuration value.
 
     ``expected`` describes valid values in error messages and the reference. ``parse`` converts a
@@ -44,13 +44,13 @@ class Kind(msgspec.Struct, Generic[T], frozen=True):
     shown: Callable[[object], str] | None = None
 
 
-def number(minimum: int, maximum: int, expected: str = "") -> Kind[int]:
+def number(minimum: int, maximum: int, expected: str = "") -> ValueType[int]:
     """Return an integer type with inclusive limits. `expected` overrides its description."""
     description = expected or f"a whole number from {minimum} to {maximum}"
-    return Kind(description, 0, _bounded(_integer, minimum, maximum))
+    return ValueType(description, 0, _bounded(_integer, minimum, maximum))
 
 
-def share(minimum: int, maximum: int, hint: str = "") -> Kind[float]:
+def share(minimum: int, maximum: int, hint: str = "") -> ValueType[float]:
     """Return a floating-point type with inclusive limits. It also accepts integers."""
 
     def parse(value: Any) -> float:
@@ -58,22 +58,22 @@ def share(minimum: int, maximum: int, hint: str = "") -> Kind[float]:
             raise ValueError
         return float(value)
 
-    return Kind(f"a number from {minimum} to {maximum}{hint}", 1.0, parse)
+    return ValueType(f"a number from {minimum} to {maximum}{hint}", 1.0, parse)
 
 
-def size(minimum: str, maximum: str, hint: str = "") -> Kind[int]:
+def size(minimum: str, maximum: str, hint: str = "") -> ValueType[int]:
     """Return a size type with inclusive limits, parsed to bytes."""
     parse = _bounded(size_bytes, size_bytes(minimum), size_bytes(maximum))
-    return Kind(f'a size from "{minimum}" to "{maximum}"{hint}', 0, parse)
+    return ValueType(f'a size from "{minimum}" to "{maximum}"{hint}', 0, parse)
 
 
-def duration(minimum: str, maximum: str, hint: str = "") -> Kind[int]:
+def duration(minimum: str, maximum: str, hint: str = "") -> ValueType[int]:
     """Return a duration type with inclusive limits, parsed to microseconds."""
     parse = _bounded(duration_us, duration_us(minimum), duration_us(maximum))
-    return Kind(f'a duration from "{minimum}" to "{maximum}", with its unit{hint}', 0, parse)
+    return ValueType(f'a duration from "{minimum}" to "{maximum}", with its unit{hint}', 0, parse)
 
 
-def one_of(*values: T, blank: T | None = None) -> Kind[T]:
+def one_of(*values: T, blank: T | None = None) -> ValueType[T]:
     """Return a string enumeration type. Its error placeholder is `blank` or the first value."""
 
     def parse(value: Any) -> T:
@@ -82,7 +82,7 @@ def one_of(*values: T, blank: T | None = None) -> Kind[T]:
         return values[values.index(value)]  # the constant keeps its literal type
 
     *others, last = (f'"{value}"' for value in values)
-    return Kind(f"{', '.join(others)} or {last}", blank or values[0], parse)
+    return ValueType(f"{', '.join(others)} or {last}", blank or values[0], parse)
 
 
 def array(
@@ -91,11 +91,11 @@ def array(
     minimum: int = 0,
     most: int = _ITEMS_MAX,
     shown: Callable[[object], str] | None = None,
-) -> Kind[tuple[str, ...]]:
+) -> ValueType[tuple[str, ...]]:
     """Return an array type of distinct items, each parsed by `parse` and described as `what`."""
     count = f"{minimum} to {most} " if minimum else f"at most {most} "
     description = f"an array of {count if most < _ITEMS_MAX else ''}{what}"
-    return Kind(description, (), each(parse, minimum, most), shown)
+    return ValueType(description, (), each(parse, minimum, most), shown)
 
 
 def each(

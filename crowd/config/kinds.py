@@ -11,7 +11,7 @@ from urllib.parse import quote, unquote, urlsplit
 import msgspec
 from werkzeug.routing import Map, Rule
 
-from crowd.config.kind import Kind, array, duration, matching, number, one_of, share, size
+from crowd.config.kind import ValueType, array, duration, matching, number, one_of, share, size
 from crowd.config.table import host_of, outline, redacted
 from crowd.model.definition import NETWORKS_MAX, ROUTES_MAX, SCHEDULE_MAX, SECRETS_MAX, read_start
 from crowd.model.idempotency import KEYS_MAX
@@ -286,46 +286,48 @@ def _file(value: Any) -> str:
     return text
 
 
-TEXT: Final = Kind("a string that is not empty", "", _text)
+TEXT: Final = ValueType("a string that is not empty", "", _text)
 
 # Absolute, because a definition is shared by all nodes, wherever their configuration files are.
-FILE: Final = Kind("the absolute path of a file, the same on every node", "", _file)
+FILE: Final = ValueType("the absolute path of a file, the same on every node", "", _file)
 
-NAME: Final = Kind(
+NAME: Final = ValueType(
     "a name of a-z, 0-9 and '-', at most 63 long, beginning and ending with a letter or digit",
     "",
     matching(_LABEL),  # a DNS label, because names appear in certificates
 )
 
-ENDPOINT: Final = Kind('a Twisted endpoint string such as "tcp:2104"', "", _endpoint)
+ENDPOINT: Final = ValueType('a Twisted endpoint string such as "tcp:2104"', "", _endpoint)
 PRODUCER_PORTS: Final = array(
     'Twisted endpoint strings such as ["tcp:2104"], "haproxy:" or "tls:" before each',
     _producer_port,
     1,
 )
-CLIENTS: Final[Kind[Literal["require", "ask"]]] = one_of("require", "ask")
+CLIENTS: Final[ValueType[Literal["require", "ask"]]] = one_of("require", "ask")
 HOSTS: Final = array('names or addresses without ports, such as ["crowd.example", "[::1]"]', _host)
-PEERS: Final[Kind[dict[str, str]]] = Kind(
+PEERS: Final[ValueType[dict[str, str]]] = ValueType(
     'a table of name = "host:port", 1 to 32 members, no address twice', {}, _peers
 )
 
-URL: Final = Kind(
+URL: Final = ValueType(
     'a URL such as "http://127.0.0.1:8080", without query or user', "", _url, shown=host_of
 )
-WEBHOOK_URL: Final = Kind(
+WEBHOOK_URL: Final = ValueType(
     'a URL such as "https://hooks.example/T0/B0"', "", _webhook_url, shown=host_of
 )
-PAGE: Final = Kind(
+PAGE: Final = ValueType(
     'a URL such as "https://shop.example/thanks", or a path such as "/thanks"', "", _redirect_url
 )
-PATH: Final = Kind('a path that begins with "/"', "", _path, shown=outline)
-RULE: Final = Kind('a path in Klein\'s rule syntax, such as "/leads" or "/<path:rest>"', "", _rule)
+PATH: Final = ValueType('a path that begins with "/"', "", _path, shown=outline)
+RULE: Final = ValueType(
+    'a path in Klein\'s rule syntax, such as "/leads" or "/<path:rest>"', "", _rule
+)
 RULES: Final = array("routes' paths", _rule)
 METHODS: Final = msgspec.structs.replace(
     array("methods in capitals, without GET, HEAD, OPTIONS, CONNECT and TRACE", _method),
     blank=("POST",),  # an empty placeholder would cause a second, misleading error
 )
-READS: Final[Kind[Literal["proxy", "refuse"]]] = one_of("proxy", "refuse", blank="refuse")
+READS: Final[ValueType[Literal["proxy", "refuse"]]] = one_of("proxy", "refuse", blank="refuse")
 
 # 16 MiB: a message must fit in one log entry, and an entry in one peer frame.
 BODY: Final = size("1 B", "16 MiB")
@@ -333,7 +335,7 @@ SIZE: Final = size("1 MiB", "1024 TiB", ", with its unit")
 # Each backlog message takes under 3 bytes of memory on every node, so at most 3 GB.
 MESSAGES: Final = number(1, 1_000_000_000)
 # One slot is kept free for the next key, so a limit of 1 would remember nothing.
-KEYS: Final = Kind(f"a whole number from 2 to {KEYS_MAX}, or 0 for none", 0, _keys)
+KEYS: Final = ValueType(f"a whole number from 2 to {KEYS_MAX}, or 0 for none", 0, _keys)
 # Under a second, a producer has no time to retry. Over a month, the key count is the real limit.
 WINDOW: Final = duration("1 s", "30 d")
 WORKERS: Final = number(0, WORKERS_MAX)
@@ -347,35 +349,35 @@ IDLE: Final = duration("10 s", "24 h")
 TIMEOUT: Final = duration("10 ms", "1 h")
 DELAY: Final = duration("1 ms", "365 d")
 RETENTION: Final = duration("0 s", "365 d")
-RATE: Final = Kind('a rate such as "200/s", "30/min" or "10/h"', "", _rate)
+RATE: Final = ValueType('a rate such as "200/s", "30/min" or "10/h"', "", _rate)
 FACTOR: Final = share(1, 1_000)
-ORDER: Final = Kind(
+ORDER: Final = ValueType(
     '"none", "all", "path", "header:NAME" or "json:/pointer" (RFC 6901)', "none", _order
 )
-FROM: Final = Kind(
+FROM: Final = ValueType(
     '"now", "beginning", "position:123" or a time such as "2026-11-24T12:00:00Z"',
     "now",
     _start_position,
 )
-WHEN_FULL: Final[Kind[Literal["refuse", "skip"]]] = one_of("refuse", "skip")
-ON_DEAD: Final[Kind[Literal["release", "hold"]]] = one_of("release", "hold")
-FORM: Final[Kind[Literal["request", "cloudevents-binary", "cloudevents-structured"]]] = one_of(
+WHEN_FULL: Final[ValueType[Literal["refuse", "skip"]]] = one_of("refuse", "skip")
+ON_DEAD: Final[ValueType[Literal["release", "hold"]]] = one_of("release", "hold")
+FORM: Final[ValueType[Literal["request", "cloudevents-binary", "cloudevents-structured"]]] = one_of(
     "request", "cloudevents-binary", "cloudevents-structured"
 )
-BATCH_FORM: Final[Kind[Literal["ndjson", "json", "cloudevents", "bulk"]]] = one_of(
+BATCH_FORM: Final[ValueType[Literal["ndjson", "json", "cloudevents", "bulk"]]] = one_of(
     "ndjson", "json", "cloudevents", "bulk"
 )
 BATCH_COUNT: Final = number(1, 10_000)
 LINGER: Final = duration("0 s", "1 min")
-FLAG: Final = Kind("true or false", False, _flag)
-LOG_LEVEL: Final[Kind[Literal["debug", "info", "warn", "error"]]] = one_of(
+FLAG: Final = ValueType("true or false", False, _flag)
+LOG_LEVEL: Final[ValueType[Literal["debug", "info", "warn", "error"]]] = one_of(
     "debug", "info", "warn", "error"
 )
 ATTEMPTS: Final = number(0, 1_000_000, "a whole number, 0 for no bound")
 FAILURES: Final = number(1, 10_000)
 SHARE: Final = share(0, 1)
 RATIO: Final = share(0, 2, ", above 1 for never")
-SCHEDULE: Final[Kind[tuple[int, ...]]] = Kind(
+SCHEDULE: Final[ValueType[tuple[int, ...]]] = ValueType(
     '"patient", or an array of at most 64 durations such as ["5 s", "5 min"]', (), _schedule
 )
 STATUSES: Final = array(
@@ -386,13 +388,13 @@ _REFERENCES: Final = 'references such as ["file:/etc/crowd/secret", "env:SECRET"
 # An invalid reference may be the secret itself, so never echo it.
 SECRETS: Final = array(_REFERENCES, _secret, 0, SECRETS_MAX, shown=redacted)
 SIGNATURE_SECRETS: Final = array(_REFERENCES, _secret, 1, SECRETS_MAX, shown=redacted)
-SECRET: Final = Kind(
+SECRET: Final = ValueType(
     'a reference such as "file:/etc/crowd/password" or "env:PASSWORD"',
     "",
     _secret,
     shown=redacted,
 )
-USER: Final = Kind(
+USER: Final = ValueType(
     'a name without a colon, or a reference such as "file:/etc/crowd/user" or "env:USER"',
     "",
     _user,
@@ -401,7 +403,7 @@ USER: Final = Kind(
 HEADER_NAMES: Final = array(
     'names of headers such as ["Content-Type"]', matching(TOKEN), 0, FIELDS_MAX
 )
-FIELDS: Final[Kind[tuple[tuple[str, str], ...]]] = Kind(
+FIELDS: Final[ValueType[tuple[tuple[str, str], ...]]] = ValueType(
     f'a table of at most {FIELDS_MAX} headers such as {{ X-Api-Key = "file:/etc/crowd/key" }}, each with a reference; '
     "none that crowd writes, or that is about the body or the connection",
     (),

@@ -10,8 +10,8 @@ from __future__ import annotations
 import msgspec
 
 from crowd.config import kinds, options, policy_kinds
-from crowd.config.table import REQUIRED, Table, show
-from crowd.model.definition import KeyBounds
+from crowd.config.table import REQUIRED, TableReader, show
+from crowd.model.definition import KeyLimits
 
 
 class ProducerPortTLS(msgspec.Struct, frozen=True):
@@ -77,7 +77,7 @@ class Limits(msgspec.Struct, frozen=True):
     options: tuple[tuple[str, str], ...] = ()
 
 
-def read_node(table: Table, *, in_cluster: bool) -> NodeSettings:
+def read_node(table: TableReader, *, in_cluster: bool) -> NodeSettings:
     """Read the ``[node]`` table."""
     node = NodeSettings(
         name=table.read("name", kinds.NAME, REQUIRED if in_cluster else "single", """
@@ -142,7 +142,7 @@ def read_node(table: Table, *, in_cluster: bool) -> NodeSettings:
     return node
 
 
-def _port_tls(node: Table) -> ProducerPortTLS | None:
+def _port_tls(node: TableReader) -> ProducerPortTLS | None:
     table = node.optional_table("tls", """
         TLS 1.2 and 1.3 for the `tls:` ports of `node.http`. [SIGHUP](../operate.md#renew-certificates-and-tokens) reads the
         files again.""")  # fmt: skip
@@ -164,7 +164,7 @@ def _port_tls(node: Table) -> ProducerPortTLS | None:
     return tls
 
 
-def read_cluster(table: Table, node: NodeSettings) -> Cluster:
+def read_cluster(table: TableReader, node: NodeSettings) -> Cluster:
     """Read the ``[cluster]`` table, which must list `node` as a member."""
     cluster = Cluster(
         name=table.read("name", kinds.NAME, about="""
@@ -190,7 +190,7 @@ def read_cluster(table: Table, node: NodeSettings) -> Cluster:
     return cluster
 
 
-def read_limits(table: Table, node: NodeSettings) -> tuple[Limits, KeyBounds]:
+def read_limits(table: TableReader, node: NodeSettings) -> tuple[Limits, KeyLimits]:
     """Read ``[limits]`` into the node's limits and the cluster-wide idempotency key limits."""
     retention = "0 s" if options.RETAIN.of(node) is None else "24 h"
     limits = Limits(
@@ -217,7 +217,7 @@ def read_limits(table: Table, node: NodeSettings) -> tuple[Limits, KeyBounds]:
             How long a producer's connection may be idle. Choose more than your balancer does, so that the balancer closes first.""") / 1e6,
         options=options.LIMITS.read(table),
     )  # fmt: skip
-    keys = KeyBounds(
+    keys = KeyLimits(
         window_us=table.read("idempotency_window", kinds.WINDOW, "24 h", """
             How long an [`Idempotency-Key`](../post.md#retry-without-storing-twice) is remembered. This and `idempotency_keys`
             hold for the whole cluster: the file that was applied last counts."""),

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, Type
 import msgspec
 
 from crowd.config import kinds
-from crowd.config.kind import Kind, number
+from crowd.config.kind import ValueType, number
 
 if TYPE_CHECKING:
-    from crowd.config.table import Table
+    from crowd.config.table import TableReader
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
 T = TypeVar("T")
@@ -35,7 +35,7 @@ TEXT_MAX: Final = 4_096
 _Plain: TypeAlias = str | int | float | bool | list[Any] | dict[str, Any]
 
 
-class _Optioned(Protocol):
+class _HasOptions(Protocol):
     """Any value with options: a route or consumer definition, a policy, or node settings."""
 
     @property
@@ -50,12 +50,12 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
     """
 
     name: str
-    kind: Kind[T]
+    kind: ValueType[T]
     default: _Plain | None
     about: str
     since: int
 
-    def of(self, definition: _Optioned) -> T:
+    def of(self, definition: _HasOptions) -> T:
         """Return this option's value in `definition`. It is parsed on each call, so cache it.
 
         A value from a newer version that is invalid here yields the default. `OptionSet.check`
@@ -70,7 +70,7 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
     def _parse(self, value: Any) -> T:
         return self.kind.parse(value) if value is not None else None  # type: ignore[return-value]
 
-    def read(self, table: Table) -> str:
+    def read(self, table: TableReader) -> str:
         """Read this option from a table and return it as JSON, or "" if it has its default."""
         *tables, key = self.name.split(".")
         for name in tables:
@@ -84,13 +84,13 @@ class Option(msgspec.Struct, Generic[T], frozen=True):
         return text
 
     @property
-    def _as_text(self) -> Kind[str]:
+    def _as_text(self) -> ValueType[str]:
         def parse(value: Any) -> str:
             if self._parse(value) == self._parse(self.default):
                 return ""
             return msgspec.json.encode(value, order="deterministic").decode()
 
-        return Kind(self.kind.expected, "", parse, self.kind.shown)
+        return ValueType(self.kind.expected, "", parse, self.kind.shown)
 
 
 class OptionSet:
@@ -102,14 +102,14 @@ class OptionSet:
 
     @overload
     def add(
-        self, name: str, kind: Kind[T], default: None, about: str, *, since: int = 0
+        self, name: str, kind: ValueType[T], default: None, about: str, *, since: int = 0
     ) -> Option[T | None]: ...
     @overload
     def add(
-        self, name: str, kind: Kind[T], default: _Plain, about: str, *, since: int = 0
+        self, name: str, kind: ValueType[T], default: _Plain, about: str, *, since: int = 0
     ) -> Option[T]: ...
     def add(
-        self, name: str, kind: Kind[T], default: _Plain | None, about: str, *, since: int = 0
+        self, name: str, kind: ValueType[T], default: _Plain | None, about: str, *, since: int = 0
     ) -> Option[Any]:
         """Declare an option. A dot in its name denotes a subtable, as in ``answers.done``.
 
@@ -120,12 +120,12 @@ class OptionSet:
         option = self.known[name] = Option(name, kind, default, about, since)
         return option
 
-    def add_internal(self, name: str, kind: Kind[T], *, since: int) -> Option[T | None]:
+    def add_internal(self, name: str, kind: ValueType[T], *, since: int) -> Option[T | None]:
         """Declare an option that only an operator's request can set, never a file."""
         self._internal.add(name)
         return self.add(name, kind, None, "", since=since)
 
-    def read(self, table: Table) -> tuple[tuple[str, str], ...]:
+    def read(self, table: TableReader) -> tuple[tuple[str, str], ...]:
         """Read the non-default options from `table`, recording any problems there."""
         there = sorted(self.known.keys() - self._internal)
         read = ((name, self.known[name].read(table)) for name in there)
@@ -158,7 +158,7 @@ class OptionSet:
             raise ValueError(f"{name}: found {text}; this version of crowd knows {expected}")
 
 
-class Login:
+class CredentialOptions:
     """The credential options with which crowd authenticates to a consumer or upstream."""
 
     def __init__(self, where: OptionSet, prefix: str = "") -> None:
@@ -187,9 +187,9 @@ LIMITS: Final = OptionSet()
 NOTIFY: Final = OptionSet()
 """Options of the alert webhook, which is modelled as a consumer but never replicated."""
 
-LOGIN: Final = Login(CONSUMER)
-NOTIFY_LOGIN: Final = Login(NOTIFY)
-UPSTREAM_LOGIN: Final = Login(ROUTE, "upstream_")
+LOGIN: Final = CredentialOptions(CONSUMER)
+NOTIFY_LOGIN: Final = CredentialOptions(NOTIFY)
+UPSTREAM_LOGIN: Final = CredentialOptions(ROUTE, "upstream_")
 """Prefixed to distinguish them from the route's keys for authenticating producers."""
 
 LOG_LEVEL: Final = NODE.add("log_level", kinds.LOG_LEVEL, "info", """

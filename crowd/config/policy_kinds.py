@@ -6,7 +6,7 @@ import ipaddress
 import re
 from typing import Any, Final, Literal
 
-from crowd.config.kind import Kind, array, duration, each, matching, number, one_of, size
+from crowd.config.kind import ValueType, array, duration, each, matching, number, one_of, size
 from crowd.config.kinds import TOKEN
 from crowd.config.policy import FORMS, UNIX
 from crowd.config.table import redacted
@@ -89,8 +89,8 @@ def _origins(value: Any) -> tuple[str, ...]:
     return origins
 
 
-REQUIRE: Final[Kind[Literal["all", "any"]]] = one_of("all", "any")
-KEY_FROM: Final[Kind[tuple[str, ...]]] = Kind(
+REQUIRE: Final[ValueType[Literal["all", "any"]]] = one_of("all", "any")
+KEY_FROM: Final[ValueType[tuple[str, ...]]] = ValueType(
     'an array of "bearer", "basic" and "header:NAME", each once', (), each(_key_source, 1, 4)
 )
 HASHES: Final = array(
@@ -101,13 +101,13 @@ HASHES: Final = array(
     shown=redacted,  # an invalid hash may be the key itself
 )
 
-ORIGINS: Final[Kind[tuple[str, ...]]] = Kind(
+ORIGINS: Final[ValueType[tuple[str, ...]]] = ValueType(
     'an array of at most 64 origins such as ["https://shop.example", "https://*.shop.example"], '
     'or ["*"]',
     (),
     _origins,
 )
-FIELDS: Final[Kind[tuple[str, ...]]] = Kind(
+FIELDS: Final[ValueType[tuple[str, ...]]] = ValueType(
     'an array of at most 64 names of header fields, or ["*"]', (), _names_or_any
 )
 # Chromium caches a preflight response for at most two hours, and Firefox for a day.
@@ -120,7 +120,9 @@ DEPTH: Final = number(1, DEPTH_MAX)
 HEAD: Final = size("256 B", "32 KiB")
 HEADER_COUNT: Final = number(4, 128)
 BURST: Final = number(1, 100_000)
-BY: Final[Kind[Literal["credential", "address"]]] = one_of("credential", "address", blank="address")
+BY: Final[ValueType[Literal["credential", "address"]]] = one_of(
+    "credential", "address", blank="address"
+)
 PROXIES: Final = array(
     'networks such as ["10.0.0.0/8", "fe80::/10"], "unix" among them or not',
     _proxy,
@@ -131,16 +133,16 @@ PROXY_FIELD: Final = one_of("X-Forwarded-For", "Forwarded")
 SIGNED: Final = one_of(*FORMS, "hmac")
 # A lower limit would reject slight clock skew, and a higher one would allow late replay attacks.
 TOLERANCE: Final = duration("1 s", "24 h")
-IDEMPOTENCY: Final[Kind[Literal["header", "event"]]] = one_of("header", "event")
-ANSWER: Final[Kind[Literal["crowd", "upstream"]]] = one_of("crowd", "upstream")
+IDEMPOTENCY: Final[ValueType[Literal["header", "event"]]] = one_of("header", "event")
+ANSWER: Final[ValueType[Literal["crowd", "upstream"]]] = one_of("crowd", "upstream")
 # Below the timeout for a connection that is waiting for a response (`crowd.http.server.limits`).
 WAIT: Final = duration("0 s", "1 min")
 UPSTREAM_WAIT: Final = duration("1 s", "1 min", ', as answer = "upstream"')
-FIELD: Final = Kind("the name of a header field", "", header_name)
-PREFIX: Final = Kind("at most 40 printable ASCII characters, no spaces", "", matching(_PREFIX))
-ENCODING: Final[Kind[Literal["hex", "base64"]]] = one_of("hex", "base64")
-HASH: Final[Kind[Literal["sha256", "sha512", "sha1"]]] = one_of("sha256", "sha512", "sha1")
-TEMPLATE: Final = Kind(
+FIELD: Final = ValueType("the name of a header field", "", header_name)
+PREFIX: Final = ValueType("at most 40 printable ASCII characters, no spaces", "", matching(_PREFIX))
+ENCODING: Final[ValueType[Literal["hex", "base64"]]] = one_of("hex", "base64")
+HASH: Final[ValueType[Literal["sha256", "sha512", "sha1"]]] = one_of("sha256", "sha512", "sha1")
+TEMPLATE: Final = ValueType(
     "printable ASCII with {body} in it once, and {timestamp} or not", "", _template
 )
 CERTIFICATE_NAMES: Final = array(

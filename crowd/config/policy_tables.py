@@ -28,7 +28,7 @@ from crowd.config.table import show
 from crowd.model.quantity import rate_per_s
 
 if TYPE_CHECKING:
-    from crowd.config.table import Table
+    from crowd.config.table import TableReader
 
 SCHEMA_BYTES_MAX: Final = 1024 * 1024
 """Ten times the largest realistic schema. Schemas are compiled at startup and on every SIGHUP."""
@@ -39,7 +39,7 @@ KEYS_MAX: Final = 1_000
 """Maximum producers with API keys on one route. More than that call for a dedicated service."""
 
 
-def read_policy(route: Table, path: str, methods: tuple[str, ...], body_bytes: int) -> Policy:
+def read_policy(route: TableReader, path: str, methods: tuple[str, ...], body_bytes: int) -> Policy:
     """Read the policy of the route at `path`, recording any problems in `route`.
 
     `body_bytes` is the node-wide body size limit.
@@ -86,7 +86,7 @@ def read_policy(route: Table, path: str, methods: tuple[str, ...], body_bytes: i
     )
 
 
-def for_pass_through(route: Table, policy: Policy) -> Policy:
+def for_pass_through(route: TableReader, policy: Policy) -> Policy:
     """Return the policy of a route with ``store = false``, and report the keys that cannot apply to it.
 
     A check that would be skipped is an error. A key that only concerns stored messages is a warning.
@@ -102,7 +102,7 @@ def for_pass_through(route: Table, policy: Policy) -> Policy:
     )
 
 
-def _keys(route: Table) -> tuple[KeyPolicy, ...]:
+def _keys(route: TableReader) -> tuple[KeyPolicy, ...]:
     keys = []
     for table in route.optional_tables("key", """
         A table `[[route.key]]` for each [producer with a key](../post.md#keys), at most 1 000.""",
@@ -127,7 +127,7 @@ def _keys(route: Table) -> tuple[KeyPolicy, ...]:
     return tuple(keys)
 
 
-def _signature(route: Table) -> SignaturePolicy | None:
+def _signature(route: TableReader) -> SignaturePolicy | None:
     table = route.optional_table("signature", """
         With this table, requests must be [signed as a service signs its
         webhooks](../post.md#take-webhooks-from-other-services).""")  # fmt: skip
@@ -161,7 +161,7 @@ _ID: Final = """
     The field with the id, if a service gives it another name."""
 
 
-def _renamed_scheme(table: Table, form: SignatureScheme) -> SignatureScheme | None:
+def _renamed_scheme(table: TableReader, form: SignatureScheme) -> SignatureScheme | None:
     """Return a provider's scheme with the configured header names, or None if none is set."""
     names = {
         key: name
@@ -171,7 +171,7 @@ def _renamed_scheme(table: Table, form: SignatureScheme) -> SignatureScheme | No
     return msgspec.structs.replace(form, **names) if names else None
 
 
-def _custom_scheme(table: Table) -> SignatureScheme:
+def _custom_scheme(table: TableReader) -> SignatureScheme:
     form = SignatureScheme(
         header=table.read("header", policy_kinds.FIELD, about=_HEADER),
         prefix=table.read("prefix", policy_kinds.PREFIX, "", """
@@ -189,7 +189,7 @@ def _custom_scheme(table: Table) -> SignatureScheme:
     return form
 
 
-def _certificates(route: Table) -> tuple[CertificatePolicy, ...]:
+def _certificates(route: TableReader) -> tuple[CertificatePolicy, ...]:
     certificates = []
     for table in route.optional_tables("certificate", """
         A table `[[route.certificate]]` for each [producer with a certificate](../post.md#certificates).""",
@@ -208,7 +208,7 @@ def _certificates(route: Table) -> tuple[CertificatePolicy, ...]:
     return tuple(certificates)
 
 
-def _cors(route: Table) -> CorsPolicy | None:
+def _cors(route: TableReader) -> CorsPolicy | None:
     table = route.optional_table("cors", """
         With this table, [pages of other origins may post](../post.md#post-from-a-browser), if it names them.""")  # fmt: skip
     if table is None:
@@ -239,7 +239,7 @@ def _cors(route: Table) -> CorsPolicy | None:
     return cors
 
 
-def _content(route: Table, body_bytes: int) -> ContentPolicy | None:
+def _content(route: TableReader, body_bytes: int) -> ContentPolicy | None:
     table = route.optional_table("content", """
         With this table, crowd [checks what is posted](../post.md#check-what-comes-in) before it stores it.""")  # fmt: skip
     if table is None:
@@ -280,7 +280,7 @@ def _content(route: Table, body_bytes: int) -> ContentPolicy | None:
     return content
 
 
-def _schema_text(table: Table, path: str) -> str | None:
+def _schema_text(table: TableReader, path: str) -> str | None:
     """Read and validate a JSON Schema file. On failure, record the problem and return None."""
     key = table.key("schema")
     try:
@@ -302,7 +302,7 @@ def _schema_text(table: Table, path: str) -> str | None:
     return text
 
 
-def _rate(route: Table, *, requires_auth: bool) -> RatePolicy | None:
+def _rate(route: TableReader, *, requires_auth: bool) -> RatePolicy | None:
     table = route.optional_table("rate", """
         With this table, a producer [posts only so often](../post.md#check-what-comes-in), and else gets 429. Each node counts
         for itself, and each of its `workers`.""")  # fmt: skip

@@ -100,11 +100,11 @@ def _validator(document: Any) -> Any:
         document,
         retriever=_refuse_fetch,
         pattern_options=jsonschema_rs.RegexOptions(),
-        keywords={"uniqueItems": _Unique},
+        keywords={"uniqueItems": _UniqueItemsKeyword},
     )
 
 
-class _Unique:
+class _UniqueItemsKeyword:
     """A linear-time implementation of the ``uniqueItems`` keyword."""
 
     def __init__(self, parent: Any, asked: bool, path: Any) -> None:  # noqa: FBT001  library API

@@ -19,7 +19,7 @@ from crowd.config.kind import WrongItemError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.config.kind import Kind
+    from crowd.config.kind import ValueType
 
 T = TypeVar("T")
 
@@ -67,7 +67,7 @@ class Findings:
         self.problems.append(f"{self.source}: {key}: found {found}; expected {expected}")
 
 
-class Table:
+class TableReader:
     """A reader for one TOML table. Call `close` after reading it to report unknown keys."""
 
     def __init__(self, content: dict[str, Any], place: str, findings: Findings) -> None:
@@ -76,7 +76,7 @@ class Table:
         self.findings = findings
         self._read_keys: list[str] = []
         self._formatters: dict[str, Callable[[object], str]] = {}
-        self._tables: dict[str, Table] = {}
+        self._tables: dict[str, TableReader] = {}
         self._is_closed = False
 
     def key(self, name: str) -> str:
@@ -96,7 +96,7 @@ class Table:
         """Resolve a configured path against the configuration file's directory."""
         return str(self.findings.directory.absolute() / path)
 
-    def read(self, name: str, kind: Kind[T], default: object = REQUIRED, about: str = "") -> T:
+    def read(self, name: str, kind: ValueType[T], default: object = REQUIRED, about: str = "") -> T:
         """Parse and return a key's value, using the TOML value `default` if it is absent.
 
         `about` is the key's Markdown text for the reference.
@@ -120,7 +120,7 @@ class Table:
         self.findings.settings.append(setting)
         return meant
 
-    def read_optional(self, name: str, kind: Kind[T], about: str = "") -> T | None:
+    def read_optional(self, name: str, kind: ValueType[T], about: str = "") -> T | None:
         """Parse and return a key's value, or return None if it is absent."""
         if name in self._content:
             return self.read(name, kind, None, about)
@@ -128,7 +128,7 @@ class Table:
         self.note(name, "not set", kind.expected, about)
         return None
 
-    def table(self, name: str) -> Table:
+    def table(self, name: str) -> TableReader:
         """Return the subtable `name`, empty if absent. Repeated calls return the same object."""
         if name in self._tables:
             return self._tables[name]
@@ -137,10 +137,10 @@ class Table:
         if not isinstance(content, dict):
             self.problem(name, "a table", found=outline(content))
             content = {}
-        table = self._tables[name] = Table(content, self.key(name), self.findings)
+        table = self._tables[name] = TableReader(content, self.key(name), self.findings)
         return table
 
-    def optional_table(self, name: str, about: str = "") -> Table | None:
+    def optional_table(self, name: str, about: str = "") -> TableReader | None:
         """Return the subtable `name`, or None if it is absent."""
         table = self.table(name)
         if self.has(name):
@@ -148,14 +148,14 @@ class Table:
         self.note(name, "not set", about=about)
         return None
 
-    def optional_tables(self, name: str, about: str) -> list[Table]:
+    def optional_tables(self, name: str, about: str) -> list[TableReader]:
         """Return an optional array of tables, recording it as "not set" if it is absent."""
         tables = self.tables(name)
         if not self.has(name):
             self.note(name, "not set", about=about)
         return tables
 
-    def tables(self, name: str) -> list[Table]:
+    def tables(self, name: str) -> list[TableReader]:
         """Return an array of tables, each labelled in messages by its name, path or number."""
         self._read_keys.append(name)
         contents = self._content.get(name, [])
@@ -169,7 +169,7 @@ class Table:
             by_path = content.get("path", number) if name == "route" else number
             called = content.get("name", by_path)
             called = called if isinstance(called, str) and called.isprintable() else number
-            tables.append(Table(content, f"{self.key(name)}[{called}]", self.findings))
+            tables.append(TableReader(content, f"{self.key(name)}[{called}]", self.findings))
         return tables
 
     def problem(self, name: str, expected: str, *, found: str | None = None) -> None:

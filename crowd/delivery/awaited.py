@@ -53,7 +53,7 @@ Most waiters are notified earlier, by the attempt itself.
 """
 
 
-class Ending(msgspec.Struct, frozen=True, gc=False):
+class WaitResult(msgspec.Struct, frozen=True, gc=False):
     """A message's final state for one consumer, with the response if it can be returned.
 
     Without a response, ``status`` is 0. ``settled`` means that the reason for settling is not
@@ -71,10 +71,10 @@ class Ending(msgspec.Struct, frozen=True, gc=False):
         return len(self.body) + sum(len(name) + len(value) for name, value in self.headers)
 
 
-UNKNOWN: Final = Ending("unknown")
+UNKNOWN: Final = WaitResult("unknown")
 
 
-class Ends(Protocol):
+class SettlementQueries(Protocol):
     """The ledger queries that the waiter table needs."""
 
     def settled_of(
@@ -88,18 +88,18 @@ class Ends(Protocol):
         """Return a message's recorded final state for a consumer, or None if it is pending."""
 
 
-class _Asking(NamedTuple):
+class _ResponseWaiter(NamedTuple):
     until_s: float
-    tell: Callable[[Ending], None]
+    tell: Callable[[WaitResult], None]
 
 
-class _KeptEnding(NamedTuple):
+class _CachedResult(NamedTuple):
     until_s: float
-    ending: Ending
+    ending: WaitResult
     is_certain: bool  # if False, the ledger must confirm it first
 
 
-class _OfConsumer:
+class _ConsumerWaiters:
     """One consumer's waiters, by position and node, and its results that await commit.
 
     The results are limited by `crowd.delivery.planning.endings`, or by the number of recently
@@ -109,21 +109,21 @@ class _OfConsumer:
     __slots__ = ("asked", "dying", "is_passed_over", "look_s")
 
     def __init__(self) -> None:
-        self.asked: dict[Position, dict[str, _Asking]] = {}
+        self.asked: dict[Position, dict[str, _ResponseWaiter]] = {}
         self.dying: set[Position] = set()
         self.look_s = float("-inf")
         self.is_passed_over = False
 
 
-class Awaited:
+class ResponseWaiters:
     """The table of waiters and cached responses. Used in the reactor thread only."""
 
     def __init__(self) -> None:
-        self._by_consumer: dict[ConsumerId, _OfConsumer] = {}
+        self._by_consumer: dict[ConsumerId, _ConsumerWaiters] = {}
         self._waiter_count = 0
-        self._cache: OrderedDict[tuple[ConsumerId, Position], _KeptEnding] = OrderedDict()
+        self._cache: OrderedDict[tuple[ConsumerId, Position], _CachedResult] = OrderedDict()
         self._cache_bytes = 0
-        self._pinned: OrderedDict[tuple[ConsumerId, Position], _KeptEnding] = OrderedDict()
+        self._pinned: OrderedDict[tuple[ConsumerId, Position], _CachedResult] = OrderedDict()
         self._pinned_bytes = 0
         self.is_deferred: Callable[[ConsumerId, Position], bool] = lambda *_: False
         """Returns whether a new waiter is told at once that the response is delayed."""
@@ -143,7 +143,7 @@ class Awaited:
         """Whether a client waits for a response whose outcome is not in the ledger yet."""
         return any(not of.dying.isdisjoint(of.asked) for of in self._by_consumer.values())
 
-    def has_capacity_for(self, result: Ending) -> bool:
+    def has_capacity_for(self, result: WaitResult) -> bool:
         """Return whether a response fits within the memory limit."""
         size = result.size_bytes
         return size <= SMALL_BYTES or self._pinned_bytes + size <= PINNED_BYTES_MAX
@@ -175,7 +175,7 @@ class Awaited:
     # --- Calls from waiters ---
 
     def ask(
-        self, consumer: ConsumerId, position: Position, who: str, callback: Callable[[Ending], None],
+        self, consumer: ConsumerId, position: Position, who: str, callback: Callable[[WaitResult], None],
         now_s: float, until_s: float, end: State | None,
     ) -> None:  # fmt: skip
         """Register `callback` to be called once with the message's result, possibly at once.
@@ -193,7 +193,7 @@ class Awaited:
             callback(kept.ending)
             return
         if end is not None:
-            callback(Ending(end))
+            callback(WaitResult(end))
             return
         is_deferred = kept is None and self.is_deferred(consumer, position)
         if is_deferred:
@@ -201,7 +201,7 @@ class Awaited:
         if is_deferred or self._is_full(now_s):
             callback(UNKNOWN)
             return
-        waiters = self._by_consumer.setdefault(consumer, _OfConsumer()).asked.setdefault(
+        waiters = self._by_consumer.setdefault(consumer, _ConsumerWaiters()).asked.setdefault(
             position, {}
         )
         before = waiters.get(who)
@@ -209,7 +209,7 @@ class Awaited:
             self._waiter_count += 1
         else:
             until_s = max(until_s, before.until_s)
-        waiters[who] = _Asking(until_s, callback)
+        waiters[who] = _ResponseWaiter(until_s, callback)
 
     def leave(self, consumer: ConsumerId, position: Position, node: str) -> None:
         """Unregister a node that no longer has producers waiting for this message."""
@@ -223,7 +223,7 @@ class Awaited:
     # --- Calls from pipelines ---
 
     def delivered(
-        self, consumer: ConsumerId, position: Position, result: Ending, now_s: float
+        self, consumer: ConsumerId, position: Position, result: WaitResult, now_s: float
     ) -> None:
         """Notify the message's waiters, and cache the response for later ones."""
         self._cache_result(consumer, position, result, now_s, is_certain=True)
@@ -238,18 +238,18 @@ class Awaited:
         self._notify(consumer, position, UNKNOWN)
         self._unpin(consumer, position)
 
-    def interrupt(self, consumer: ConsumerId, position: Position, error: Ending) -> None:
+    def interrupt(self, consumer: ConsumerId, position: Position, error: WaitResult) -> None:
         """End the waits for a message with an error while its request is still in flight."""
         self._notify(consumer, position, error)
 
     def ended(
-        self, consumer: ConsumerId, position: Position, result: Ending, now_s: float
+        self, consumer: ConsumerId, position: Position, result: WaitResult, now_s: float
     ) -> None:  # fmt: skip
         """Cache a response, to be reported once the ledger shows the message as settled or dead."""
         self._cache_result(consumer, position, result, now_s, is_certain=False)
-        self._by_consumer.setdefault(consumer, _OfConsumer()).dying.add(position)
+        self._by_consumer.setdefault(consumer, _ConsumerWaiters()).dying.add(position)
 
-    def look(self, consumer: ConsumerId, ledger: Ends, now_s: float) -> None:
+    def look(self, consumer: ConsumerId, ledger: SettlementQueries, now_s: float) -> None:
         """Notify the waiters of messages that the ledger shows as finished, for any reason.
 
         Results that await commit are checked on every call, and all other waiters every
@@ -296,18 +296,18 @@ class Awaited:
 
     # --- Internals ---
 
-    def _entry(self, consumer: ConsumerId, position: Position) -> _KeptEnding | None:
+    def _entry(self, consumer: ConsumerId, position: Position) -> _CachedResult | None:
         return self._pinned.get((consumer, position)) or self._cache.get((consumer, position))
 
     def _confirmed_result(self, consumer: ConsumerId, position: Position, end: State) -> None:
-        kept, result = self._entry(consumer, position), Ending(end)
+        kept, result = self._entry(consumer, position), WaitResult(end)
         if kept is not None and _confirms(end, kept.ending):
             result = kept.ending
             table = self._pinned if (consumer, position) in self._pinned else self._cache
             table[consumer, position] = kept._replace(is_certain=True)
         self._notify(consumer, position, result)
 
-    def _notify(self, consumer: ConsumerId, position: Position, result: Ending) -> None:
+    def _notify(self, consumer: ConsumerId, position: Position, result: WaitResult) -> None:
         of = self._by_consumer.get(consumer)
         if of is not None:
             of.dying.discard(position)
@@ -315,13 +315,13 @@ class Awaited:
                 self._unpin(consumer, position)
                 self._notify_all(of.asked.pop(position), result)
 
-    def _notify_all(self, waiters: dict[str, _Asking], result: Ending) -> None:
+    def _notify_all(self, waiters: dict[str, _ResponseWaiter], result: WaitResult) -> None:
         self._waiter_count -= len(waiters)
         for each in waiters.values():
             each.tell(result)
 
     def _cache_result(
-        self, consumer: ConsumerId, position: Position, result: Ending, now_s: float,
+        self, consumer: ConsumerId, position: Position, result: WaitResult, now_s: float,
         *, is_certain: bool,
     ) -> None:  # fmt: skip
         self._evict(now_s)
@@ -329,7 +329,7 @@ class Awaited:
         before = self._cache.pop((consumer, position), None)
         if before is not None:
             self._cache_bytes -= before.ending.size_bytes
-        self._pinned[consumer, position] = _KeptEnding(now_s + CACHE_TTL_S, result, is_certain)
+        self._pinned[consumer, position] = _CachedResult(now_s + CACHE_TTL_S, result, is_certain)
         self._pinned_bytes += result.size_bytes
         if len(self._pinned) > ASKED_MAX:
             self._unpin(*next(iter(self._pinned)))
@@ -374,7 +374,7 @@ class Awaited:
         return self._waiter_count >= ASKED_MAX
 
 
-def _confirms(end: State | None, result: Ending) -> bool:
+def _confirms(end: State | None, result: WaitResult) -> bool:
     """Return whether the ledger's state `end` confirms `result`.
 
     The ledger does not always record why a message was settled.

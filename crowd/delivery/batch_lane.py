@@ -10,11 +10,11 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.lane import REPAIR_WAIT_S, Lane
-from crowd.delivery.planning.batch_plan import BatchPlan
+from crowd.delivery.lane import REPAIR_WAIT_S, DeliveryPipeline
+from crowd.delivery.planning.batch_plan import BatchScheduler
 from crowd.delivery.planning.outcome import Failed, Outcome, in_words
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.request import Naming
+from crowd.http.client.request import DeliveryMetadata
 from crowd.model.errors import MalformedMessageError
 from crowd.model.message import decode_message
 
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.planning.outcome import Answer
-    from crowd.delivery.planning.rules import Rules
-    from crowd.delivery.planning.trial import Attempt, Remembered
-    from crowd.delivery.ports import Courier
+    from crowd.delivery.planning.rules import SchedulerSettings
+    from crowd.delivery.planning.trial import Attempt, SavedSchedulerState
+    from crowd.delivery.ports import MessageSender
     from crowd.model.message import Message, Position
 
 READ_MESSAGES_MAX: Final = 64
@@ -42,16 +42,20 @@ uses at most four times its byte limit in memory, however large the headers are.
 """
 
 
-class BatchLane(Lane):
+class BatchPipeline(DeliveryPipeline):
     """Batch delivery to one consumer, while this node is the leader."""
 
-    plan: BatchPlan
+    plan: BatchScheduler
 
     def _make_scheduler(
-        self, settings: Rules, watermark: Position, now_s: float, remembered: Remembered | None
-    ) -> BatchPlan:
+        self,
+        settings: SchedulerSettings,
+        watermark: Position,
+        now_s: float,
+        remembered: SavedSchedulerState | None,
+    ) -> BatchScheduler:
         self._messages: dict[Position, Message] = {}  # contents of the pending batch
-        return BatchPlan(settings, watermark, None, now_s, remembered)
+        return BatchScheduler(settings, watermark, None, now_s, remembered)
 
     def start_one(self, now_s: float) -> bool:
         """Start a due request or fill the pending batch; return whether any work was done."""
@@ -104,7 +108,7 @@ class BatchLane(Lane):
                 break
         return count > 0
 
-    def _start_batch(self, sender: Courier, now_s: float) -> bool:
+    def _start_batch(self, sender: MessageSender, now_s: float) -> bool:
         """Send the pending batch if it is due; return whether it was."""
         ledger = self._deps.ledger
         batch = self.plan.next_batch(
@@ -116,7 +120,7 @@ class BatchLane(Lane):
             self._send_batch(batch, sender)
         return True
 
-    def _send_batch(self, batch: Sequence[Attempt], sender: Courier) -> None:
+    def _send_batch(self, batch: Sequence[Attempt], sender: MessageSender) -> None:
         self.counts.attempts += len(batch)
         ids, messages = self._deps.ledger.ids, self._messages
         awaited = [
@@ -128,7 +132,7 @@ class BatchLane(Lane):
         items = [
             (
                 messages.pop(position),
-                Naming(
+                DeliveryMetadata(
                     ids.of(position), position, attempt.number, self.is_replay, False, repeatable
                 ),
             )
@@ -143,7 +147,9 @@ class BatchLane(Lane):
         answered.addCallback(self._on_batch_results, positions, started_s, awaited)
         answered.addErrback(self._on_handler_error)
 
-    def _ask(self, sender: Courier, message: Message, metadata: Naming) -> Deferred[Answer]:
+    def _ask(
+        self, sender: MessageSender, message: Message, metadata: DeliveryMetadata
+    ) -> Deferred[Answer]:
         return sender.attempt_batch([(message, metadata)]).addCallback(lambda answers: answers[0])
 
     def _on_batch_results(

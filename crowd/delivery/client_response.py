@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.awaited import Ending
+from crowd.delivery.awaited import WaitResult
 from crowd.delivery.planning.outcome import Answered, in_words
 from crowd.http.server.problems import NO_RESPONSE, RESPONSE_UNAVAILABLE, problem_reply
 
@@ -48,16 +48,16 @@ def gets_original_request(definition: ConsumerDefinition) -> bool:
     return is_http and definition.form == "request" and definition.batch is None
 
 
-def client_result(state: State, answer: Answer) -> Ending:
+def client_result(state: State, answer: Answer) -> WaitResult:
     """Return the result for the client of an attempt that left its message in `state`."""
     if isinstance(answer, Answered) and answer.whole is not None:
         return complete_result(state, answer.status, *answer.whole)
     if isinstance(answer, Answered) and answer.dropped:
         return unavailable(state, answer.dropped)
-    return Ending(state)
+    return WaitResult(state)
 
 
-def complete_result(state: State, status: int, headers: Iterable[Field], body: bytes) -> Ending:
+def complete_result(state: State, status: int, headers: Iterable[Field], body: bytes) -> WaitResult:
     """Return the result that carries a complete response.
 
     End-to-end headers keep their order and case, and ``Via`` is added. Hop-by-hop headers and
@@ -80,20 +80,20 @@ def complete_result(state: State, status: int, headers: Iterable[Field], body: b
     size = sum(len(name) + len(value) for name, value in kept)
     if len(kept) > FIELDS_MAX or size > HEAD_BYTES_MAX:
         return unavailable(state, "its response has too many headers")
-    return Ending(state, status, tuple(kept), body)
+    return WaitResult(state, status, tuple(kept), body)
 
 
-def unavailable(state: State, reason: str) -> Ending:
+def unavailable(state: State, reason: str) -> WaitResult:
     """Return the 502 that replaces a response which cannot be returned."""
     outcome = _OUTCOMES.get(state, "The write was done")
     detail = f"{outcome}, but {reason}. A route with `store = false` passes any response through"
     reply = problem_reply(RESPONSE_UNAVAILABLE, detail)
-    return Ending(state, reply.status, reply.headers, reply.body)
+    return WaitResult(state, reply.status, reply.headers, reply.body)
 
 
-def no_response(state: State, answer: Answer | None = None) -> Ending:
+def no_response(state: State, answer: Answer | None = None) -> WaitResult:
     """Return the 504 for a write that was sent, may have been processed, and is not repeated."""
     cause = "still in flight" if answer is None else in_words(answer).partition(":")[0]
     detail = f"the request was sent ({cause}). Check whether it was processed before you repeat it"
     reply = problem_reply(NO_RESPONSE, detail)
-    return Ending(state, reply.status, reply.headers, reply.body)
+    return WaitResult(state, reply.status, reply.headers, reply.body)

@@ -18,19 +18,19 @@ from twisted.logger import Logger
 from crowd.config import options
 from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
 from crowd.delivery.credentials import Credentials
-from crowd.delivery.forms.form import Form
+from crowd.delivery.forms.form import RequestEncoder
 from crowd.delivery.planning.outcome import (
     Answered,
     Failed,
-    Meanings,
     Outcome,
+    StatusOverrides,
     outcome_of,
     retry_after_s,
 )
 from crowd.delivery.planning.redirect import read_redirect
 from crowd.delivery.secrets import Keyring
 from crowd.http.client.client import Client
-from crowd.http.client.delivery import PIECE_BYTES_MAX, Delivery
+from crowd.http.client.delivery import PIECE_BYTES_MAX, BufferedExchange
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.pool import Pool
@@ -45,16 +45,16 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
-    from crowd.delivery.forms.form import Outgoing
+    from crowd.delivery.forms.form import EncodedRequest
     from crowd.delivery.forms.signing import Key
     from crowd.delivery.planning.outcome import Answer
-    from crowd.http.client.request import HTTPAddress, Naming
+    from crowd.http.client.request import DeliveryMetadata, HTTPAddress
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message
 
 
-class HTTPCourier:
-    """Sends messages to one HTTP consumer; implements `crowd.delivery.ports.Courier`."""
+class HTTPSender:
+    """Sends messages to one HTTP consumer; implements `crowd.delivery.ports.MessageSender`."""
 
     _log = Logger()
 
@@ -65,9 +65,9 @@ class HTTPCourier:
         """`wall_s` returns seconds since 1970, for the timestamps in signatures."""
         self._pool = pool
         self._definition = definition
-        self._overrides = Meanings.of(definition)
+        self._overrides = StatusOverrides.of(definition)
         self._destination = destination
-        self._encoder = Form(definition, destination)
+        self._encoder = RequestEncoder(definition, destination)
         self._keyring = keyring
         self._credentials = credentials
         self._wall_s = wall_s
@@ -75,7 +75,7 @@ class HTTPCourier:
         self._slots = ResponseSlots()
         self._redirects_logged: set[bool] = set()
 
-    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
         """Make one attempt; fires with its Answer and never fails."""
         try:
             keys, auth_headers = self._keyring.current(), self._credentials.fields()
@@ -89,7 +89,9 @@ class HTTPCourier:
         asked = self._send(outgoing, metadata)
         return asked.addCallbacks(self._answered, self._failed, callbackArgs=(message,))
 
-    def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
         """Make one attempt with a batch; fires with one Answer per message, in order."""
         try:
             keys, auth_headers = self._keyring.current(), self._credentials.fields()
@@ -109,15 +111,15 @@ class HTTPCourier:
 
         return asked.addCallbacks(answered, failed)
 
-    def _send(self, outgoing: Outgoing, metadata: Naming) -> Deferred[Any]:
-        exchange = Delivery(outgoing.head, outgoing.body, outgoing.answer_bytes_max)
+    def _send(self, outgoing: EncodedRequest, metadata: DeliveryMetadata) -> Deferred[Any]:
+        exchange = BufferedExchange(outgoing.head, outgoing.body, outgoing.answer_bytes_max)
         if not metadata.repeatable:
             exchange.resent = True  # so that the pool does not resend it on another connection
         return self._client.ask(exchange)
 
-    def _send_awaited(self, outgoing: Outgoing, metadata: Naming) -> Deferred[Any]:
+    def _send_awaited(self, outgoing: EncodedRequest, metadata: DeliveryMetadata) -> Deferred[Any]:
         """Send a request whose complete response is kept for a waiting client."""
-        exchange = Delivery(outgoing.head, outgoing.body, BODY_BYTES_MAX, awaited=True)
+        exchange = BufferedExchange(outgoing.head, outgoing.body, BODY_BYTES_MAX, awaited=True)
         exchange.slots, exchange.on_slow_body = self._slots, metadata.on_slow_body
         exchange.resent = not metadata.repeatable
         return self._client.ask(exchange)
@@ -230,7 +232,7 @@ def make_sender(
     may_send: Callable[[], bool],
     spent: Callable[[float], None],
     wall_s: Callable[[], float] = time.time,
-) -> HTTPCourier:
+) -> HTTPSender:
     """Return an HTTP sender for a consumer; raise ValueError if its address is invalid.
 
     See `make_pool` for `may_send` and `spent`. Secrets are read on first use, so they need not exist
@@ -242,4 +244,4 @@ def make_sender(
     pool = make_pool(reactor, destination, definition, may_send, spent)
     keyring: Keyring[Key] = Keyring(definition.secrets, reactor.seconds)
     credentials = Credentials(options.LOGIN, definition, reactor.seconds)
-    return HTTPCourier(pool, definition, destination, keyring, credentials, wall_s)
+    return HTTPSender(pool, definition, destination, keyring, credentials, wall_s)

@@ -13,7 +13,7 @@ from crowd.delivery.courier import make_sender
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.delivery.ports import Courier
+    from crowd.delivery.ports import MessageSender
     from crowd.model.definition import ConsumerDefinition
 
 
@@ -22,7 +22,7 @@ def create_sender(
     definition: ConsumerDefinition,
     may_send: Callable[[], bool],
     spent: Callable[[float], None],
-) -> Courier:
+) -> MessageSender:
     """Return a sender for a consumer; raise ValueError if this node cannot create one.
 
     `may_send` is called before each write and returns whether this node is still the leader.
@@ -35,23 +35,23 @@ def create_sender(
         raise ValueError(destination.lack)
     scheme = definition.url.partition(":")[0]
     if scheme == "void":
-        from crowd.delivery.queues.void import VoidCourier  # noqa: PLC0415
+        from crowd.delivery.queues.void import VoidSender  # noqa: PLC0415
 
-        return VoidCourier()
+        return VoidSender()
     if scheme.startswith("kafka"):
-        from crowd.delivery.queues.kafka import KafkaCourier  # noqa: PLC0415
+        from crowd.delivery.queues.kafka import KafkaSender  # noqa: PLC0415
 
-        return KafkaCourier(reactor, definition, may_send, spent)
+        return KafkaSender(reactor, definition, may_send, spent)
     if scheme in {"amqp", "amqps"}:
-        from crowd.delivery.queues.amqp import AMQPCourier  # noqa: PLC0415
+        from crowd.delivery.queues.amqp import AMQPSender  # noqa: PLC0415
 
-        return AMQPCourier(reactor, definition, may_send, spent)
+        return AMQPSender(reactor, definition, may_send, spent)
     if scheme == "sqs":
         from crowd.delivery.queues import sqs  # noqa: PLC0415
 
         return sqs.make_sender(reactor, definition, may_send, spent)
     if scheme == "postgresql":
-        from crowd.delivery.queues.postgresql import PostgreSQLCourier  # noqa: PLC0415
+        from crowd.delivery.queues.postgresql import PostgreSQLSender  # noqa: PLC0415
 
-        return PostgreSQLCourier(reactor, definition, may_send, spent)
+        return PostgreSQLSender(reactor, definition, may_send, spent)
     raise ValueError(f"found the url {definition.url}; this version of crowd has no courier for it")

@@ -18,7 +18,7 @@ from crowd.delivery.secrets import Keyring
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.config.options import Login
+    from crowd.config.options import CredentialOptions
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
 Fields: TypeAlias = tuple[tuple[bytes, bytes], ...]
@@ -30,7 +30,7 @@ class Credentials:
     """Builds a request's authentication headers from the current secrets."""
 
     def __init__(
-        self, login: Login, definition: ConsumerDefinition | RouteDefinition,
+        self, login: CredentialOptions, definition: ConsumerDefinition | RouteDefinition,
         seconds: Callable[[], float],
     ) -> None:  # fmt: skip
         """Secrets are read on first use. `seconds` is a monotonic clock."""

@@ -18,12 +18,12 @@ from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from crowd.delivery.awaited import Awaited
-from crowd.delivery.batch_lane import BatchLane
-from crowd.delivery.entries import Entries
-from crowd.delivery.lane import Counts, Lane, Surroundings
+from crowd.delivery.awaited import ResponseWaiters
+from crowd.delivery.batch_lane import BatchPipeline
+from crowd.delivery.entries import DecodedEntryCache
+from crowd.delivery.lane import DeliveryCounters, DeliveryPipeline, PipelineDependencies
 from crowd.delivery.memory_budget import MemoryBudget
-from crowd.delivery.planning.attempts import Attempts
+from crowd.delivery.planning.attempts import AttemptHistory
 from crowd.delivery.planning.outcome import in_words
 from crowd.delivery.planning.pace import TimeBudget
 from crowd.delivery.trouble import breaker_cause, troubles_of
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.planning.trial import Remembered
-    from crowd.delivery.ports import CourierFactory, Leadership, LedgerView
+    from crowd.delivery.planning.trial import SavedSchedulerState
+    from crowd.delivery.ports import Leadership, LedgerView, SenderFactory
     from crowd.model.clock import Clock, Timer
     from crowd.model.definition import ConsumerDefinition
 
@@ -121,7 +121,7 @@ class Dispatcher(Service):
         chance: random.Random,
         ledger: LedgerView,
         leadership: Leadership,
-        senders: CourierFactory,
+        senders: SenderFactory,
         producers_wait: Callable[[], bool],
         on_fatal: Callable[[FatalError], None],
         worked_s: Callable[[], float] | None = None,
@@ -140,16 +140,16 @@ class Dispatcher(Service):
         self._worked_s = worked_s or clock.seconds
         self._slice_ended_s = 0.0  # thread CPU time when the last slice ended or was deferred
         self._answers_s = 0.0  # time spent handling responses since then
-        self._entries = Entries(leadership.messages)
-        self.awaited = Awaited()
-        self.attempts = Attempts()
+        self._entries = DecodedEntryCache(leadership.messages)
+        self.awaited = ResponseWaiters()
+        self.attempts = AttemptHistory()
         self.memory = MemoryBudget()
         self.awaited.is_deferred = self._defers_response
-        self._deps = Surroundings(
+        self._deps = PipelineDependencies(
             clock, chance, ledger, leadership, self._entries, senders, self.awaited, self.attempts,
             self.memory, self._wake, self._fail,
         )  # fmt: skip
-        self._pipelines: dict[ConsumerId, Lane] = {}
+        self._pipelines: dict[ConsumerId, DeliveryPipeline] = {}
         self._is_leader = False
         self.since_s = 0.0
         """When this node last started delivering."""
@@ -276,7 +276,9 @@ class Dispatcher(Service):
             pipeline.news = known.news
             pipeline.needs_turn = True
 
-    def _apply_definition(self, pipeline: Lane, definition: ConsumerDefinition) -> Lane:
+    def _apply_definition(
+        self, pipeline: DeliveryPipeline, definition: ConsumerDefinition
+    ) -> DeliveryPipeline:
         """Apply a changed definition to a pipeline; return that pipeline or its replacement."""
         if pipeline.fits(definition):
             pipeline.redefine(definition)
@@ -384,7 +386,7 @@ class Dispatcher(Service):
             dues.append(self._expire_s)
         return max(0.0, min(dues) - self._clock.seconds()) if dues else None
 
-    def _turn_order(self, pipelines: list[Lane]) -> list[Lane]:
+    def _turn_order(self, pipelines: list[DeliveryPipeline]) -> list[DeliveryPipeline]:
         """Order the pipelines for their first attempts, smallest backlog first.
 
         If the previous slice ran out of time, rotate the order instead, so that no pipeline
@@ -396,7 +398,9 @@ class Dispatcher(Service):
         self._first = (self._first + 1) % max(1, len(pipelines))
         return [*pipelines[self._first :], *pipelines[: self._first]]
 
-    def _run_turns(self, pipelines: Sequence[Lane], now_s: float, until_s: float) -> bool:
+    def _run_turns(
+        self, pipelines: Sequence[DeliveryPipeline], now_s: float, until_s: float
+    ) -> bool:
         """Let each pipeline poll the ledger and start due attempts until `until_s`.
 
         Each pipeline first gets one attempt. The rest of the slice goes to them in order of
@@ -442,7 +446,7 @@ class Dispatcher(Service):
 
     # --- Queries ---
 
-    def pipelines(self) -> tuple[Lane, ...]:
+    def pipelines(self) -> tuple[DeliveryPipeline, ...]:
         """Return the pipelines; a follower has none."""
         return tuple(self._pipelines.values())
 
@@ -457,7 +461,7 @@ class Dispatcher(Service):
         now_s = self._clock.seconds()
         scheduler = pipeline.plan if pipeline is not None else None
         held, until_s = scheduler.held(now_s) if scheduler is not None else ("", None)
-        counts = pipeline.counts if pipeline is not None else Counts()
+        counts = pipeline.counts if pipeline is not None else DeliveryCounters()
         return DeliveryProgress(
             consumer=consumer,
             name=known.definition.name,
@@ -479,12 +483,12 @@ class Dispatcher(Service):
             **({} if pipeline is None else _recent_activity(pipeline, now_s)),
         )
 
-    def pipeline(self, consumer: ConsumerId) -> Lane | None:
+    def pipeline(self, consumer: ConsumerId) -> DeliveryPipeline | None:
         """Return a consumer's pipeline, if this node delivers to it. Callers must not modify it."""
         return self._pipelines.get(consumer)
 
 
-def _recent_activity(pipeline: Lane, now_s: float) -> dict[str, Any]:
+def _recent_activity(pipeline: DeliveryPipeline, now_s: float) -> dict[str, Any]:
     """Return the `DeliveryProgress` fields that describe recent activity."""
     last, next_s = pipeline.activity.last, pipeline.plan.next_due_s()
     cause, do = breaker_cause(pipeline) if pipeline.plan.hold.held else ("", "")
@@ -505,9 +509,9 @@ def _recent_activity(pipeline: Lane, now_s: float) -> dict[str, Any]:
 def _make_pipeline(
     consumer: ConsumerId,
     definition: ConsumerDefinition,
-    deps: Surroundings,
-    before: Remembered | None = None,
-) -> Lane:
-    """Create the single-message or batch pipeline for a definition; see `Lane` for `before`."""
-    pipeline = Lane if definition.batch is None else BatchLane
+    deps: PipelineDependencies,
+    before: SavedSchedulerState | None = None,
+) -> DeliveryPipeline:
+    """Create the single-message or batch pipeline for a definition; see `DeliveryPipeline` for `before`."""
+    pipeline = DeliveryPipeline if definition.batch is None else BatchPipeline
     return pipeline(consumer, definition, deps, before)

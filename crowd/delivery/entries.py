@@ -21,7 +21,7 @@ _MESSAGE_OVERHEAD: Final = 64
 """Approximate interpreter overhead per message, so that small messages count too."""
 
 
-class Entries:
+class DecodedEntryCache:
     """An LRU cache of the messages in accepted entries, limited in bytes."""
 
     def __init__(

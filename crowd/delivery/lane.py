@@ -22,11 +22,11 @@ from crowd.delivery.client_response import (
     no_response,
     unavailable,
 )
-from crowd.delivery.own_answers import OwnAnswers
-from crowd.delivery.planning.attempts import Lately, make_attempt_record
+from crowd.delivery.own_answers import ResponsePassthrough
+from crowd.delivery.planning.attempts import RecentActivity, make_attempt_record
 from crowd.delivery.planning.backlog import LETTERS_MAX, READ_MAX
 from crowd.delivery.planning.endings import ranges_of
-from crowd.delivery.planning.flood import Flood
+from crowd.delivery.planning.flood import DeadLetterBurst
 from crowd.delivery.planning.order import ALL, Order
 from crowd.delivery.planning.outcome import (
     Answered,
@@ -38,20 +38,20 @@ from crowd.delivery.planning.outcome import (
     outcome_of,
 )
 from crowd.delivery.planning.pace import AttemptRate
-from crowd.delivery.planning.plan import Plan
-from crowd.delivery.planning.rules import Rules
+from crowd.delivery.planning.plan import DeliveryScheduler
+from crowd.delivery.planning.rules import SchedulerSettings
 from crowd.delivery.planning.trial import letter_number, letter_place
 from crowd.delivery.rejection_gate import GATE_POLL_S, RejectionGate
 from crowd.delivery.replay_barrier import BARRIER_POLL_S, ReplayBarrier
-from crowd.delivery.reports import Reports, restore_retry_state
+from crowd.delivery.reports import ProgressReporter, restore_retry_state
 from crowd.delivery.sieve import SCAN_EVERY_S, SCAN_MESSAGES_MAX, make_replay_filter
-from crowd.delivery.trouble import Herald
+from crowd.delivery.trouble import HealthLogger
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.request import Naming
-from crowd.model.command import Conclude, Settle
+from crowd.http.client.request import DeliveryMetadata
+from crowd.model.command import Settle, SettleLetters
 from crowd.model.errors import DamagedEntryError, FatalError, MalformedMessageError
 from crowd.model.message import decode_message, wait_mark
-from crowd.model.timings import Timings
+from crowd.model.timings import LatencyHistogram
 
 if TYPE_CHECKING:
     import random
@@ -60,14 +60,14 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from twisted.python.failure import Failure
 
-    from crowd.delivery.awaited import Awaited, Ending, State
-    from crowd.delivery.entries import Entries
+    from crowd.delivery.awaited import ResponseWaiters, State, WaitResult
+    from crowd.delivery.entries import DecodedEntryCache
     from crowd.delivery.memory_budget import MemoryBudget
-    from crowd.delivery.planning.attempts import Attempts
+    from crowd.delivery.planning.attempts import AttemptHistory
     from crowd.delivery.planning.outcome import Answer
-    from crowd.delivery.planning.trial import Attempt, Remembered, Trial
-    from crowd.delivery.ports import Courier, CourierFactory, Leadership, LedgerView, RunView
-    from crowd.delivery.sieve import Sieve
+    from crowd.delivery.planning.trial import Attempt, RetryState, SavedSchedulerState
+    from crowd.delivery.ports import Leadership, LedgerView, MessageSender, RunView, SenderFactory
+    from crowd.delivery.sieve import ReplayTextFilter
     from crowd.model.clock import Clock
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import ConsumerId, Message, Position
@@ -103,7 +103,7 @@ _IDEMPOTENT_METHODS: Final = frozenset({b"PUT", b"DELETE"})
 """The stored methods that are idempotent by definition (RFC 9110, 9.2.2)."""
 
 
-class Surroundings(NamedTuple):
+class PipelineDependencies(NamedTuple):
     """Dependencies shared by all pipelines.
 
     `wake(within_s=0)` schedules the dispatcher's next slice. `fail` reports an error that must stop
@@ -114,16 +114,16 @@ class Surroundings(NamedTuple):
     chance: random.Random
     ledger: LedgerView
     leadership: Leadership
-    entries: Entries
-    senders: CourierFactory
-    awaited: Awaited
-    attempts: Attempts
+    entries: DecodedEntryCache
+    senders: SenderFactory
+    awaited: ResponseWaiters
+    attempts: AttemptHistory
     memory: MemoryBudget
     wake: Callable[..., None]
     fail: Callable[[FatalError], None]
 
 
-class Counts(msgspec.Struct):
+class DeliveryCounters(msgspec.Struct):
     """A pipeline's counters for this leadership. ``unknown`` attempts may have caused duplicates."""
 
     attempts: int = 0
@@ -133,15 +133,15 @@ class Counts(msgspec.Struct):
     dead: int = 0
 
 
-class Times:
+class DeliveryTimings:
     """Histograms of attempt duration and of message age at delivery, for this leadership.
 
     Replayed messages may be weeks old, so only their attempt durations count.
     """
 
     def __init__(self, log_time_us: Callable[[], int]) -> None:
-        self.attempts = Timings()
-        self.delays = Timings()
+        self.attempts = LatencyHistogram()
+        self.delays = LatencyHistogram()
         self._log_time_us = log_time_us
         self._log_s = 0.0  # log time minus the pipeline's clock
         self._read_s = float("-inf")
@@ -162,7 +162,7 @@ class Times:
             self.delays.record_descending([max(0.0, at_s - us / 1e6) for us in sorted(received_us)])
 
 
-class Lane:
+class DeliveryPipeline:
     """Delivery to one consumer, while this node is the leader."""
 
     news = -1
@@ -178,22 +178,22 @@ class Lane:
         self,
         consumer: ConsumerId,
         definition: ConsumerDefinition,
-        deps: Surroundings,
-        before: Remembered | None = None,
+        deps: PipelineDependencies,
+        before: SavedSchedulerState | None = None,
     ) -> None:
         """Start from the ledger's state, or from the state `before` of a replaced pipeline."""
         self.consumer = consumer
         self.definition, self.is_replay = definition, is_replay(definition)
-        self.counts, self.times = Counts(), Times(deps.leadership.log_time_us)
-        self.burst = Flood()
-        self._health_logger = Herald(self._log)
+        self.counts, self.times = DeliveryCounters(), DeliveryTimings(deps.leadership.log_time_us)
+        self.burst = DeadLetterBurst()
+        self._health_logger = HealthLogger(self._log)
         self.needs_turn = True
         """Whether an event since the last turn requires another turn."""
         self.due_s: float | None = None
         """When the next turn is due even without an event, as computed in the last turn."""
         self._deps = deps
-        self._sender_factory: list[Courier] = []  # the previous sender and the current one
-        self._sender: Courier | None = None
+        self._sender_factory: list[MessageSender] = []  # the previous sender and the current one
+        self._sender: MessageSender | None = None
         self._closed = False
         self._more = False
         self._letters_s = float("-inf")  # time of the next letter scan
@@ -207,7 +207,7 @@ class Lane:
         )
         ledger, leadership = deps.ledger, deps.leadership
         now_s = deps.clock.seconds()
-        self.activity = Lately(now_s)
+        self.activity = RecentActivity(now_s)
         settings = _scheduler_settings(definition)
         remembered = before
         if before is None:
@@ -224,11 +224,11 @@ class Lane:
             self._more = True
             self._read_from_s = now_s + LEASE_S
             self.plan.suspend_until(self._read_from_s, "waits for the leader before to end", now_s)
-        self._reports = Reports(
+        self._reports = ProgressReporter(
             consumer, self.plan, ledger, leadership, self._bytes_of, deps.attempts.last_failure
         )
         self._reports.dead_bytes_max = definition.dead.bytes_max
-        self._passthrough = OwnAnswers(
+        self._passthrough = ResponsePassthrough(
             consumer, self.plan, deps.awaited, ledger, deps.clock, self._message
         )
         self._gate = RejectionGate(consumer, ledger, deps.awaited, self._stored)
@@ -250,11 +250,15 @@ class Lane:
         return barrier
 
     def _make_scheduler(
-        self, settings: Rules, watermark: Position, now_s: float, remembered: Remembered | None
-    ) -> Plan:
-        return Plan(settings, watermark, None, now_s, remembered)
+        self,
+        settings: SchedulerSettings,
+        watermark: Position,
+        now_s: float,
+        remembered: SavedSchedulerState | None,
+    ) -> DeliveryScheduler:
+        return DeliveryScheduler(settings, watermark, None, now_s, remembered)
 
-    def _is_still_pending(self, retry: Trial) -> bool:
+    def _is_still_pending(self, retry: RetryState) -> bool:
         """Return whether restored retry state is still pending; stale state would never be dequeued."""
         ledger, number = self._deps.ledger, letter_number(retry.position)
         if not number:
@@ -364,7 +368,7 @@ class Lane:
         self._read_from_s = now_s + GATE_POLL_S
         return pending[:count]
 
-    def _load_filtered(self, replay_filter: Sieve, now_s: float) -> None:
+    def _load_filtered(self, replay_filter: ReplayTextFilter, now_s: float) -> None:
         """Queue the messages that match a replay's filter, and settle the others."""
         scheduler = self.plan
         if scheduler.paused:
@@ -557,7 +561,7 @@ class Lane:
             self.plan.prioritize_letters(here, now_s)
         self._came = 0
 
-    def _start_letter(self, attempt: Attempt, sender: Courier) -> None:
+    def _start_letter(self, attempt: Attempt, sender: MessageSender) -> None:
         deps, number = self._deps, attempt.letter
         letter = deps.ledger.letters.get(number)
         if letter is None or letter.target != self.consumer:  # the last scan may be stale
@@ -618,7 +622,7 @@ class Lane:
         may_be = may_be or ledger.is_rejected(position)
         return may_be and ledger.is_settled(self.consumer, position)
 
-    def _start(self, attempt: Attempt, sender: Courier, now_s: float) -> None:
+    def _start(self, attempt: Attempt, sender: MessageSender, now_s: float) -> None:
         """Start an attempt, or postpone it until the corrupt log entry is repaired."""
         scheduler, position = self.plan, attempt.position
         if self._is_settled_meanwhile(position, again=attempt.number > 1):
@@ -637,7 +641,7 @@ class Lane:
         self._send(attempt, sender, stored, position)
 
     def _send(
-        self, attempt: Attempt, sender: Courier, stored: bytes, position: Position,
+        self, attempt: Attempt, sender: MessageSender, stored: bytes, position: Position,
         *, replay: bool = False,
     ) -> None:  # fmt: skip
         self.counts.attempts += 1
@@ -653,7 +657,7 @@ class Lane:
         )
         # Letters are never awaited: their producers got a response long ago.
         awaited = headers[-1:] == self._mark and attempt.position > 0
-        metadata = Naming(
+        metadata = DeliveryMetadata(
             self._deps.ledger.ids.of(position), position, attempt.number, replay, awaited,
             repeatable, partial(self._on_slow_body, position) if awaited else None,
         )  # fmt: skip
@@ -678,8 +682,10 @@ class Lane:
         )  # fmt: skip
         answered.addErrback(self._on_handler_error)
 
-    def _ask(self, sender: Courier, message: Message, metadata: Naming) -> Deferred[Answer]:
-        """Send one message. `BatchLane` overrides this to send it as a batch of one."""
+    def _ask(
+        self, sender: MessageSender, message: Message, metadata: DeliveryMetadata
+    ) -> Deferred[Answer]:
+        """Send one message. `BatchPipeline` overrides this to send it as a batch of one."""
         return sender.attempt(message, metadata)
 
     def _answered(
@@ -796,7 +802,7 @@ class Lane:
         self._deps.awaited.ended(self.consumer, position, self._response(state, answer), now_s)
         self._reports.expedite(now_s)
 
-    def _response(self, state: State, answer: Answer) -> Ending:
+    def _response(self, state: State, answer: Answer) -> WaitResult:
         """Return what a waiting client gets for an attempt that left its message in `state`."""
         if isinstance(answer, Failed) and outcome_of(answer) is Outcome.UNKNOWN:
             return no_response(state, answer)
@@ -870,7 +876,7 @@ class Lane:
         if messages := sorted(position for position in done if position > 0):
             deps.leadership.propose(Settle(self.consumer, ranges_of(messages)))
         if letters := sorted(letter_number(position) for position in done if position < 0):
-            deps.leadership.propose(Conclude(self.consumer, tuple(letters)))
+            deps.leadership.propose(SettleLetters(self.consumer, tuple(letters)))
 
     def close(self, *, at_once: bool = False) -> None:
         """Close the pipeline. Attempts in flight finish unreported, or are aborted if `at_once`."""
@@ -887,12 +893,12 @@ def _has_response(answer: Answer) -> bool:
     return isinstance(answer, Answered) and (answer.whole is not None or bool(answer.dropped))
 
 
-def _scheduler_settings(definition: ConsumerDefinition) -> Rules:
+def _scheduler_settings(definition: ConsumerDefinition) -> SchedulerSettings:
     """Return a definition's scheduler settings.
 
     An invalid order becomes ``all`` and gets no sender.
     """
     try:
-        return Rules.from_definition(definition)
+        return SchedulerSettings.from_definition(definition)
     except ValueError:
-        return Rules.from_definition(msgspec.structs.replace(definition, order="all"))
+        return SchedulerSettings.from_definition(msgspec.structs.replace(definition, order="all"))

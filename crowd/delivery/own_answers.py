@@ -29,9 +29,9 @@ from crowd.model.message import RESPONSE_MARK, Position, wait_mark
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.delivery.awaited import Awaited, Ending
+    from crowd.delivery.awaited import ResponseWaiters, WaitResult
     from crowd.delivery.planning.outcome import Answer, Outcome
-    from crowd.delivery.planning.plan import Plan
+    from crowd.delivery.planning.plan import DeliveryScheduler
     from crowd.delivery.ports import LedgerView
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Message
@@ -57,11 +57,11 @@ RECHECK_MAX: Final = 64
 """Waiting clients re-examined per turn: about a millisecond."""
 
 
-class OwnAnswers:
+class ResponsePassthrough:
     """The waiting clients of one consumer. Used in the reactor thread only."""
 
     def __init__(
-        self, consumer: ConsumerId, plan: Plan, awaited: Awaited, ledger: LedgerView, clock: Clock,
+        self, consumer: ConsumerId, plan: DeliveryScheduler, awaited: ResponseWaiters, ledger: LedgerView, clock: Clock,
         message: Callable[[Position], Message | None],
     ) -> None:  # fmt: skip
         """`message` reads a message, or returns None if it is unreadable at the moment."""
@@ -83,7 +83,7 @@ class OwnAnswers:
         """Ordering keys whose first message failed at its last attempt."""
         self._needs_recheck = False
         self._left: list[Position] = []  # waits that are still to be re-examined
-        self._at_deadline: dict[Position, Ending] = {}
+        self._at_deadline: dict[Position, WaitResult] = {}
         """In-flight requests whose client gets this error, not crowd's 200, when its wait ends."""
 
     def is_responder_for(self, headers: tuple[tuple[bytes, bytes], ...]) -> bool:
@@ -205,7 +205,11 @@ class OwnAnswers:
         return fired
 
     def _poll_for_waiter(
-        self, fired: Deferred[Answer], answer: Answer, position: Position, until_s: float
+        self,
+        fired: Deferred[Answer],
+        answer: Answer,
+        position: Position,
+        until_s: float,
     ) -> None:
         is_over = position <= self.old_through or self._clock.seconds() >= until_s
         is_over = is_over or self._awaited.is_decided(self._consumer, position)

@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.planning.outcome import Answer
-    from crowd.http.client.request import Naming
-    from crowd.model.command import Command, Index, Remember
+    from crowd.http.client.request import DeliveryMetadata
+    from crowd.model.command import Command, Index, StoreRetryStates
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.errors import DamagedEntryError
-    from crowd.model.message import ConsumerId, Message, MessageIds, Passed, Position
+    from crowd.model.message import ConsumerId, Message, MessageIds, Position, SkippedPositions
 
 
 class RunView(Protocol):
@@ -60,7 +60,7 @@ class ConsumerView(Protocol):
         """Number of unsettled messages."""
 
     @property
-    def passed(self) -> Passed:
+    def passed(self) -> SkippedPositions:
         """The operator's most recent skip. All positions up to it are settled."""
 
     @property
@@ -157,7 +157,7 @@ class LedgerView(Protocol):
     def dead_bytes(self, consumer: ConsumerId) -> int:
         """Return the total size of a consumer's letters."""
 
-    def remembered(self, consumer: ConsumerId) -> Remember | None:
+    def remembered(self, consumer: ConsumerId) -> StoreRetryStates | None:
         """Return the consumer's most recently replicated retry state, if any."""
 
 
@@ -204,13 +204,15 @@ class Leadership(Protocol):
         """
 
 
-class Courier(Protocol):
+class MessageSender(Protocol):
     """Sends messages to one consumer."""
 
-    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
         """Make one attempt. The Deferred fires once, in bounded time, and never fails."""
 
-    def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
         """Make one attempt with a non-empty batch, for a consumer that receives batches.
 
         The Deferred fires once, in bounded time, with one Answer per message in order, and never
@@ -225,8 +227,8 @@ class Courier(Protocol):
         """Abort the attempts in flight."""
 
 
-class CourierFactory(Protocol):
+class SenderFactory(Protocol):
     """Creates the sender for a consumer's definition."""
 
-    def __call__(self, definition: ConsumerDefinition) -> Courier:
+    def __call__(self, definition: ConsumerDefinition) -> MessageSender:
         """Return a sender; raise ValueError if the definition's address is invalid."""

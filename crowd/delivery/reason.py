@@ -17,8 +17,8 @@ from crowd.http.client.failure import FailureKind
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.delivery.lane import Lane
-    from crowd.delivery.planning.attempts import Tried
+    from crowd.delivery.lane import DeliveryPipeline
+    from crowd.delivery.planning.attempts import AttemptRecord
     from crowd.delivery.planning.outcome import Answer
     from crowd.delivery.ports import ConsumerView
     from crowd.model.message import MessageIds, Position
@@ -39,7 +39,7 @@ class WaitReason(msgspec.Struct, frozen=True):
     next_s: float | None = None
 
 
-class SoughtMessage(NamedTuple):
+class QueriedMessage(NamedTuple):
     """The message to explain.
 
     ``place`` equals ``position``, or is the pseudo-position of the message's letter. ``tried`` has
@@ -48,7 +48,7 @@ class SoughtMessage(NamedTuple):
 
     place: Position
     position: Position
-    tried: Sequence[Tried]
+    tried: Sequence[AttemptRecord]
 
 
 def cause_of(answer: Answer, name: str) -> tuple[str, str]:
@@ -117,7 +117,11 @@ _FAILURE_CAUSES: Final = {
 
 
 def reason_of(
-    pipeline: Lane, known: ConsumerView, queried: SoughtMessage, ids: MessageIds, now_s: float
+    pipeline: DeliveryPipeline,
+    known: ConsumerView,
+    queried: QueriedMessage,
+    ids: MessageIds,
+    now_s: float,
 ) -> WaitReason:
     """Return why a pending message waits for a consumer that is not paused.
 
@@ -128,7 +132,9 @@ def reason_of(
     )
 
 
-def _consumer_reason(pipeline: Lane, queried: SoughtMessage, now_s: float) -> WaitReason | None:
+def _consumer_reason(
+    pipeline: DeliveryPipeline, queried: QueriedMessage, now_s: float
+) -> WaitReason | None:
     """Return a reason if the whole consumer is blocked or the message is in flight, else None."""
     scheduler, name = pipeline.plan, pipeline.definition.name
     if pipeline.is_broken:
@@ -142,7 +148,11 @@ def _consumer_reason(pipeline: Lane, queried: SoughtMessage, now_s: float) -> Wa
 
 
 def _message_reason(
-    pipeline: Lane, known: ConsumerView, queried: SoughtMessage, ids: MessageIds, now_s: float
+    pipeline: DeliveryPipeline,
+    known: ConsumerView,
+    queried: QueriedMessage,
+    ids: MessageIds,
+    now_s: float,
 ) -> WaitReason:
     """Return why this message waits while others are attempted."""
     scheduler, name, position = pipeline.plan, pipeline.definition.name, queried.position
@@ -165,7 +175,7 @@ def _message_reason(
     return _backlog_reason(pipeline, known, position, now_s)
 
 
-def _breaker_reason(pipeline: Lane, now_s: float) -> WaitReason:
+def _breaker_reason(pipeline: DeliveryPipeline, now_s: float) -> WaitReason:
     why, next_s = _held(pipeline, now_s)
     name, since_s = pipeline.definition.name, now_s - pipeline.plan.hold.since_s
     kind, do = "held", f"See that {name} runs, and that its `url` is right"
@@ -176,7 +186,7 @@ def _breaker_reason(pipeline: Lane, now_s: float) -> WaitReason:
     return WaitReason(kind, text, do, next_s)
 
 
-def _retry_reason(name: str, queried: SoughtMessage, next_s: float) -> WaitReason:
+def _retry_reason(name: str, queried: QueriedMessage, next_s: float) -> WaitReason:
     if not queried.tried:
         why = f"{name} did not take it, which an earlier leader heard"
         return WaitReason("fails", why, _FAILS[1].format(name=name), next_s)
@@ -188,7 +198,7 @@ def _retry_reason(name: str, queried: SoughtMessage, next_s: float) -> WaitReaso
     return WaitReason(kind, f"{name} did not take it: {text}", do, next_s)
 
 
-def _ordering_reason(pipeline: Lane, head: Position, first: str) -> WaitReason:
+def _ordering_reason(pipeline: DeliveryPipeline, head: Position, first: str) -> WaitReason:
     name, order = pipeline.definition.name, pipeline.definition.order
     why = f"it waits behind message {first}, by the `order` of {name}, {order}"
     if head in pipeline.plan.backlog.holding:
@@ -196,14 +206,14 @@ def _ordering_reason(pipeline: Lane, head: Position, first: str) -> WaitReason:
     return WaitReason("key", why, f"See `crowd why {first}`: once that one is done, this one goes")
 
 
-def _held(pipeline: Lane, now_s: float) -> tuple[str, float | None]:
+def _held(pipeline: DeliveryPipeline, now_s: float) -> tuple[str, float | None]:
     """Return why no attempt can start (or ""), and the remaining seconds if known."""
     held, until_s = pipeline.plan.held(now_s)
     return held, None if until_s is None else max(0.0, until_s - now_s)
 
 
 def _backlog_reason(
-    pipeline: Lane, known: ConsumerView, position: Position, now_s: float
+    pipeline: DeliveryPipeline, known: ConsumerView, position: Position, now_s: float
 ) -> WaitReason:
     name, watermark = pipeline.definition.name, pipeline.plan.backlog.watermark
     held, next_s = _held(pipeline, now_s)

@@ -15,7 +15,7 @@ from crowd.model.message import RESPONSE_MARK, ConsumerId, pack_headers, peek_me
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.awaited import Awaited
+    from crowd.delivery.awaited import ResponseWaiters
     from crowd.delivery.ports import LedgerView
     from crowd.model.message import Position
 
@@ -31,7 +31,7 @@ class RejectionGate:
     """The gate of one consumer. `stored` reads a message, or returns None if it is unreadable."""
 
     def __init__(
-        self, consumer: ConsumerId, ledger: LedgerView, awaited: Awaited,
+        self, consumer: ConsumerId, ledger: LedgerView, awaited: ResponseWaiters,
         stored: Callable[[Position], bytes | None],
     ) -> None:  # fmt: skip
         self._consumer = consumer

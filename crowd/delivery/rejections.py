@@ -59,7 +59,7 @@ class RejectionReports:
         return False
 
     def propose_letters(self, unburied: Container[Position]) -> None:
-        """Propose the rejections of dead letters, except those whose `Bury` is not proposed yet."""
+        """Propose the rejections of dead letters, except those whose `MakeLetters` is not proposed yet."""
         buried = [position for position in self._letters if position not in unburied]
         self._letters = [position for position in self._letters if position in unburied]
         self._propose(buried, as_letters=True)

@@ -13,16 +13,21 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 from msgspec.structs import replace
 
 from crowd.delivery.planning.outcome import Answered, last_words
-from crowd.delivery.planning.trial import Remembered, Trial, letter_number, letter_place
+from crowd.delivery.planning.trial import (
+    RetryState,
+    SavedSchedulerState,
+    letter_number,
+    letter_place,
+)
 from crowd.delivery.rejections import RejectionReports
 from crowd.model.command import (
     LETTERS_MAX,
-    Burial,
-    Bury,
-    Conclude,
-    Remember,
-    RememberedTrial,
+    LetterPayload,
+    MakeLetters,
     Settle,
+    SettleLetters,
+    StoredRetryState,
+    StoreRetryStates,
 )
 from crowd.model.message import ConsumerId
 
@@ -30,8 +35,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.delivery.planning.outcome import Answer
-    from crowd.delivery.planning.plan import Plan
-    from crowd.delivery.planning.trial import Dead
+    from crowd.delivery.planning.plan import DeliveryScheduler
+    from crowd.delivery.planning.trial import PendingDeadLetter
     from crowd.delivery.ports import Leadership, LedgerView
     from crowd.model.command import Command
     from crowd.model.message import Position
@@ -53,7 +58,7 @@ SETTLE_PROPOSED_MAX: Final = 8
 """Maximum uncommitted proposals per pipeline. While commits stall, outcomes accumulate instead."""
 
 LETTERS_BYTES_MAX: Final = 512 << 10
-"""Maximum message bytes in one `Bury`: half of a typical entry. A larger message is proposed alone.
+"""Maximum message bytes in one `MakeLetters`: half of a typical entry. A larger message is proposed alone.
 """
 
 PARKED_MAX: Final = 16
@@ -64,13 +69,13 @@ SAVE_STATE_EVERY_S: Final = 1.0
 
 
 LETTERS_TIMEOUT_S: Final = 5.0
-"""A `Bury` that has had no effect after this long is proposed again, capacity permitting. Other
+"""A `MakeLetters` that has had no effect after this long is proposed again, capacity permitting. Other
 letters may have used its capacity. Duplicates are harmless, and a commit takes milliseconds.
 """
 
 
-class _UnderWay(NamedTuple):
-    """An unconfirmed `Bury`: its last position, the capacity it uses, and when it was proposed."""
+class _PendingBury(NamedTuple):
+    """An unconfirmed `MakeLetters`: its last position, the capacity it uses, and when it was proposed."""
 
     position: Position
     letters: int
@@ -79,7 +84,7 @@ class _UnderWay(NamedTuple):
     since_s: float
 
 
-class Reports:
+class ProgressReporter:
     """Proposes the outcomes and retry state of one pipeline.
 
     `stored` reads a message, or returns None if it is temporarily unreadable. `last_failure`
@@ -89,7 +94,7 @@ class Reports:
     def __init__(
         self,
         consumer: ConsumerId,
-        plan: Plan,
+        plan: DeliveryScheduler,
         ledger: LedgerView,
         leadership: Leadership,
         stored: Callable[[Position], bytes | None],
@@ -107,7 +112,7 @@ class Reports:
         self.rejections = RejectionReports(consumer, ledger, leadership)
         self._saved_revision = plan.revision
         self._save_s = float("-inf")
-        self._proposed_letters: list[_UnderWay] = []
+        self._proposed_letters: list[_PendingBury] = []
         self.dead_bytes_max = 0
         self.no_room = ""
         """A description of the limit that prevents storing the next letter."""
@@ -193,7 +198,7 @@ class Reports:
         concluded = self._scheduler.endings.concluded[:LETTERS_MAX]
         if not concluded:
             return True
-        if not self._propose(Conclude(self._consumer, tuple(sorted(concluded)))):
+        if not self._propose(SettleLetters(self._consumer, tuple(sorted(concluded)))):
             return False
         self._scheduler.endings.delivered_letters_proposed(len(concluded), now_s)
         return not self._scheduler.endings.concluded
@@ -222,7 +227,7 @@ class Reports:
             )
             owner = self._owner(scheduler.endings.dead[0])
             target = ConsumerId(0) if owner == self._consumer else self._consumer
-            if not self._propose(Bury(owner, ordered, target)):
+            if not self._propose(MakeLetters(owner, ordered, target)):
                 return False
             if scheduler.endings.dead[0].position > 0:
                 detail_bytes = sum(
@@ -233,7 +238,7 @@ class Reports:
                 )
                 last = ordered[-1].position
                 self._proposed_letters.append(
-                    _UnderWay(last, len(letter_payloads), detail_bytes, message_bytes, now_s)
+                    _PendingBury(last, len(letter_payloads), detail_bytes, message_bytes, now_s)
                 )
             scheduler.endings.on_letters_proposed(len(letter_payloads), now_s)
         return not scheduler.endings.dead
@@ -243,14 +248,14 @@ class Reports:
         letter = self._ledger.letters.get(number)
         return letter is not None and letter.target == self._consumer
 
-    def _owner(self, dead: Dead) -> ConsumerId:
+    def _owner(self, dead: PendingDeadLetter) -> ConsumerId:
         """Return the message's original consumer: a letter may be replayed to a different one."""
         if dead.position > 0:
             return self._consumer
         return self._ledger.letters[letter_number(dead.position)].consumer
 
     def _check_proposed_letters(self, now_s: float) -> None:
-        """Drop the `Bury` proposals that took effect, and retry those older than `LETTERS_TIMEOUT_S`."""
+        """Drop the `MakeLetters` proposals that took effect, and retry those older than `LETTERS_TIMEOUT_S`."""
         scheduler, ledger = self._scheduler, self._ledger
         self._proposed_letters = [
             each for each in self._proposed_letters if scheduler.endings.buries(each.position)
@@ -268,8 +273,8 @@ class Reports:
                 if scheduler.endings.buries(each.position)
             ]
 
-    def _next_letter_payloads(self, now_s: float) -> list[Burial] | None:
-        """Return the letters for the next `Bury`.
+    def _next_letter_payloads(self, now_s: float) -> list[LetterPayload] | None:
+        """Return the letters for the next `MakeLetters`.
 
         Returns None and sets `no_room` if the first exceeds a limit, or an empty list if it is
         unreadable.
@@ -279,7 +284,7 @@ class Reports:
         kept_bytes += sum(each.message_bytes for each in in_flight)
         detail_bytes = sum(each.detail_bytes for each in in_flight)
         count = sum(each.letters for each in in_flight)
-        letter_payloads: list[Burial] = []
+        letter_payloads: list[LetterPayload] = []
         entry_bytes = 0
         for dead in map(self._answered, self._scheduler.endings.dead[:LETTERS_MAX]):
             is_letter = dead.position < 0
@@ -306,7 +311,7 @@ class Reports:
             letter_payloads.append(letter_payload)
         return letter_payloads
 
-    def _answered(self, dead: Dead) -> Dead:
+    def _answered(self, dead: PendingDeadLetter) -> PendingDeadLetter:
         """Add the last failure to a parked message, for which the scheduler does not keep it."""
         answer = (
             self._last_failure(self._consumer, dead.position) if dead.reason == "window" else None
@@ -316,13 +321,15 @@ class Reports:
         status = answer.status if isinstance(answer, Answered) else 0
         return replace(dead, status=status, words=last_words(answer))
 
-    def _letter_payload(self, dead: Dead, stored: bytes, now_s: float) -> Burial:
+    def _letter_payload(
+        self, dead: PendingDeadLetter, stored: bytes, now_s: float
+    ) -> LetterPayload:
         first_us, last_us = self._log_us(dead.first_s, now_s), self._log_us(dead.last_s, now_s)
         state: Literal["dead", "parked"] = "parked" if dead.reason == "window" else "dead"
         position = dead.position
         if position < 0:
             position = self._ledger.letters[letter_number(position)].position
-        return Burial(
+        return LetterPayload(
             position, state, dead.reason, dead.status, dead.words, dead.attempts, first_us, last_us,
             stored,
         )  # fmt: skip
@@ -345,7 +352,7 @@ class Reports:
                     continue
                 position = known.position
             trials.append(
-                RememberedTrial(
+                StoredRetryState(
                     position,
                     letter,
                     retry.attempts,
@@ -357,7 +364,7 @@ class Reports:
             )
         trials.sort(key=lambda retry: (retry.position, retry.letter))
         # The next leader determines for itself how long the breaker stays open.
-        command = Remember(
+        command = StoreRetryStates(
             self._consumer, int(told.held), 0, round(told.aged_s * 1e6), tuple(trials)
         )
         if self._propose(command):
@@ -365,13 +372,13 @@ class Reports:
         self._save_s = now_s + SAVE_STATE_EVERY_S
 
 
-def _error_text_bytes(letter_payload: Burial) -> int:
+def _error_text_bytes(letter_payload: LetterPayload) -> int:
     return len(letter_payload.words.encode())
 
 
 def restore_retry_state(
-    command: Remember | None, now_s: float, log_time_us: int
-) -> Remembered | None:
+    command: StoreRetryStates | None, now_s: float, log_time_us: int
+) -> SavedSchedulerState | None:
     """Convert a previous leader's retry state to this node's clock.
 
     `now_s` and `log_time_us` must denote the same instant.
@@ -383,7 +390,7 @@ def restore_retry_state(
         return now_s + (time_us - log_time_us) / 1e6
 
     trials = tuple(
-        Trial(
+        RetryState(
             at_s(retry.due_us),
             letter_place(retry.letter) if retry.letter else retry.position,
             retry.attempts,
@@ -393,4 +400,4 @@ def restore_retry_state(
         )
         for retry in command.trials
     )
-    return Remembered(command.aged_us / 1e6, trials, command.opened > 0)
+    return SavedSchedulerState(command.aged_us / 1e6, trials, command.opened > 0)

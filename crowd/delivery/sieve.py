@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.config import options
-from crowd.model.body_text import BodyText
+from crowd.model.body_text import BodySearch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence
@@ -30,7 +30,7 @@ SCAN_EVERY_S: Final = 0.002
 """
 
 
-class Sieve:
+class ReplayTextFilter:
     """Filters one pipeline's messages by body text, in position order."""
 
     def __init__(self, text: str, stored: Callable[[Position], bytes | None]) -> None:
@@ -38,7 +38,7 @@ class Sieve:
 
         `stored` reads a message, or returns None if it is corrupt.
         """
-        self._text = BodyText(text)
+        self._text = BodySearch(text)
         self._stored = stored
         self._position = 0
         self._search: Generator[int, None, bool] | None = None
@@ -71,7 +71,7 @@ class Sieve:
 
 def make_replay_filter(
     definition: ConsumerDefinition, stored: Callable[[Position], bytes | None]
-) -> Sieve | None:
+) -> ReplayTextFilter | None:
     """Return a replay's filter, or None if it has none. Redefinition does not change the filter."""
     text = options.REPLAY_TEXT.of(definition)
-    return None if text is None else Sieve(text, stored)
+    return None if text is None else ReplayTextFilter(text, stored)

@@ -13,7 +13,7 @@ from crowd.delivery.reason import cause_of
 if TYPE_CHECKING:
     from twisted.logger import Logger
 
-    from crowd.delivery.lane import Lane
+    from crowd.delivery.lane import DeliveryPipeline
 
 KINDS: Final = {
     "held": "is back",
@@ -27,7 +27,7 @@ messages.
 """
 
 
-def active_conditions(pipeline: Lane) -> frozenset[str]:
+def active_conditions(pipeline: DeliveryPipeline) -> frozenset[str]:
     """Return the active conditions from `KINDS`. Called every turn, and takes a microsecond.
 
     A replay's open breaker is omitted: its consumer reports the condition if new messages fail too.
@@ -43,7 +43,7 @@ def active_conditions(pipeline: Lane) -> frozenset[str]:
 _NONE: Final[frozenset[str]] = frozenset()
 
 
-def sentence(kind: str, pipeline: Lane, now_s: float) -> str:
+def sentence(kind: str, pipeline: DeliveryPipeline, now_s: float) -> str:
     """Describe one active condition."""
     scheduler, name = pipeline.plan, pipeline.definition.name
     if kind == "held":
@@ -68,7 +68,7 @@ def sentence(kind: str, pipeline: Lane, now_s: float) -> str:
     )
 
 
-def breaker_cause(pipeline: Lane) -> tuple[str, str]:
+def breaker_cause(pipeline: DeliveryPipeline) -> tuple[str, str]:
     """Return a keyword for why the circuit breaker is open, based on the last result, and advice."""
     last = pipeline.activity.last
     if last is None:  # it opened under an earlier leader
@@ -76,7 +76,7 @@ def breaker_cause(pipeline: Lane) -> tuple[str, str]:
     return cause_of(last.answer, pipeline.definition.name)
 
 
-def troubles_of(pipeline: Lane, now_s: float) -> dict[str, str]:
+def troubles_of(pipeline: DeliveryPipeline, now_s: float) -> dict[str, str]:
     """Return a description of each active condition, by kind."""
     there = active_conditions(pipeline)
     return {kind: sentence(kind, pipeline, now_s) for kind in KINDS if kind in there}
@@ -88,14 +88,14 @@ second.
 """
 
 
-class Herald:
+class HealthLogger:
     """Logs each health condition once when it starts and once when it clears."""
 
     def __init__(self, log: Logger) -> None:
         self._log = log
         self._logged: dict[str, float] = {}  # start time of each logged condition
 
-    def look(self, pipeline: Lane, now_s: float) -> None:
+    def look(self, pipeline: DeliveryPipeline, now_s: float) -> None:
         """Log the conditions that changed. Call it every turn."""
         there = active_conditions(pipeline)
         if (

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from crowd.ledger.consumers import Consumer
-from crowd.ledger.definitions import Gone, Route
+from crowd.ledger.definitions import RemovedConsumer, Route
 from crowd.ledger.ledger import Ledger
-from crowd.ledger.letters import NOBODY, Letter, LetterTally
+from crowd.ledger.letters import NOBODY, Letter, LetterCounters
 from crowd.ledger.members import ROSTER_BYTES_MAX, MemberState, roster_bytes
-from crowd.ledger.rows import Place
+from crowd.ledger.rows import LogLocation
 
 __all__ = [
     "NOBODY",
     "ROSTER_BYTES_MAX",
     "Consumer",
-    "Gone",
     "Ledger",
     "Letter",
-    "LetterTally",
+    "LetterCounters",
+    "LogLocation",
     "MemberState",
-    "Place",
+    "RemovedConsumer",
     "Route",
     "roster_bytes",
 ]  # fmt: skip

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.questions import Questions
+    from crowd.ledger.questions import LedgerQueries
 
 
 class PendingTotal(NamedTuple):
@@ -24,7 +24,7 @@ class PendingTotal(NamedTuple):
     size_bytes: int
 
 
-def backlog_of(ledger: Questions) -> PendingTotal:
+def backlog_of(ledger: LedgerQueries) -> PendingTotal:
     """Return the cluster's backlog. Takes about a millisecond for each group of shared routes."""
     groups: dict[int, list[Consumer]] = {}
     parts = []
@@ -42,16 +42,16 @@ def backlog_of(ledger: Questions) -> PendingTotal:
     return _within_log(ledger, parts)
 
 
-def upper_bound_of(ledger: Questions) -> PendingTotal:
+def upper_bound_of(ledger: LedgerQueries) -> PendingTotal:
     """Return a bound on `backlog_of` that is cheap enough to compute after every entry."""
     return _within_log(ledger, [_pending_of(consumer) for consumer in _consumers(ledger)])
 
 
-def _consumers(ledger: Questions) -> list[Consumer]:
+def _consumers(ledger: LedgerQueries) -> list[Consumer]:
     return [consumer for consumer in ledger.consumers.values() if consumer.replay_of is None]
 
 
-def _within_log(ledger: Questions, parts: Sequence[PendingTotal]) -> PendingTotal:
+def _within_log(ledger: LedgerQueries, parts: Sequence[PendingTotal]) -> PendingTotal:
     log = PendingTotal(ledger.backlog_messages, ledger.backlog_bytes)
     return _min(log, _sum(parts)) if ledger.consumers else log
 

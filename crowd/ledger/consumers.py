@@ -24,14 +24,14 @@ from crowd.ledger.head import expect
 from crowd.ledger.ranges import RangeSet
 from crowd.model.definition import plain_fields
 from crowd.model.errors import MalformedError
-from crowd.model.message import Passed, Position
+from crowd.model.message import Position, SkippedPositions
 from crowd.model.value import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
-    from crowd.ledger.head import ConsumerPart, Head
-    from crowd.ledger.rows import Rows
+    from crowd.ledger.head import ConsumerPart, SnapshotHeader
+    from crowd.ledger.rows import PositionIndex
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import ConsumerId, RouteId
 
@@ -85,7 +85,9 @@ class Consumer:
         """
         self.settled_bytes = 0
         """Bytes settled on this ledger instance, for the drain rate. Not replicated."""
-        self._passed: Passed | None = Passed()  # not state; None until `passed` is read again
+        self._passed: SkippedPositions | None = (
+            SkippedPositions()
+        )  # not state; None until `passed` is read again
         self.news = 0
         """Counter of applied changes that may affect delivery. Not replicated."""
         self._epochs = [_Epoch(from_position, routes)]
@@ -93,7 +95,7 @@ class Consumer:
         # messages get higher positions and no command makes an old position pending.
         self._clear = (0, 0)
 
-    def begin(self, rows: Rows) -> None:
+    def begin(self, rows: PositionIndex) -> None:
         """Count the initial backlog: the existing messages after ``from_position``."""
         self.own, self.backlog_bytes = self._own_amount(self.from_position + 1, rows.last, rows)
         self.advance(rows)
@@ -149,14 +151,14 @@ class Consumer:
         return Position(max(self.watermark, self.settled.previous_end(INTEGER_MAX) or 0))
 
     @property
-    def passed(self) -> Passed:
+    def passed(self) -> SkippedPositions:
         """A snapshot of the settled positions, replaced after every skip or erasure.
 
         Delivery compares it by identity, and drops the messages in it. It is built on demand, so
         applying an entry never copies anything, and its size does not grow with past erasures.
         """
         if self._passed is None:
-            self._passed = Passed(self.watermark, self.settled.copy())
+            self._passed = SkippedPositions(self.watermark, self.settled.copy())
         return self._passed
 
     @property
@@ -165,7 +167,7 @@ class Consumer:
         return self.own - self.done
 
     def accepted(
-        self, amounts: Iterable[tuple[RouteId, int, int]], before: Position, rows: Rows
+        self, amounts: Iterable[tuple[RouteId, int, int]], before: Position, rows: PositionIndex
     ) -> None:
         """Add the batch accepted after position `before` to the backlog.
 
@@ -190,12 +192,12 @@ class Consumer:
         if is_skipped:
             self.skip(Position(before + 1), rows.last, rows)
 
-    def skip_through(self, through: Position, rows: Rows) -> None:
+    def skip_through(self, through: Position, rows: PositionIndex) -> None:
         """Skip all existing messages up to `through`, at an operator's request."""
         self._passed = None
         self.skip(Position(1), through, rows)
 
-    def erase(self, ranges: Iterable[tuple[int, int]], rows: Rows) -> None:
+    def erase(self, ranges: Iterable[tuple[int, int]], rows: PositionIndex) -> None:
         """Skip the messages in these inclusive ranges, wherever they are in the backlog.
 
         The cost depends on `ranges` only, not on earlier erasures. A range that is already settled
@@ -216,13 +218,13 @@ class Consumer:
             if self.done > done:
                 self._passed = None
 
-    def skip(self, first: Position, last: Position, rows: Rows) -> None:
+    def skip(self, first: Position, last: Position, rows: PositionIndex) -> None:
         """Settle the pending messages in first-last and count them as skipped."""
         before = self.done
         self.settle([(first, last)], rows)
         self.skipped += self.done - before
 
-    def settle(self, ranges: Iterable[tuple[Position, Position]], rows: Rows) -> None:
+    def settle(self, ranges: Iterable[tuple[Position, Position]], rows: PositionIndex) -> None:
         """Settle this consumer's messages in the inclusive `ranges`.
 
         Positions that do not exist yet are ignored, since they cannot have been delivered.
@@ -240,7 +242,7 @@ class Consumer:
             self.settled.add(self._settled_run_start(first, rows), last)
         self.advance(rows)
 
-    def _settled_run_start(self, first: int, rows: Rows) -> int:
+    def _settled_run_start(self, first: int, rows: PositionIndex) -> int:
         """Return the start of the run without pending messages that ends just below `first`."""
         below = max(self.watermark, self.settled.previous_end(first - 1) or 0)
         if first - 1 in self.settled:  # fast path for the usual case
@@ -253,7 +255,7 @@ class Consumer:
                 return found + 1
         return below + 1
 
-    def advance(self, rows: Rows) -> None:
+    def advance(self, rows: PositionIndex) -> None:
         """Raise the watermark to just below the first pending message."""
         before = watermark = int(self.watermark)
         while True:
@@ -268,7 +270,7 @@ class Consumer:
             self.watermark = Position(watermark)
             self.settled.discard_through(watermark)
 
-    def pending(self, after: Position, limit: int, rows: Rows) -> list[Position]:
+    def pending(self, after: Position, limit: int, rows: PositionIndex) -> list[Position]:
         """Return up to `limit` pending positions above `after`, in ascending order.
 
         An empty result means that there are none. A short result does not mean that there are no
@@ -291,7 +293,7 @@ class Consumer:
             self._clear = (first, rows.last)
         return found
 
-    def is_settled(self, position: Position, rows: Rows) -> bool:
+    def is_settled(self, position: Position, rows: PositionIndex) -> bool:
         """Return whether `position` is settled or does not belong to this consumer."""
         return (
             position <= self.watermark
@@ -306,7 +308,7 @@ class Consumer:
             return []  # the usual case
         return [position for position in positions if self.has_settled(position)]
 
-    def owns(self, position: Position, rows: Rows) -> bool:
+    def owns(self, position: Position, rows: PositionIndex) -> bool:
         """Return whether the message at `position`, settled or not, belongs to this consumer.
 
         Past subscriptions are only kept above the watermark. For older positions the current routes
@@ -335,7 +337,7 @@ class Consumer:
             if epoch.after < last and end >= first
         ]
 
-    def _own_runs(self, first: int, last: int, rows: Rows) -> Iterator[tuple[int, int]]:
+    def _own_runs(self, first: int, last: int, rows: PositionIndex) -> Iterator[tuple[int, int]]:
         """Yield this consumer's runs of positions in first-last, settled or not, ascending."""
         for epoch, end in self._spans(first, last):
             start = max(first, epoch.after + 1)
@@ -345,7 +347,7 @@ class Consumer:
             elif epoch.routes:
                 yield from rows.matches(start, end, epoch.routes)
 
-    def _own_amount(self, first: int, last: int, rows: Rows) -> tuple[int, int]:
+    def _own_amount(self, first: int, last: int, rows: PositionIndex) -> tuple[int, int]:
         """Return the count and bytes of this consumer's messages in first-last.
 
         The range must exist and lie above the watermark, so that none of it has been forgotten.
@@ -378,7 +380,7 @@ class Consumer:
             [[epoch.after, f"{epoch.routes:x}"] for epoch in self._epochs],
         ]
 
-    def restore(self, part: ConsumerPart, head: Head) -> None:
+    def restore(self, part: ConsumerPart, head: SnapshotHeader) -> None:
         """Load a new consumer from `part` of the snapshot header `head`.
 
         Raises MalformedError, and leaves this object unusable, if the data is inconsistent.

@@ -17,7 +17,7 @@ from crowd.config import options
 from crowd.config.replays import following
 from crowd.ledger.consumers import ALL_ROUTES, Consumer
 from crowd.ledger.head import expect
-from crowd.ledger.named_routes import NamedRoutes
+from crowd.ledger.named_routes import RouteReferences
 from crowd.model.command import NO_FILE, Index
 from crowd.model.definition import (
     CONSUMERS_MAX,
@@ -32,9 +32,9 @@ from crowd.model.message import ConsumerId, Position, RouteId
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from crowd.ledger.head import Head
-    from crowd.ledger.marks import Marks
-    from crowd.ledger.rows import Rows
+    from crowd.ledger.head import SnapshotHeader
+    from crowd.ledger.marks import TimeIndex
+    from crowd.ledger.rows import PositionIndex
     from crowd.model.command import Define
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
@@ -51,12 +51,12 @@ class Route(msgspec.Struct, frozen=True, gc=False):
     definition: RouteDefinition
 
 
-class Starts(msgspec.Struct, frozen=True, gc=False):
+class StartResolver(msgspec.Struct, frozen=True, gc=False):
     """Resolver of start positions, which are never below `beginning` or `horizon`."""
 
     beginning: Position
     log_time_us: int
-    marks: Marks
+    marks: TimeIndex
     horizon: Position = Position(0)
 
     def resolve(self, text: str, last_position: Position) -> Position:
@@ -72,7 +72,7 @@ class Starts(msgspec.Struct, frozen=True, gc=False):
         return Position(min(max(position, self.beginning, self.horizon), last_position))
 
 
-class Gone(msgspec.Struct, frozen=True, gc=False):
+class RemovedConsumer(msgspec.Struct, frozen=True, gc=False):
     """Tombstone of a consumer that was removed at ``index`` and ``log_time_us``.
 
     ``dropped`` counts the messages that were still pending and will not be delivered. The
@@ -100,13 +100,18 @@ class Definitions:
         self.consumer_ids: dict[str, ConsumerId] = {}
         self.last_consumer = 0
         """Highest consumer id assigned."""
-        self.gone: dict[ConsumerId, Gone] = {}
+        self.gone: dict[ConsumerId, RemovedConsumer] = {}
         """Tombstones of the last `REMOVED_CONSUMERS_MAX` removed consumers, oldest first."""
         self.file_hashes: dict[str, bytes] = {}
-        self._named = NamedRoutes()
+        self._named = RouteReferences()
 
     def define(
-        self, file: Define, rows: Rows, starts: Starts, version: int, members: Collection[str]
+        self,
+        file: Define,
+        rows: PositionIndex,
+        starts: StartResolver,
+        version: int,
+        members: Collection[str],
     ) -> bool:
         """Merge one node's configuration file and return whether it was applied.
 
@@ -150,7 +155,7 @@ class Definitions:
         self._update_subscriptions(rows)
         return True
 
-    def _update_subscriptions(self, rows: Rows) -> None:
+    def _update_subscriptions(self, rows: PositionIndex) -> None:
         """Recompute subscriptions, and copy each consumer's settings to its replays.
 
         Covers all consumers, because one file may define a route that another file's consumer uses.
@@ -165,7 +170,7 @@ class Definitions:
                     consumer.redefine(wanted)
 
     def together(
-        self, file: Define, rows: Rows, beginning: Position, members: Collection[str]
+        self, file: Define, rows: PositionIndex, beginning: Position, members: Collection[str]
     ) -> tuple[int, int]:
         """Return the numbers of routes and consumers that merging `file` would result in.
 
@@ -186,7 +191,9 @@ class Definitions:
     def _paths(self, file: Define) -> set[str]:
         return {route.path for route in file.routes} | self.routes.keys()
 
-    def _unused_routes(self, rows: Rows, beginning: Position, members: Collection[str]) -> set[str]:
+    def _unused_routes(
+        self, rows: PositionIndex, beginning: Position, members: Collection[str]
+    ) -> set[str]:
         """Return the paths of routes that no member references and that have no messages."""
         named = self._named.mask(members)
         if named is None:
@@ -199,7 +206,9 @@ class Definitions:
         self.file_hashes.pop(node, None)
         self._named.forget(node)
 
-    def _add_consumer(self, definition: ConsumerDefinition, rows: Rows, starts: Starts) -> None:
+    def _add_consumer(
+        self, definition: ConsumerDefinition, rows: PositionIndex, starts: StartResolver
+    ) -> None:
         of = options.REPLAY_OF.of(definition)
         if of is not None and of not in self.consumer_ids:
             return  # the replay's consumer was removed before this entry
@@ -210,7 +219,11 @@ class Definitions:
         self.consumer_ids[definition.name] = consumer.id
 
     def begun(
-        self, consumer_id: ConsumerId, definition: ConsumerDefinition, rows: Rows, starts: Starts
+        self,
+        consumer_id: ConsumerId,
+        definition: ConsumerDefinition,
+        rows: PositionIndex,
+        starts: StartResolver,
     ) -> Consumer:
         """Build a consumer as if it started now. A replay gets a fixed end position."""
         from_position = starts.resolve(definition.from_, rows.last)
@@ -225,7 +238,7 @@ class Definitions:
         """Remove a consumer. Its name can be reused, but its id cannot."""
         definition = consumer.definition
         del self.consumers[consumer.id], self.consumer_ids[definition.name]
-        self.gone[consumer.id] = Gone(
+        self.gone[consumer.id] = RemovedConsumer(
             consumer.id, definition.name, index, log_time_us, consumer.backlog,
             definition.dead.for_us,
         )  # fmt: skip
@@ -253,7 +266,7 @@ class Definitions:
             ],
         ]
 
-    def restore(self, head: Head) -> None:
+    def restore(self, head: SnapshotHeader) -> None:
         """Load empty definitions from a snapshot header.
 
         Raises MalformedError, and leaves this object unusable, if the data is inconsistent.
@@ -284,7 +297,7 @@ class Definitions:
             what="file hashes",
         )
 
-    def _restore_removed(self, head: Head) -> None:
+    def _restore_removed(self, head: SnapshotHeader) -> None:
         before = Index(0)
         for part in head.gone.consumers:
             expect(
@@ -297,5 +310,5 @@ class Definitions:
                 part.dropped <= head.accepted.tip,
                 what="dismissed consumers",
             )
-            self.gone[part.id] = Gone(*msgspec.structs.astuple(part))
+            self.gone[part.id] = RemovedConsumer(*msgspec.structs.astuple(part))
             before = part.index

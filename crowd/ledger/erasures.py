@@ -9,7 +9,7 @@ That entry restarts the message hash chain and purges the letters, so all ledger
 
 A replay's search text is as private as the messages that it selects, so it is erased from the log
 when the replay ends. The same rule applies: a ledger that applies the erased definition differs
-until it reaches the `Dismiss`.
+until it reaches the `RemoveConsumer`.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from crowd.config import options
 from crowd.config.replays import has_erased_text
 from crowd.ledger.ranges import RangeSet
 from crowd.model.blank import is_blank
-from crowd.model.command import Define, Once
+from crowd.model.command import Define, OperatorRequest
 from crowd.model.errors import MalformedError
-from crowd.model.idempotency import MISMATCH, Grouped, left_out_spans
+from crowd.model.idempotency import MISMATCH, GroupResult, left_out_spans
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence
 
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.rows import Rows
+    from crowd.ledger.rows import PositionIndex
     from crowd.ledger.sessions import Session
-    from crowd.model.command import Accept, Burial, Command, Index
+    from crowd.model.command import Accept, Command, Index, LetterPayload
 
 ERASED_MAX: Final = 65_536
 """Maximum ranges of erased positions (1 MiB). Ranges are dropped when they are released."""
@@ -62,7 +62,7 @@ def positions_in(first: Position, count: int, left_out: bytes) -> list[int]:
     different request.
     """
     spans = tuple(left_out_spans(left_out))
-    positions = Grouped(first, count, spans).positions()
+    positions = GroupResult(first, count, spans).positions()
     for place, size, position in spans:
         if position == MISMATCH:
             positions[place : place + size] = [0] * size
@@ -100,7 +100,7 @@ class Erasures:
     # --- Changes ----------------------------------------------------------------------------------
 
     def erase(
-        self, positions: Sequence[Position], index: Index, beginning: Position, rows: Rows
+        self, positions: Sequence[Position], index: Index, beginning: Position, rows: PositionIndex
     ) -> None:
         """Record the messages that the entry at `index` erases, and queue their local erasure."""
         places: dict[int, set[int]] = {}
@@ -140,9 +140,9 @@ class Erasures:
             self._due.append(Erasure(index, index, frozenset(), {index: places}))
 
     def buried(
-        self, index: Index, letters: Sequence[Burial], is_kept: Callable[[Position], bool]
+        self, index: Index, letters: Sequence[LetterPayload], is_kept: Callable[[Position], bool]
     ) -> None:
-        """Queue the erasure of copies of erased messages in a `Bury` entry.
+        """Queue the erasure of copies of erased messages in a `MakeLetters` entry.
 
         Also records which of the stored letters are tombstones.
         """
@@ -158,7 +158,7 @@ class Erasures:
 
         A request can be logged twice, even after its replay has ended, or have no effect.
         """
-        order = command.command if isinstance(command, Once) else command
+        order = command.command if isinstance(command, OperatorRequest) else command
         for each in order.consumers if isinstance(order, Define) else ():
             if options.REPLAY_TEXT.of(each) is None:
                 continue
@@ -169,7 +169,7 @@ class Erasures:
             if has_erased_text(each):
                 self._erased_texts.add(each.name)
 
-    def on_consumer_removed(self, index: Index, consumer: Consumer, rows: Rows) -> None:
+    def on_consumer_removed(self, index: Index, consumer: Consumer, rows: PositionIndex) -> None:
         """Schedule the erasure of a replay's search text: the entry at `index` ends the replay."""
         name = consumer.definition.name
         self._erased_texts.discard(name)
@@ -202,7 +202,7 @@ class Erasures:
         if places:
             self._due.append(Erasure(index, index, frozenset(), {index: places}))
 
-    def again(self, index: Index, rows: Rows) -> None:
+    def again(self, index: Index, rows: PositionIndex) -> None:
         """Queue all recorded erasures up to `index` again: a peer's copy may not be erased."""
         places: dict[int, set[int]] = {}
         positions: set[int] = set()

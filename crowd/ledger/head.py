@@ -25,11 +25,11 @@ from crowd.model.definition import (
     ROUTE_IDS_MAX,
     ROUTES_MAX,
     ConsumerDefinition,
-    KeyBounds,
+    KeyLimits,
     RouteDefinition,
 )
 from crowd.model.errors import MalformedError, NeedsNewerCrowdError
-from crowd.model.message import ConsumerId, Origin, Position, RouteId
+from crowd.model.message import ConsumerId, Position, PredecessorCluster, RouteId
 from crowd.model.value import INTEGER_MAX
 
 ORIGINS_MAX: Final = 256
@@ -116,7 +116,7 @@ class AcceptedPart(_Part, frozen=True):
     history: _Bytes32
     refused: _Amount
     erased: bytes = b""
-    origins: Annotated[tuple[Origin, ...], Meta(max_length=ORIGINS_MAX)] = ()
+    origins: Annotated[tuple[PredecessorCluster, ...], Meta(max_length=ORIGINS_MAX)] = ()
     rejected: tuple[_Position, bytes] | None = None
 
 
@@ -188,7 +188,7 @@ class ConsumerPart(_Part, frozen=True):
     epochs: Annotated[tuple[tuple[_Amount, _Mask], ...], Meta(min_length=1)]
 
 
-class GonePart(_Part, frozen=True):
+class RemovedConsumerPart(_Part, frozen=True):
     """Tombstone of a removed consumer."""
 
     id: _Id
@@ -199,7 +199,7 @@ class GonePart(_Part, frozen=True):
     dead_for_us: _Amount
 
 
-class GoneRoutesPart(_Part, frozen=True):
+class RemovedRoutesPart(_Part, frozen=True):
     """The highest route id, the messages accepted on removed routes, and each node's routes."""
 
     last: Annotated[int, Meta(ge=0, le=ROUTE_IDS_MAX)]
@@ -207,15 +207,15 @@ class GoneRoutesPart(_Part, frozen=True):
     named: Annotated[tuple[tuple[_Name, _Mask], ...], Meta(max_length=MEMBERS_MAX)]
 
 
-class GoneConsumersPart(_Part, frozen=True):
+class RemovedConsumersPart(_Part, frozen=True):
     """The highest consumer id assigned, and the tombstones of removed consumers.
 
     ``routes`` is absent in log format 1.
     """
 
     last_consumer: _Amount
-    consumers: Annotated[tuple[GonePart, ...], Meta(max_length=REMOVED_CONSUMERS_MAX)]
-    routes: GoneRoutesPart | None = None
+    consumers: Annotated[tuple[RemovedConsumerPart, ...], Meta(max_length=REMOVED_CONSUMERS_MAX)]
+    routes: RemovedRoutesPart | None = None
 
 
 class LettersPart(_Part, frozen=True):
@@ -232,7 +232,7 @@ class LettersPart(_Part, frozen=True):
     sets: tuple[tuple[_Id, Literal["dead", "parked", "replay"], _Target, bytes], ...]
 
 
-class KeyTallyPart(_Part, frozen=True):
+class KeyCountersPart(_Part, frozen=True):
     """Counters of idempotency key outcomes."""
 
     replays: _Amount
@@ -259,8 +259,8 @@ class KeysPart(_Part, frozen=True):
     ``shares`` is absent in log format 1.
     """
 
-    bounds: KeyBounds
-    tally: KeyTallyPart
+    bounds: KeyLimits
+    tally: KeyCountersPart
     segments: _Segments
     open: OpenKeysPart
     shares: Annotated[
@@ -285,7 +285,7 @@ class RowsPart(_Part, frozen=True):
     relocated: bytes = b""
 
 
-class Head(_Part, frozen=True):
+class SnapshotHeader(_Part, frozen=True):
     """A decoded snapshot header, whose strings, lists and numbers are within their limits."""
 
     format: _Amount
@@ -299,7 +299,7 @@ class Head(_Part, frozen=True):
     routes: Annotated[tuple[RoutePart, ...], Meta(max_length=ROUTES_MAX)]
     consumers: Annotated[tuple[ConsumerPart, ...], Meta(max_length=CONSUMERS_MAX)]
     file_hashes: Annotated[tuple[tuple[_Name, _Bytes32], ...], Meta(max_length=MEMBERS_MAX)]
-    gone: GoneConsumersPart
+    gone: RemovedConsumersPart
     letters: LettersPart
     memories: Annotated[tuple[tuple[_Id, _Bytes32], ...], Meta(max_length=CONSUMERS_MAX)]
     marks: Annotated[bytes, Meta(max_length=16 * TIME_SAMPLES_MAX)]
@@ -314,7 +314,7 @@ class Head(_Part, frozen=True):
         return len(self.routes) if self.gone.routes is None else self.gone.routes.last
 
 
-def read_head(section: bytes) -> Head:
+def read_head(section: bytes) -> SnapshotHeader:
     """Parse and validate an untrusted snapshot header.
 
     Raises MalformedError if it is invalid, and NeedsNewerCrowdError if its format is too new.
@@ -328,14 +328,14 @@ def read_head(section: bytes) -> Head:
             f"a captured ledger of format {version}; this version knows 1-{FORMAT}"
         )
     try:
-        head = msgspec.convert(fields, Head)
+        head = msgspec.convert(fields, SnapshotHeader)
     except msgspec.ValidationError as error:
         raise MalformedError(f"a captured ledger: {error}") from error
     _check(head)
     return head
 
 
-def _check(head: Head) -> None:
+def _check(head: SnapshotHeader) -> None:
     """Raise MalformedError if an invariant that spans several parts is violated."""
     index, released = head.applied.index, head.released
     is_bootstrapped = head.tag is not None

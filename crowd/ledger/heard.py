@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from crowd.model.errors import MalformedError
 
 if TYPE_CHECKING:
-    from crowd.model.command import Once
+    from crowd.model.command import OperatorRequest
 
 REQUEST_ID_BYTES: Final = 16
 
@@ -25,7 +25,7 @@ concurrent letter jobs make at most 9,600 requests, at 160 per second.
 """
 
 
-class HeardOrders:
+class AppliedRequests:
     """Ids of the most recently applied operator requests, oldest first."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class HeardOrders:
     def __contains__(self, request_id: object) -> bool:
         return request_id in self._request_ids
 
-    def hear(self, request: Once) -> bool:
+    def hear(self, request: OperatorRequest) -> bool:
         """Record a request's id and return whether it is new and should be applied."""
         if request.order in self._request_ids:
             return False

@@ -50,7 +50,7 @@ class KeySegment(msgspec.Struct, frozen=True, gc=False):
         return len(self.section) // RECORD_BYTES
 
 
-class KeyShare:
+class KeyPartition:
     """A partition: sealed segments and one open segment. All partitions share one ``index``."""
 
     def __init__(self, index: KeyIndex) -> None:

@@ -33,8 +33,8 @@ import msgspec
 
 from crowd.ledger.head import KEY_PARTITIONS_MAX, KEY_SEGMENTS_MAX, expect
 from crowd.ledger.key_index import RECORD_BYTES, KeyIndex
-from crowd.ledger.key_share import SEGMENT_KEYS_MAX, KeyShare, position_of
-from crowd.model.definition import KeyBounds
+from crowd.ledger.key_share import SEGMENT_KEYS_MAX, KeyPartition, position_of
+from crowd.model.definition import KeyLimits
 from crowd.model.idempotency import (
     DIGEST_BYTES,
     DIGESTS_BYTES,
@@ -50,7 +50,7 @@ from crowd.model.value import INTEGER_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from crowd.ledger.head import Head
+    from crowd.ledger.head import SnapshotHeader
 
 SEGMENTS_PER_WINDOW: Final = 16
 """A segment spans at most 1/16 of the window and, in format 1, 1/16 of the key limit."""
@@ -74,7 +74,7 @@ SHARED_PARTITION: Final = b"*"
 _OWNERS: Final = Struct(f"{NAME_BYTES}x{DIGEST_BYTES - NAME_BYTES}s{RECORD_BYTES - DIGEST_BYTES}x")
 
 
-class KeyTally(msgspec.Struct, frozen=True, gc=False):
+class KeyCounters(msgspec.Struct, frozen=True, gc=False):
     """Replicated counters of idempotency key outcomes since the cluster was created.
 
     ``replays`` and ``mismatches`` count messages that were not stored. ``evicted`` counts keys
@@ -91,14 +91,14 @@ class Keys:
     """The idempotency key table. Only the ledger may modify it."""
 
     def __init__(self) -> None:
-        self.bounds = KeyBounds()
-        self.tally = KeyTally()
+        self.bounds = KeyLimits()
+        self.tally = KeyCounters()
         self.due_us = INTEGER_MAX
         """Log time at which `seal_and_expire` next has work to do."""
         self._is_partitioned = False
         self._room = self._segment_keys()
         self._index = KeyIndex()
-        self._partitions = {LEGACY_PARTITION: KeyShare(self._index)}
+        self._partitions = {LEGACY_PARTITION: KeyPartition(self._index)}
         self._few = Counter[bytes]()  # keys in the shared partition, per producer
         self._sealed_keys = self._open_keys = self._segments = 0  # over all partitions
         self._drop_budget = 0  # remaining drop budget of the current entry
@@ -110,7 +110,7 @@ class Keys:
 
     # --- Changes ----------------------------------------------------------------------------------
 
-    def bound(self, bounds: KeyBounds, log_time_us: int) -> None:
+    def bound(self, bounds: KeyLimits, log_time_us: int) -> None:
         """Set new limits. Excess keys are dropped gradually by the following entries."""
         self.bounds = bounds
         self._room = self._segment_keys()
@@ -202,7 +202,7 @@ class Keys:
         elif self._open_keys > self._room and self._is_over_limit():
             self._drop(log_time_us)
 
-    def _partition_for(self, owner: bytes) -> KeyShare:
+    def _partition_for(self, owner: bytes) -> KeyPartition:
         """Return the partition for a new key of producer `owner`."""
         if not self._is_partitioned:
             return self._partitions[LEGACY_PARTITION]
@@ -217,10 +217,10 @@ class Keys:
             owner = SHARED_PARTITION
         partition = self._partitions.get(owner)
         if partition is None:
-            partition = self._partitions[owner] = KeyShare(self._index)
+            partition = self._partitions[owner] = KeyPartition(self._index)
         return partition
 
-    def _seal(self, partition: KeyShare) -> None:
+    def _seal(self, partition: KeyPartition) -> None:
         self._open_keys -= partition.open_count
         self._sealed_keys += partition.open_count
         self._segments += 1
@@ -327,7 +327,7 @@ class Keys:
         named = [[owner, *share.state()] for owner, share in others]
         return [list(bounds), list(counters), *earlier.state(), *([named] if named else [])]
 
-    def restore(self, head: Head, sections: Sequence[bytes]) -> None:
+    def restore(self, head: SnapshotHeader, sections: Sequence[bytes]) -> None:
         """Load an empty table from a snapshot. Takes about 2 µs per key.
 
         Raises MalformedError, and leaves this object unusable, if the data is inconsistent. The
@@ -336,14 +336,14 @@ class Keys:
         part, known, left = head.keys, set[bytes](), iter(sections)
         self.bounds, self._is_partitioned = part.bounds, head.format >= OWNERS_SINCE
         self._room = self._segment_keys()
-        self.tally = KeyTally(*msgspec.structs.astuple(part.tally))
+        self.tally = KeyCounters(*msgspec.structs.astuple(part.tally))
         expect(
             self.tally.evicted_us <= head.applied.log_time_us,
             self._is_partitioned or not part.shares,
             what="keys",
         )
         for owner, segments, opened in ((LEGACY_PARTITION, part.segments, part.open), *part.shares):
-            partition = self._partitions[owner] = KeyShare(self._index)
+            partition = self._partitions[owner] = KeyPartition(self._index)
             last, last_us = partition.restore(segments, opened, left, known)
             expect(
                 partition.held > 0 or owner == LEGACY_PARTITION,

@@ -32,11 +32,11 @@ from crowd.ledger.head import (
     DIGESTS_KEPT,
     ORIGINS_MAX,
     REMOVED_CONSUMERS_MAX,
-    Head,
+    SnapshotHeader,
     expect,
     read_head,
 )
-from crowd.ledger.questions import Questions
+from crowd.ledger.questions import LedgerQueries
 from crowd.ledger.relocations import relocate
 from crowd.model.blank import TOMBSTONE_UPPER_BOUND
 from crowd.model.codec import pack
@@ -44,38 +44,38 @@ from crowd.model.command import (
     ERASE_SINCE,
     FORMAT,
     Accept,
-    Birth,
-    Bury,
+    AddMember,
+    BootstrapCluster,
     Command,
-    Conclude,
     Control,
     Define,
     Demote,
-    Dismiss,
-    Enroll,
     Erase,
-    Expel,
+    ForkCluster,
+    ForkClusterAt,
     Index,
-    Once,
+    MakeLetters,
     OpenSession,
+    OperatorRequest,
     Promote,
     Purge,
     RaiseFormat,
-    Refound,
-    RefoundAt,
     Reject,
     Release,
     Relocate,
-    Remember,
+    RemoveConsumer,
+    RemoveMember,
     Replay,
     SessionId,
     Settle,
+    SettleLetters,
     Skip,
+    StoreRetryStates,
     Term,
 )
 from crowd.model.errors import MalformedError, NeedsNewerCrowdError
 from crowd.model.idempotency import OWNERS_SINCE, left_out_offsets
-from crowd.model.message import MessageIds, Origin, Position
+from crowd.model.message import MessageIds, Position, PredecessorCluster
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -87,7 +87,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Ledger(Questions):
+class Ledger(LedgerQueries):
     """The replicated state machine. Not thread-safe: use it only from the reactor thread."""
 
     # --- Applying -------------------------------------------------------------------------------
@@ -111,7 +111,7 @@ class Ledger(Questions):
         elif isinstance(command, Reject):
             self._reject(command)
         else:
-            if not isinstance(command, Once):
+            if not isinstance(command, OperatorRequest):
                 self._apply_rare(command)
             elif self.tag is not None and self._heard.hear(command):
                 self._apply_rare(command.command)
@@ -144,7 +144,7 @@ class Ledger(Questions):
 
     def _check_format(self, command: Command) -> None:
         version = 0
-        if isinstance(command, Birth):
+        if isinstance(command, BootstrapCluster):
             version = command.format
         elif isinstance(command, RaiseFormat):
             version = command.version
@@ -154,8 +154,8 @@ class Ledger(Questions):
             )
 
     def _apply_rare(self, command: Command) -> None:
-        """Apply an infrequent command. Before bootstrap, only `Birth` has an effect."""
-        if isinstance(command, Birth):
+        """Apply an infrequent command. Before bootstrap, only `BootstrapCluster` has an effect."""
+        if isinstance(command, BootstrapCluster):
             self._bootstrap(command)
         elif self.tag is None:
             return
@@ -164,7 +164,7 @@ class Ledger(Questions):
                 self._sessions.open(SessionId(self.applied_index), command.node, command.nonce)
         elif isinstance(command, Define):
             self._define(command)
-        elif isinstance(command, Enroll | Promote | Demote | Expel | Refound):
+        elif isinstance(command, AddMember | Promote | Demote | RemoveMember | ForkCluster):
             self._change_members(command)
         elif isinstance(command, Release):
             self._release(command.floor)
@@ -173,9 +173,9 @@ class Ledger(Questions):
         elif isinstance(command, RaiseFormat):
             self.format = max(self.format, command.version)
             self._update_key_partitioning()
-        elif isinstance(command, Conclude | Purge | Erase):
+        elif isinstance(command, SettleLetters | Purge | Erase):
             self._apply_removal(command)
-        elif not isinstance(command, Accept | Once | Reject):
+        elif not isinstance(command, Accept | OperatorRequest | Reject):
             self._apply_to_consumer(command)
 
     def _define(self, file: Define) -> None:
@@ -214,17 +214,18 @@ class Ledger(Questions):
             self._keys.release(position)
 
     def _apply_to_consumer(
-        self, command: Settle | Control | Bury | Replay | Remember | Dismiss | Skip
+        self,
+        command: Settle | Control | MakeLetters | Replay | StoreRetryStates | RemoveConsumer | Skip,
     ) -> None:
         """Apply a command that addresses one consumer, if that consumer exists."""
         consumer = self.consumers.get(command.consumer)
-        if isinstance(command, Bury):  # letters outlive their consumer
+        if isinstance(command, MakeLetters):  # letters outlive their consumer
             self._make_letters(command, consumer)
         if consumer is None:
             return
         if isinstance(command, Settle):
             consumer.settle(command.ranges, self._rows)
-        elif isinstance(command, Remember):
+        elif isinstance(command, StoreRetryStates):
             self._retry_states.keep(command)
         elif isinstance(command, Replay):
             self._letters.replay(consumer.id, command.letters)
@@ -236,10 +237,10 @@ class Ledger(Questions):
                 each.paused = command.action == "pause"
         elif isinstance(command, Skip):
             consumer.skip_through(command.through, self._rows)
-        elif isinstance(command, Dismiss):
+        elif isinstance(command, RemoveConsumer):
             self._dismiss(consumer, command)
 
-    def _make_letters(self, command: Bury, consumer: Consumer | None) -> None:
+    def _make_letters(self, command: MakeLetters, consumer: Consumer | None) -> None:
         self._letters.make_letters(command, consumer, self._rows, self.log_time_us)
         number_of = self._letters.number_of
         self._erasures.buried(
@@ -257,17 +258,17 @@ class Ledger(Questions):
             consumer.erase([(position, position) for position in positions], self._rows)
         self._history = hashlib.sha256(pack([self.applied_index, positions])).digest()
 
-    def _apply_removal(self, command: Conclude | Purge | Erase) -> None:
+    def _apply_removal(self, command: SettleLetters | Purge | Erase) -> None:
         if isinstance(command, Erase):
             self._erase([position for position in command.positions if position <= self.tip])
-        elif isinstance(command, Conclude):
+        elif isinstance(command, SettleLetters):
             self._letters.conclude(command.consumer, command.letters)
         elif command.reason == "age":
             self._letters.expire(command.letters, self._expiry_cutoff_us(self.log_time_us))
         else:
             self._letters.purge(command.letters)
 
-    def _dismiss(self, consumer: Consumer, command: Dismiss) -> None:
+    def _dismiss(self, consumer: Consumer, command: RemoveConsumer) -> None:
         """Remove a consumer and its replays."""
         if command.backlog == "refuse" and consumer.backlog:
             return
@@ -283,12 +284,12 @@ class Ledger(Questions):
         self._erasures.on_consumer_removed(self.applied_index, consumer, self._rows)
         self._retry_states.forget(consumer.id)
         for replay in self._replays_of(name):
-            self._dismiss(replay, Dismiss(consumer=replay.id, backlog="drop"))
+            self._dismiss(replay, RemoveConsumer(consumer=replay.id, backlog="drop"))
 
     def _replays_of(self, name: str) -> list[Consumer]:
         return [each for each in self.consumers.values() if each.replay_of == name]
 
-    def _bootstrap(self, command: Birth) -> None:
+    def _bootstrap(self, command: BootstrapCluster) -> None:
         if self.tag is None:
             self.cluster, self.tag, self.format = command.cluster, command.tag, command.format
             self.ids = MessageIds(command.tag)
@@ -299,26 +300,28 @@ class Ledger(Questions):
         if self.format >= OWNERS_SINCE:
             self._keys.enable_partitions(self.log_time_us)
 
-    def _change_members(self, command: Enroll | Promote | Demote | Expel | Refound) -> None:
-        if isinstance(command, Refound):
+    def _change_members(
+        self, command: AddMember | Promote | Demote | RemoveMember | ForkCluster
+    ) -> None:
+        if isinstance(command, ForkCluster):
             self._fork_cluster(command)
             return
         changed = self._members.change(command, self.applied_index)
-        if changed and isinstance(command, Expel):
+        if changed and isinstance(command, RemoveMember):
             self._sessions.close_all(command.name)
             self._definitions.forget_node(command.name)
 
-    def _fork_cluster(self, command: Refound) -> None:
+    def _fork_cluster(self, command: ForkCluster) -> None:
         """Give the state a new cluster identity and membership, keeping its data."""
         for name in self.members:
             self._sessions.close_all(name)
             self._definitions.forget_node(name)
         assert self.tag is not None
         through = self.tip
-        if isinstance(command, RefoundAt):
+        if isinstance(command, ForkClusterAt):
             earlier = self.ids.origins[-1].through if self.ids.origins else 0
             through = Position(max(earlier, min(command.through, through)))
-        origins = *self.ids.origins, Origin(through, self.tag, self.applied_index)
+        origins = *self.ids.origins, PredecessorCluster(through, self.tag, self.applied_index)
         self.ids = MessageIds(command.tag, origins[-ORIGINS_MAX:])
         self.cluster, self.tag = command.cluster, command.tag
         self._members.bootstrap([command.founder], self.applied_index, command.learners)
@@ -495,7 +498,7 @@ class Ledger(Questions):
         expect(ledger._head() == sections[0], what="byte form")
         vars(self).update(vars(ledger))
 
-    def _load_snapshot(self, head: Head, sections: Sequence[bytes]) -> None:
+    def _load_snapshot(self, head: SnapshotHeader, sections: Sequence[bytes]) -> None:
         """Load a snapshot into this empty ledger. Raises MalformedError if it is inconsistent."""
         self.format, self.cluster, self.tag = head.format, head.cluster, head.tag
         self.applied_index, self.applied_term = head.applied.index, head.applied.term

@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.head import Head
-    from crowd.ledger.rows import Rows
-    from crowd.model.command import Burial, Bury
+    from crowd.ledger.head import SnapshotHeader
+    from crowd.ledger.rows import PositionIndex
+    from crowd.model.command import LetterPayload, MakeLetters
 
 State: TypeAlias = Literal["dead", "parked", "replay"]
 
@@ -52,7 +52,7 @@ class Letter(msgspec.Struct, frozen=True, gc=False):
 
     ``consumer`` and ``position`` identify the original delivery. ``target`` is the consumer to
     deliver to, or `NOBODY` for a dead letter. ``size`` (bytes) and ``sha256`` describe the stored
-    message. See `crowd.model.command.Burial` for the other fields.
+    message. See `crowd.model.command.LetterPayload` for the other fields.
     """
 
     number: int
@@ -71,7 +71,7 @@ class Letter(msgspec.Struct, frozen=True, gc=False):
     sha256: bytes
 
 
-class LetterTally(msgspec.Struct):
+class LetterCounters(msgspec.Struct):
     """Cumulative letter counters of one consumer.
 
     ``dead`` and ``parked`` count letters by their initial state. ``again`` counts parked or
@@ -101,7 +101,7 @@ class _ConsumerLetters:
         self.numbers: dict[Position, int] = {}
         self.sets: dict[tuple[State, ConsumerId], RangeSet] = {}
         self.size = 0
-        self.tally = LetterTally()
+        self.tally = LetterCounters()
 
     def state_of(self, number: int) -> tuple[State, ConsumerId]:
         """Return a letter's state and target."""
@@ -138,7 +138,7 @@ class Letters(Mapping[int, Letter]):
     # --- Changes ----------------------------------------------------------------------------------
 
     def make_letters(
-        self, command: Bury, consumer: Consumer | None, rows: Rows, log_time_us: int
+        self, command: MakeLetters, consumer: Consumer | None, rows: PositionIndex, log_time_us: int
     ) -> None:
         """Turn a consumer's pending messages into letters, and settle them.
 
@@ -150,7 +150,7 @@ class Letters(Mapping[int, Letter]):
             return
         kept = self._by_consumer.setdefault(command.consumer, _ConsumerLetters())
         target = command.target or command.consumer
-        taken: list[tuple[Burial, Record]] = []
+        taken: list[tuple[LetterPayload, Record]] = []
         died: list[int] = []
         detail_bytes = 0
         for letter_payload in command.letters:
@@ -176,7 +176,7 @@ class Letters(Mapping[int, Letter]):
         if consumer is not None:
             consumer.settle(_ranges(record.position for _, record in taken), rows)
 
-    def _add(self, kept: _ConsumerLetters, taken: Sequence[tuple[Burial, Record]]) -> None:
+    def _add(self, kept: _ConsumerLetters, taken: Sequence[tuple[LetterPayload, Record]]) -> None:
         self._records.add([record for _, record in taken])
         for letter_payload, record in taken:
             kept.numbers[record.position] = record.number
@@ -344,10 +344,10 @@ class Letters(Mapping[int, Letter]):
         kept = self._by_consumer.get(consumer)
         return 0 if kept is None else kept.size
 
-    def counters_of(self, consumer: ConsumerId) -> LetterTally:
+    def counters_of(self, consumer: ConsumerId) -> LetterCounters:
         """Return a copy of this consumer's letter counters."""
         kept = self._by_consumer.get(consumer)
-        return LetterTally() if kept is None else msgspec.structs.replace(kept.tally)
+        return LetterCounters() if kept is None else msgspec.structs.replace(kept.tally)
 
     def counts_of(self, consumer: ConsumerId) -> dict[State, int]:
         """Return the number of this consumer's letters in each state."""
@@ -392,7 +392,7 @@ class Letters(Mapping[int, Letter]):
             [
                 [consumer, *msgspec.structs.astuple(one.tally)]
                 for consumer, one in kept
-                if one.tally != LetterTally()
+                if one.tally != LetterCounters()
             ],
             [
                 [consumer, state, target, numbers.to_bytes()]
@@ -402,7 +402,7 @@ class Letters(Mapping[int, Letter]):
         ]
 
     def restore(
-        self, head: Head, sections: Sequence[bytes], consumers: Mapping[ConsumerId, Consumer],
+        self, head: SnapshotHeader, sections: Sequence[bytes], consumers: Mapping[ConsumerId, Consumer],
         gone: Iterable[ConsumerId],
     ) -> None:  # fmt: skip
         """Load the letters from a snapshot into this empty object.
@@ -414,7 +414,7 @@ class Letters(Mapping[int, Letter]):
         known = {*consumers, *gone}
         for consumer, *counters in head.letters.tallies:
             expect(consumer in known, what="letters' tallies")
-            self._by_consumer.setdefault(consumer, _ConsumerLetters()).tally = LetterTally(
+            self._by_consumer.setdefault(consumer, _ConsumerLetters()).tally = LetterCounters(
                 *counters
             )
         for consumer, state, target, ranges in head.letters.sets:
@@ -455,7 +455,9 @@ class Letters(Mapping[int, Letter]):
             expect(count == len(kept.numbers) == kept.tally.held, what="letters")
 
 
-def _record(number: int, consumer: ConsumerId, letter_payload: Burial, log_time_us: int) -> Record:
+def _record(
+    number: int, consumer: ConsumerId, letter_payload: LetterPayload, log_time_us: int
+) -> Record:
     return Record(
         number, consumer, letter_payload.position, letter_payload.reason, letter_payload.status, letter_payload.words,
         letter_payload.attempts, letter_payload.first_us, letter_payload.last_us, log_time_us, len(letter_payload.message),

@@ -16,7 +16,7 @@ from crowd.ledger.head import TIME_SAMPLES_MAX, expect
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
-    from crowd.ledger.head import Head
+    from crowd.ledger.head import SnapshotHeader
 
 SAMPLE_EVERY_US: Final = 60_000_000
 """Sampling interval for a quiet log: one minute of log time, sampled at the next message."""
@@ -25,7 +25,7 @@ SAMPLE_EVERY_POSITIONS: Final = 4_096
 """Sampling interval for a busy log, in positions: at most a few seconds of delivery."""
 
 
-class Marks:
+class TimeIndex:
     """Up to `TIME_SAMPLES_MAX` (time, position) samples. Older samples are sparser."""
 
     def __init__(self) -> None:
@@ -76,7 +76,7 @@ class Marks:
             both.byteswap()
         return both.tobytes()
 
-    def restore(self, head: Head) -> None:
+    def restore(self, head: SnapshotHeader) -> None:
         """Load an empty index from a snapshot header.
 
         Raises MalformedError, and leaves this object unusable, if the data is inconsistent.

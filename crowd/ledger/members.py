@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.ledger.head import expect
-from crowd.model.command import MEMBERS_MAX, Demote, Enroll, Expel, Index, Promote
+from crowd.model.command import MEMBERS_MAX, AddMember, Demote, Index, Promote, RemoveMember
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -74,12 +74,12 @@ class Members:
             self.states.setdefault(name, MemberState(address, b"", index))
         self.index = index
 
-    def change(self, command: Enroll | Promote | Demote | Expel, index: Index) -> bool:
+    def change(self, command: AddMember | Promote | Demote | RemoveMember, index: Index) -> bool:
         """Apply the membership change at `index` and return whether it had an effect."""
         if command.after != self.index:
             return False
         known = self.states.get(command.name)
-        if isinstance(command, Expel):
+        if isinstance(command, RemoveMember):
             if known is None or self._is_last_voter(command.name):
                 return False
             del self.states[command.name]
@@ -92,15 +92,17 @@ class Members:
         return True
 
     def _state_after(
-        self, command: Enroll | Promote | Demote, known: MemberState | None, index: Index
+        self, command: AddMember | Promote | Demote, known: MemberState | None, index: Index
     ) -> MemberState | None:
         """Return the member's state after `command`, or None if the change is not allowed."""
         replace = msgspec.structs.replace
-        if isinstance(command, Enroll) and not self._has_room_for(command):
+        if isinstance(command, AddMember) and not self._has_room_for(command):
             return None
         if known is None:
-            return MemberState(command.address, b"", index) if isinstance(command, Enroll) else None
-        if isinstance(command, Enroll):
+            return (
+                MemberState(command.address, b"", index) if isinstance(command, AddMember) else None
+            )
+        if isinstance(command, AddMember):
             return replace(known, address=command.address)
         if isinstance(command, Promote):
             if known.votes:
@@ -108,7 +110,7 @@ class Members:
             return replace(known, journal_id=command.journal_id)
         return None if self._is_last_voter(command.name) else replace(known, journal_id=b"")
 
-    def _has_room_for(self, command: Enroll) -> bool:
+    def _has_room_for(self, command: AddMember) -> bool:
         """Return whether the membership stays within its count and size limits."""
         addresses = {name: state.address for name, state in self.states.items()}
         addresses[command.name] = command.address

@@ -11,21 +11,21 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.ledger.head import expect
-from crowd.model.command import Remember, decode_command, encode_command
+from crowd.model.command import StoreRetryStates, decode_command, encode_command
 from crowd.model.errors import MalformedCommandError
 
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
 
-    from crowd.ledger.head import Head
+    from crowd.ledger.head import SnapshotHeader
     from crowd.model.message import ConsumerId
 
 RETRY_STATES_BYTES_MAX: Final = 64 << 20
 """Size limit for all consumers: over a million per-message retry states of about 40 bytes."""
 
 
-class Memories:
-    """The latest encoded `Remember` command of each consumer, up to `bytes_max` in total."""
+class RetryStateTable:
+    """The latest encoded `StoreRetryStates` command of each consumer, up to `bytes_max` in total."""
 
     def __init__(self, *, bytes_max: int = RETRY_STATES_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
@@ -33,7 +33,7 @@ class Memories:
         self._hashes: dict[ConsumerId, bytes] = {}
         self._bytes = 0
 
-    def keep(self, command: Remember) -> None:
+    def keep(self, command: StoreRetryStates) -> None:
         """Replace the consumer's saved state with `command`.
 
         If the size limit would be exceeded, the per-message retry states are omitted, and those
@@ -56,13 +56,13 @@ class Memories:
             self._bytes -= len(self._packed.pop(consumer))
             del self._hashes[consumer]
 
-    def of(self, consumer: ConsumerId) -> Remember | None:
+    def of(self, consumer: ConsumerId) -> StoreRetryStates | None:
         """Return the consumer's saved state or None. Takes a few microseconds per message."""
         packed = self._packed.get(consumer)
         if packed is None:
             return None
         command = decode_command(packed)
-        assert isinstance(command, Remember)
+        assert isinstance(command, StoreRetryStates)
         return command
 
     def sections(self) -> list[bytes]:
@@ -74,7 +74,7 @@ class Memories:
         return [[consumer, self._hashes[consumer]] for consumer in sorted(self._packed)]
 
     def restore(
-        self, head: Head, sections: Sequence[bytes], consumers: Container[ConsumerId]
+        self, head: SnapshotHeader, sections: Sequence[bytes], consumers: Container[ConsumerId]
     ) -> None:
         """Load this empty object from `sections`, one for each consumer listed in `head`.
 
@@ -83,7 +83,7 @@ class Memories:
         """
         for (consumer, _), section in zip(head.memories, sections, strict=True):
             command = decode_command(section)
-            if not isinstance(command, Remember):
+            if not isinstance(command, StoreRetryStates):
                 raise MalformedCommandError("a captured ledger remembers something else")
             expect(
                 command.consumer == consumer,

@@ -15,11 +15,11 @@ from crowd.ledger.head import expect
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from crowd.ledger.head import Head
+    from crowd.ledger.head import SnapshotHeader
     from crowd.model.message import RouteId
 
 
-class NamedRoutes:
+class RouteReferences:
     """Each node's routes as a bit mask by route id. Files applied in format 1 are not recorded."""
 
     def __init__(self) -> None:
@@ -53,7 +53,7 @@ class NamedRoutes:
         named = [[node, f"{mask:x}"] for node, mask in sorted(self._by_node.items())]
         return [[self.last, self.accepted, named]]
 
-    def restore(self, head: Head) -> None:
+    def restore(self, head: SnapshotHeader) -> None:
         """Load the state from a snapshot header. Raises MalformedError if it is inconsistent."""
         self.last = head.last_route
         part = head.gone.routes

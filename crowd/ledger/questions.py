@@ -8,16 +8,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from crowd.ledger.chunk import CHUNK_ROWS
-from crowd.ledger.definitions import Definitions, Gone, Route, Starts
+from crowd.ledger.definitions import Definitions, RemovedConsumer, Route, StartResolver
 from crowd.ledger.erasures import Erasure, Erasures
-from crowd.ledger.heard import HeardOrders
-from crowd.ledger.keys import Keys, KeyTally
-from crowd.ledger.letters import Letter, Letters, LetterTally, State
-from crowd.ledger.marks import Marks
+from crowd.ledger.heard import AppliedRequests
+from crowd.ledger.keys import KeyCounters, Keys
+from crowd.ledger.letters import Letter, LetterCounters, Letters, State
+from crowd.ledger.marks import TimeIndex
 from crowd.ledger.members import Members, MemberState
-from crowd.ledger.memories import Memories
+from crowd.ledger.memories import RetryStateTable
 from crowd.ledger.rejections import Rejections
-from crowd.ledger.rows import Place, Rows, Run
+from crowd.ledger.rows import LogLocation, PositionIndex, Run
 from crowd.ledger.sessions import Sessions
 from crowd.model.command import Index, SessionId, Term
 from crowd.model.idempotency import left_out_offsets
@@ -28,14 +28,14 @@ if TYPE_CHECKING:
 
     from crowd.ledger.consumers import Consumer
     from crowd.ledger.relocations import Relocations
-    from crowd.model.command import Define, Remember
-    from crowd.model.definition import ConsumerDefinition, KeyBounds
+    from crowd.model.command import Define, StoreRetryStates
+    from crowd.model.definition import ConsumerDefinition, KeyLimits
 
 
 End: TypeAlias = Literal["delivered", "rejected", "dead", "settled"]
 
 
-class Questions:
+class LedgerQueries:
     """The ledger's state and the queries on it.
 
     Tests lower `chunk_rows` below `CHUNK_ROWS` to get many chunks from a short history.
@@ -65,11 +65,11 @@ class Questions:
         self._members = Members()
         self._definitions = Definitions()
         self._sessions = Sessions()
-        self._rows = Rows(chunk_rows=chunk_rows)
+        self._rows = PositionIndex(chunk_rows=chunk_rows)
         self._letters = Letters()
-        self._retry_states = Memories()
-        self._marks = Marks()
-        self._heard = HeardOrders()
+        self._retry_states = RetryStateTable()
+        self._marks = TimeIndex()
+        self._heard = AppliedRequests()
         self._keys = Keys()
         self._erasures = Erasures()
         self._rejections = Rejections()
@@ -153,12 +153,12 @@ class Questions:
         return self._keys.held
 
     @property
-    def key_limits(self) -> KeyBounds:
+    def key_limits(self) -> KeyLimits:
         """Window and count limit for idempotency keys, from the latest configuration file."""
         return self._keys.bounds
 
     @property
-    def key_counters(self) -> KeyTally:
+    def key_counters(self) -> KeyCounters:
         """Counters of idempotency key outcomes since the cluster was created."""
         return self._keys.tally
 
@@ -196,7 +196,7 @@ class Questions:
         """Return the id of the consumer called `name`, or None."""
         return self._definitions.consumer_ids.get(name)
 
-    def place(self, position: Position) -> Place:
+    def place(self, position: Position) -> LogLocation:
         """Return the log location of the message at `position`.
 
         Raises LookupError if it is above `tip` or its row was dropped.
@@ -369,8 +369,10 @@ class Questions:
         return begun
 
     @property
-    def _starts(self) -> Starts:
-        return Starts(self.beginning, self.log_time_us, self._marks, self._rejections.horizon)
+    def _starts(self) -> StartResolver:
+        return StartResolver(
+            self.beginning, self.log_time_us, self._marks, self._rejections.horizon
+        )
 
     @property
     def lowest_watermark(self) -> Position:
@@ -481,7 +483,7 @@ class Questions:
         """Return the number of the consumer's letters in each state."""
         return self._letters.counts_of(consumer)
 
-    def letter_counters(self, consumer: ConsumerId) -> LetterTally:
+    def letter_counters(self, consumer: ConsumerId) -> LetterCounters:
         """Return the cumulative letter counters of a current or removed consumer."""
         return self._letters.counters_of(consumer)
 
@@ -494,7 +496,7 @@ class Questions:
         """
         return self._letters.take_changes()
 
-    def remembered(self, consumer: ConsumerId) -> Remember | None:
+    def remembered(self, consumer: ConsumerId) -> StoreRetryStates | None:
         """Return the retry state that a leader last saved for the consumer, or None.
 
         Takes a few microseconds per message in it.
@@ -502,7 +504,7 @@ class Questions:
         return self._retry_states.of(consumer)
 
     @property
-    def gone(self) -> Mapping[ConsumerId, Gone]:
+    def gone(self) -> Mapping[ConsumerId, RemovedConsumer]:
         """Tombstones of recently removed consumers, oldest first."""
         return self._definitions.gone
 

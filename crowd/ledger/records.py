@@ -57,7 +57,7 @@ _Position = Annotated[Position, Meta(ge=1, le=INTEGER_MAX)]
 class Record(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
     """A letter's immutable metadata. Times are log times, in microseconds since 1970.
 
-    ``size`` and ``sha256`` describe the stored message. See `Burial` for the other fields.
+    ``size`` and ``sha256`` describe the stored message. See `LetterPayload` for the other fields.
     """
 
     number: _Counted

@@ -19,7 +19,7 @@ from crowd.model.message import Position
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.ledger.head import Head
+    from crowd.ledger.head import SnapshotHeader
 
 RANGES_MAX: Final = 131_072
 """Ranges kept: 2 MiB in each checkpoint and digest. Beyond that the oldest are dropped."""
@@ -70,7 +70,7 @@ class Rejections:
             return []
         return [self.horizon, self._positions.to_bytes()]
 
-    def restore(self, head: Head) -> None:
+    def restore(self, head: SnapshotHeader) -> None:
         """Load the state from a checkpoint. Raises MalformedError if it is inconsistent."""
         if not head.accepted.rejected:
             return

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
 
     from crowd.ledger.consumers import Consumer
-    from crowd.ledger.head import Head
-    from crowd.ledger.rows import Rows
+    from crowd.ledger.head import SnapshotHeader
+    from crowd.ledger.rows import PositionIndex
     from crowd.model.command import Relocate
 
 RELOCATED_MAX: Final = 250_000
@@ -54,7 +54,7 @@ _RECORD_BYTES: Final = sum(array(code).itemsize for code in _TYPE_CODES)
 class Relocated(NamedTuple):
     """The newest copy of a message, and the data that its row provided.
 
-    ``size_bytes`` and ``bytes_through`` are the values that `Rows.bytes_through` gave, so that byte
+    ``size_bytes`` and ``bytes_through`` are the values that `PositionIndex.bytes_through` gave, so that byte
     counts are the same on nodes that still have the row and on nodes that dropped it.
     """
 
@@ -156,7 +156,7 @@ class Relocations:
         return len(sizes), sum(sizes)
 
     def bytes_through(self, position: int) -> int | None:
-        """Return `Rows.bytes_through` for a record's position or the one before it, else None."""
+        """Return `PositionIndex.bytes_through` for a record's position or the one before it, else None."""
         if (record := self.get(position)) is not None:
             return record.bytes_through
         if (record := self.get(position + 1)) is not None:
@@ -186,7 +186,7 @@ class Relocations:
         """Return the records column by column, as little-endian integers."""
         return b"".join(_little_endian(column).tobytes() for column in self._columns)
 
-    def restore(self, head: Head) -> None:
+    def restore(self, head: SnapshotHeader) -> None:
         """Load an empty index from a checkpoint. Raises MalformedError if it is inconsistent."""
         part, data = head.released.relocation, head.rows.relocated
         count, rest = divmod(len(data), _RECORD_BYTES)
@@ -217,7 +217,7 @@ class Relocations:
 
 
 def relocate(
-    command: Relocate, index: Index, consumers: Iterable[Consumer], rows: Rows
+    command: Relocate, index: Index, consumers: Iterable[Consumer], rows: PositionIndex
 ) -> Container[Position]:
     """Apply the `Relocate` entry at `index`, and return the positions whose copies are now in use.
 

@@ -5,9 +5,9 @@ a row stores only its start. A deduplicated message has no position and ends the
 counts those that precede it. Every `CHUNK_ROWS` rows are sealed into a compressed chunk
 (``crowd.ledger.chunk``), whose summary (span, route mask, bytes) lets searches skip it.
 
-Below `Rows.first` only relocated messages are known (``crowd.ledger.relocations``). They include
+Below `PositionIndex.first` only relocated messages are known (``crowd.ledger.relocations``). They include
 every pending message there, so a consumer's unsettled ranges give the same results before and after
-`Rows.forget`.
+`PositionIndex.forget`.
 
 Memory: under 3 bytes per row for single-message entries (measured by
 tests/unit/ledger/test_rows.py), plus about 1 MiB of cached decompressed chunks.
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from crowd.ledger.chunk import Chunk
-    from crowd.ledger.head import Head, RowsPart
+    from crowd.ledger.head import RowsPart, SnapshotHeader
 
 _DECOMPRESSED_MAX: Final = 8
 """Size of the LRU cache of decompressed chunks: about 1 MiB at 30 bytes per row. Consumers read
@@ -45,7 +45,7 @@ only a few places at a time, near their watermarks and near the newest position.
 """
 
 
-class Place(msgspec.Struct, frozen=True, gc=False):
+class LogLocation(msgspec.Struct, frozen=True, gc=False):
     """A message's log location (entry index and zero-based offset in the batch) and its route."""
 
     index: Index
@@ -66,7 +66,7 @@ class Run(msgspec.Struct, frozen=True, gc=False):
     route: RouteId
 
 
-class Rows:
+class PositionIndex:
     """The position index of all retained entries. Ranges of positions are inclusive.
 
     `chunk_rows` is the number of rows at which a chunk is sealed.
@@ -180,10 +180,10 @@ class Rows:
             return len(self._chunks)
         return max(0, bisect_right(self._starts, position) - 1)
 
-    def place(self, position: Position) -> Place:
+    def place(self, position: Position) -> LogLocation:
         """Return the log location of `position`. Raises LookupError if it is not indexed."""
         run = self.run(position)
-        return Place(run.index, run.offset + position - run.first, run.route)
+        return LogLocation(run.index, run.offset + position - run.first, run.route)
 
     @property
     def first_index(self) -> Index:
@@ -389,7 +389,7 @@ class Rows:
         relocated = [self.relocations.to_bytes()] if self.relocations else []
         return [self.first, *self._open.state(), *relocated]
 
-    def restore(self, head: Head, sections: Sequence[bytes]) -> None:
+    def restore(self, head: SnapshotHeader, sections: Sequence[bytes]) -> None:
         """Load an empty index from a snapshot's header and chunk `sections`.
 
         Raises MalformedError, and leaves this object unusable, if the data is inconsistent.

@@ -24,7 +24,7 @@ from crowd.model.idempotency import is_valid_left_out
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
-    from crowd.ledger.head import Head, SessionPart
+    from crowd.ledger.head import SessionPart, SnapshotHeader
     from crowd.model.command import SessionId
 
 NONCES_MAX: Final = 8
@@ -145,7 +145,7 @@ class Sessions:
             [[node, self._nonces[node]] for node in sorted(self._nonces)],
         ]
 
-    def restore(self, head: Head) -> None:
+    def restore(self, head: SnapshotHeader) -> None:
         """Load the sessions from a snapshot header into this empty object.
 
         Raises MalformedError, and leaves this object unusable, if the data is inconsistent.

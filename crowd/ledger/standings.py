@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 import msgspec
 
 if TYPE_CHECKING:
-    from crowd.ledger.questions import Questions
+    from crowd.ledger.questions import LedgerQueries
     from crowd.model.message import ConsumerId, Position
 
 State: TypeAlias = Literal["accepted", "delivered", "retrying", "rejected", "dead", "settled"]
@@ -19,7 +19,7 @@ State: TypeAlias = Literal["accepted", "delivered", "retrying", "rejected", "dea
 WORST_FIRST: Final[tuple[State, ...]] = ("dead", "rejected", "retrying", "accepted", "settled")
 
 
-class WithConsumer(msgspec.Struct, frozen=True):
+class PerConsumerStatus(msgspec.Struct, frozen=True):
     """A message's status for one consumer. ``attempts`` counts the known failed attempts."""
 
     name: str
@@ -27,7 +27,7 @@ class WithConsumer(msgspec.Struct, frozen=True):
     attempts: int = 0
 
 
-class Standing(msgspec.Struct, frozen=True):
+class MessageStatus(msgspec.Struct, frozen=True):
     """A message's overall status, which is the worst of its per-consumer statuses.
 
     A message without consumers is ``settled``.
@@ -36,10 +36,10 @@ class Standing(msgspec.Struct, frozen=True):
     position: Position
     route: str
     state: State
-    consumers: tuple[WithConsumer, ...]
+    consumers: tuple[PerConsumerStatus, ...]
 
 
-def message_status_of(ledger: Questions, position: Position) -> Standing:
+def message_status_of(ledger: LedgerQueries, position: Position) -> MessageStatus:
     """Return the status of the message at `position`.
 
     Raises LookupError if the position does not exist yet or was released. Takes a few microseconds
@@ -56,20 +56,22 @@ def message_status_of(ledger: Questions, position: Position) -> Standing:
     found = {each.state for each in consumers}
     state: State = "delivered" if consumers else "settled"
     state = next((each for each in WORST_FIRST if each in found), state)
-    return Standing(position, route, state, consumers)
+    return MessageStatus(position, route, state, consumers)
 
 
-def consumer_status_of(ledger: Questions, consumer: ConsumerId, position: Position) -> WithConsumer:
+def consumer_status_of(
+    ledger: LedgerQueries, consumer: ConsumerId, position: Position
+) -> PerConsumerStatus:
     """Return a message's status for one consumer that it belongs to."""
     name = ledger.consumers[consumer].definition.name
     end = ledger.final_outcome(consumer, position)
     number = ledger.letter_at(consumer, position)
     if number is not None:
-        return WithConsumer(name, end or "retrying", ledger.letters[number].attempts)
+        return PerConsumerStatus(name, end or "retrying", ledger.letters[number].attempts)
     if end is not None:
-        return WithConsumer(name, end)
+        return PerConsumerStatus(name, end)
     saved = ledger.remembered(consumer)
     for retry_state in () if saved is None else saved.trials:
         if retry_state.position == position and not retry_state.letter:
-            return WithConsumer(name, "retrying", retry_state.attempts)
-    return WithConsumer(name, "accepted")
+            return PerConsumerStatus(name, "retrying", retry_state.attempts)
+    return PerConsumerStatus(name, "accepted")

@@ -20,7 +20,7 @@ from crowd.model.message import Position
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
 
-    from crowd.ledger.questions import Questions
+    from crowd.ledger.questions import LedgerQueries
     from crowd.model.definition import ConsumerDefinition, RouteDefinition
 
 NAMES_SHOWN_MAX: Final = 3
@@ -32,7 +32,7 @@ On a quiet cluster the warning lasts longer.
 """
 
 
-class LooseEnd(NamedTuple):
+class ConfigWarning(NamedTuple):
     """A configuration warning: a short ``title``, the cause (``why``) and the remedy (``do``).
 
     A warning about one ``consumer`` has a ``kind``, which is its label in the metrics.
@@ -50,14 +50,16 @@ class LooseEnd(NamedTuple):
         return f"{self.why}: {self.do}"
 
 
-def config_warnings(ledger: Questions, routes: Sequence[RouteDefinition]) -> Iterator[LooseEnd]:
+def config_warnings(
+    ledger: LedgerQueries, routes: Sequence[RouteDefinition]
+) -> Iterator[ConfigWarning]:
     """Yield the route and consumer mismatches seen by a node configured with `routes`."""
     consumers = [each.definition for each in ledger.consumers.values() if each.replay_of is None]
     if paths := unclaimed(routes, consumers):
         yield _unclaimed_warning(paths)
     served = {route.path for route in routes}
     if paths := recently_unconsumed(ledger, served):
-        yield LooseEnd(
+        yield ConfigWarning(
             "Messages came that no consumer takes",
             f"messages of {abbreviate_names(paths)} came lately, and no consumer takes them",
             f"`crowd replay CONSUMER --route {paths[0]}` gives a consumer those that are still there",
@@ -67,21 +69,21 @@ def config_warnings(ledger: Questions, routes: Sequence[RouteDefinition]) -> Ite
         yield missing_route_warning(waiting, sorted(set().union(*missing.values())))
 
 
-def missing_route_warning(consumers: Sequence[str], paths: Sequence[str]) -> LooseEnd:
+def missing_route_warning(consumers: Sequence[str], paths: Sequence[str]) -> ConfigWarning:
     """Return the warning for `consumers` that subscribe to `paths` missing from this node."""
     who = (
         f"consumer {abbreviate_names(consumers)} waits"
         if len(consumers) == 1
         else f"consumers {abbreviate_names(consumers)} wait"
     )
-    return LooseEnd(
+    return ConfigWarning(
         "A consumer waits for a route that is not there",
         f"{who} for messages of {abbreviate_names(paths)}, which the node's file does not have",
         "add the route to the nodes' files, or take it out of the consumer's `routes`",
     )
 
 
-def recently_unconsumed(ledger: Questions, served: Container[str]) -> list[str]:
+def recently_unconsumed(ledger: LedgerQueries, served: Container[str]) -> list[str]:
     """Return the paths outside `served` that recently received messages without a consumer.
 
     Messages from before the last subscription change or consumer removal are ignored, because they
@@ -122,8 +124,8 @@ def unclaimed_warning_text(paths: Sequence[str]) -> str:
     return _unclaimed_warning(paths).sentence if paths else ""
 
 
-def _unclaimed_warning(paths: Sequence[str]) -> LooseEnd:
-    return LooseEnd(
+def _unclaimed_warning(paths: Sequence[str]) -> ConfigWarning:
+    return ConfigWarning(
         "Nobody gets the messages of some routes",
         f"no consumer takes the messages of {abbreviate_names(paths)}, so nobody gets them",
         'add a [[consumer]], with from = "beginning" for those that are there already',
@@ -136,7 +138,7 @@ def abbreviate_names(names: Sequence[str]) -> str:
     return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
-def left_behind(ledger: Questions, definition: ConsumerDefinition) -> int:
+def left_behind(ledger: LedgerQueries, definition: ConsumerDefinition) -> int:
     """Count the messages before a new consumer's start that no other consumer covers.
 
     Released messages are not counted. Takes at most a few milliseconds.

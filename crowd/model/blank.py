@@ -17,7 +17,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from crowd.model.command import Accept, Bury, Relocate
+    from crowd.model.command import Accept, MakeLetters, Relocate
 
 _Batch = TypeVar("_Batch", "Accept", "Relocate")
 
@@ -42,7 +42,7 @@ def erase_messages(batch: _Batch, offsets: Collection[int]) -> _Batch:
     return msgspec.structs.replace(batch, messages=messages)
 
 
-def erase_letters(make_letters: Bury, is_erased: Callable[[int], bool]) -> Bury:
+def erase_letters(make_letters: MakeLetters, is_erased: Callable[[int], bool]) -> MakeLetters:
     """Return `make_letters` with the message and failure text overwritten for each erased position."""
     letters = tuple(
         msgspec.structs.replace(

@@ -46,7 +46,7 @@ def encodings_of(text: str) -> tuple[bytes, ...]:
     return tuple(one for one in found if not any(o in one for o in found if o != one))
 
 
-class BodyText:
+class BodySearch:
     """Incremental search for one text in message bodies.
 
     The search yields after each chunk so that a caller on the reactor thread can pause it: a 16 MiB

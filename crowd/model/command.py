@@ -28,7 +28,7 @@ from crowd.model.definition import (
     FIRST_FORMAT_MAX,
     ROUTES_MAX,
     ConsumerDefinition,
-    KeyBounds,
+    KeyLimits,
     RouteDefinition,
     plain_fields,
 )
@@ -96,7 +96,7 @@ RELOCATE_BATCH_MAX: Final = 1_024
 """Maximum messages per `Relocate`, which then takes a few milliseconds to apply."""
 
 RETRY_STATES_MAX: Final = 10_000
-"""Maximum retry states per `Remember`. If there are more, the leader replicates a subset."""
+"""Maximum retry states per `StoreRetryStates`. If there are more, the leader replicates a subset."""
 
 DETAIL_LENGTH_MAX: Final = 1_024
 """Maximum characters kept of the last response body or error text."""
@@ -125,7 +125,7 @@ class Member(Value, frozen=True):
     journal_id: Bytes16
 
 
-class Birth(Value, frozen=True, tag=1):
+class BootstrapCluster(Value, frozen=True, tag=1):
     """Bootstrap a cluster: the first command of its log. ``tag`` prefixes every message id."""
 
     cluster: Name
@@ -187,13 +187,13 @@ class Define(Value, frozen=True, tag=5):
     file_hash: Bytes32
     routes: Annotated[tuple[RouteDefinition, ...], Meta(max_length=ROUTES_MAX)]
     consumers: Annotated[tuple[ConsumerDefinition, ...], Meta(max_length=CONSUMERS_MAX)]
-    keys: KeyBounds | None = None
+    keys: KeyLimits | None = None
 
 
 class Promote(Value, frozen=True, tag=6):
     """Promote a learner that has caught up to a voter, bound to the given journal.
 
-    In this command, `Enroll`, `Demote` and `Expel`, ``after`` is the index of the last membership
+    In this command, `AddMember`, `Demote` and `RemoveMember`, ``after`` is the index of the last membership
     change that the proposer saw. The command has no effect if another change came in between.
     """
 
@@ -215,7 +215,7 @@ class RaiseFormat(Value, frozen=True, tag=8):
     version: Counted
 
 
-class Enroll(Value, frozen=True, tag=9):
+class AddMember(Value, frozen=True, tag=9):
     """Add a member as a learner, or change an existing member's address."""
 
     name: Name
@@ -230,7 +230,7 @@ class Demote(Value, frozen=True, tag=10):
     after: _Index
 
 
-class Expel(Value, frozen=True, tag=11):
+class RemoveMember(Value, frozen=True, tag=11):
     """Remove a member from the cluster."""
 
     name: Name
@@ -243,7 +243,7 @@ class Release(Value, frozen=True, tag=12):
     floor: _Index
 
 
-class Burial(Value, frozen=True):
+class LetterPayload(Value, frozen=True):
     """A message that moves from a consumer's backlog to the letters, with its stored bytes.
 
     ``state`` is ``dead``, or ``parked`` for a message that is still retried but would block
@@ -263,7 +263,7 @@ class Burial(Value, frozen=True):
     message: Annotated[bytes, Meta(min_length=1)]
 
 
-class Bury(Value, frozen=True, tag=13):
+class MakeLetters(Value, frozen=True, tag=13):
     """Turn a consumer's messages into letters: settle them and keep a copy of their bytes.
 
     For messages that are already letters, ``target`` is the consumer that they were being delivered
@@ -271,11 +271,11 @@ class Bury(Value, frozen=True, tag=13):
     """
 
     consumer: _ConsumerId
-    letters: Annotated[tuple[Burial, ...], Meta(min_length=1, max_length=LETTERS_MAX)]
+    letters: Annotated[tuple[LetterPayload, ...], Meta(min_length=1, max_length=LETTERS_MAX)]
     target: Amount = 0
 
 
-class Conclude(Value, frozen=True, tag=14):
+class SettleLetters(Value, frozen=True, tag=14):
     """Record that letters were delivered to `consumer`. Letter numbers ascend.
 
     A letter that has since been redirected to another consumer stays pending.
@@ -299,11 +299,11 @@ class Purge(Value, frozen=True, tag=16):
     letters: Annotated[tuple[Counted, ...], Meta(min_length=1, max_length=LETTERS_MAX)]
 
 
-class RememberedTrial(Value, frozen=True):
+class StoredRetryState(Value, frozen=True):
     """Replicated retry state of a failed message: its attempts so far and its next due time.
 
     ``letter`` is a letter number, or 0 for the log message at ``position``. ``spared`` attempts do
-    not count towards the attempt limit. ``aged_us`` is the value of `Remember.aged_us` at the first
+    not count towards the attempt limit. ``aged_us`` is the value of `StoreRetryStates.aged_us` at the first
     attempt; the message's age is the difference between the two.
     """
 
@@ -316,7 +316,7 @@ class RememberedTrial(Value, frozen=True):
     aged_us: Amount = 0
 
 
-class Remember(Value, frozen=True, tag=17):
+class StoreRetryStates(Value, frozen=True, tag=17):
     """Replace the replicated retry and circuit breaker state of one consumer.
 
     ``opened`` counts the breaker's consecutive open periods and is 0 while it is closed. Attempts
@@ -328,10 +328,10 @@ class Remember(Value, frozen=True, tag=17):
     opened: Amount
     held_until_us: Amount
     aged_us: Amount
-    trials: Annotated[tuple[RememberedTrial, ...], Meta(max_length=RETRY_STATES_MAX)]
+    trials: Annotated[tuple[StoredRetryState, ...], Meta(max_length=RETRY_STATES_MAX)]
 
 
-class Dismiss(Value, frozen=True, tag=18):
+class RemoveConsumer(Value, frozen=True, tag=18):
     """Remove a consumer. Its letters are kept.
 
     If it has undelivered messages, ``backlog="drop"`` counts them as dropped, and ``"refuse"``
@@ -355,7 +355,7 @@ class Erase(Value, frozen=True, tag=22):
     positions: Annotated[tuple[_Position, ...], Meta(min_length=1, max_length=ERASE_BATCH_MAX)]
 
 
-class Refound(Value, frozen=True, tag=23):
+class ForkCluster(Value, frozen=True, tag=23):
     """Start a new cluster from one copy of a log, keeping all of its contents.
 
     Existing messages keep their ids. New messages get ids with ``tag``, so they cannot collide with
@@ -381,8 +381,8 @@ class Reject(Value, frozen=True, tag=24):
     as_letters: bool
 
 
-class RefoundAt(Refound, frozen=True, tag=25):
-    """A `Refound` of a log whose last entries are not known to be committed (format 3).
+class ForkClusterAt(ForkCluster, frozen=True, tag=25):
+    """A `ForkCluster` of a log whose last entries are not known to be committed (format 3).
 
     Only messages up to position ``through`` keep their ids. The previous cluster may have assigned
     the later ids to other messages, so those messages get ids with the new ``tag``.
@@ -405,7 +405,7 @@ class Relocate(Value, frozen=True, tag=26):
     messages: Annotated[tuple[bytes, ...], Meta(max_length=RELOCATE_BATCH_MAX)]
 
 
-class Once(Value, frozen=True, tag=20):
+class OperatorRequest(Value, frozen=True, tag=20):
     """An operator's request, wrapped so that it takes effect only once.
 
     ``order`` is the request id, 16 random bytes. The command may be proposed, and appear in the
@@ -413,11 +413,11 @@ class Once(Value, frozen=True, tag=20):
     """
 
     order: Bytes16
-    command: Define | Control | Replay | Purge | Dismiss | Skip | Erase
+    command: Define | Control | Replay | Purge | RemoveConsumer | Skip | Erase
 
 
 Command: TypeAlias = (
-    Birth
+    BootstrapCluster
     | OpenSession
     | Accept
     | Settle
@@ -425,23 +425,23 @@ Command: TypeAlias = (
     | Promote
     | Control
     | RaiseFormat
-    | Enroll
+    | AddMember
     | Demote
-    | Expel
+    | RemoveMember
     | Release
-    | Bury
-    | Conclude
+    | MakeLetters
+    | SettleLetters
     | Replay
     | Purge
-    | Remember
-    | Dismiss
+    | StoreRetryStates
+    | RemoveConsumer
     | Skip
     | Erase
-    | Refound
+    | ForkCluster
     | Reject
-    | RefoundAt
+    | ForkClusterAt
     | Relocate
-    | Once
+    | OperatorRequest
 )
 _KINDS: Final[dict[object, type[Command]]] = by_kind(Command)
 DEFINE_WITH_OPTIONS: Final = 21
@@ -456,7 +456,7 @@ _STAMP_BYTES: Final = len(_STAMP_HEAD) + 8
 
 def encode_command(command: Command) -> bytes:
     """Encode a command. The caller must ensure that it is within its limits."""
-    if isinstance(command, Define | Once):
+    if isinstance(command, Define | OperatorRequest):
         return pack(_with_definitions(command))
     return pack(msgspec.to_builtins(command, builtin_types=(bytes,)))
 
@@ -471,9 +471,9 @@ def fits_format_1(command: Define) -> bool:
 
 
 def _with_definitions(command: Command) -> list[Any]:
-    """Return the fields of a `Define` or `Once`, with the type tag that its definitions need."""
+    """Return the fields of a `Define` or `OperatorRequest`, with the type tag that its definitions need."""
     fields = list(msgspec.to_builtins(command, builtin_types=(bytes,)))
-    if isinstance(command, Once):
+    if isinstance(command, OperatorRequest):
         fields[2] = _with_definitions(command.command)
     elif isinstance(command, Define):
         fields[3] = list(map(plain_fields, command.routes))
@@ -484,7 +484,7 @@ def _with_definitions(command: Command) -> list[Any]:
 
 
 def _as_define(fields: Any) -> Any:
-    """Replace the tag `DEFINE_WITH_OPTIONS` with that of `Define`, also inside a `Once`."""
+    """Replace the tag `DEFINE_WITH_OPTIONS` with that of `Define`, also inside a `OperatorRequest`."""
     if fields[0] == DEFINE_WITH_OPTIONS:
         return (_DEFINE, *fields[1:])
     is_request = fields[0] == _OPERATOR_REQUEST and len(fields) == 3 and type(fields[2]) is tuple
@@ -535,7 +535,7 @@ def read_command(data: bytes) -> Command:
 
 def _check(command: Command) -> None:
     """Raise MalformedCommandError if a constraint that spans several values is violated."""
-    if isinstance(command, Once):
+    if isinstance(command, OperatorRequest):
         command = command.command
     if isinstance(command, Accept):
         _check_batch(command)
@@ -545,15 +545,15 @@ def _check(command: Command) -> None:
             if not before < first <= last:
                 raise MalformedCommandError(f"range {first}-{last} after {before}")
             before = last
-    elif isinstance(command, Conclude | Replay | Purge | Erase | Reject):
+    elif isinstance(command, SettleLetters | Replay | Purge | Erase | Reject):
         _check_ascending(
             command.positions if isinstance(command, Erase | Reject) else command.letters, "number"
         )
-    elif isinstance(command, Bury):
+    elif isinstance(command, MakeLetters):
         _check_ascending([letter.position for letter in command.letters], "position")
         if command.target == command.consumer:
             raise MalformedCommandError("a consumer is named as its own target; 0 stands for it")
-    elif isinstance(command, Remember):
+    elif isinstance(command, StoreRetryStates):
         _check_ascending([(trial.position, trial.letter) for trial in command.trials], "trial")
     elif isinstance(command, Relocate):
         _check_relocation(command)

@@ -69,7 +69,7 @@ def _make_floats(value: msgspec.Struct, *names: str) -> None:
         msgspec.structs.force_setattr(value, name, float(getattr(value, name)))
 
 
-class Proof(Value, frozen=True):
+class TlsFiles(Value, frozen=True):
     """TLS settings for a consumer or upstream: paths of files that exist on every node.
 
     ``authority`` is the CA bundle, or None for the system's. ``certificate`` and ``private_key``
@@ -81,7 +81,7 @@ class Proof(Value, frozen=True):
     private_key: Text | None = None
 
 
-class Reach(Value, frozen=True):
+class EgressRules(Value, frozen=True):
     """Egress filter for a consumer or upstream, as CIDR networks such as ``"10.0.0.0/8"``.
 
     If ``allow`` is set, only its networks are permitted. Otherwise everything outside ``deny`` is.
@@ -112,8 +112,8 @@ class RouteDefinition(Value, frozen=True):
     reads: Literal["proxy", "refuse"]
     upstream: Text | None
     timeout_us: Counted = 60_000_000
-    reach: Reach = Reach()
-    proof: Proof = Proof()
+    reach: EgressRules = EgressRules()
+    proof: TlsFiles = TlsFiles()
     options: _Options = ()
 
     def __post_init__(self) -> None:
@@ -143,7 +143,7 @@ class Retry(Value, frozen=True):
         _make_floats(self, "factor", "jitter")
 
 
-class Answers(Value, frozen=True):
+class StatusRules(Value, frozen=True):
     """Response statuses that cause a retry, open the circuit breaker, or dead-letter the message.
 
     Each is an exact status (``"404"``) or a class (``"4xx"``); an exact match takes precedence.
@@ -173,7 +173,7 @@ class Breaker(Value, frozen=True):
         _make_floats(self, "ratio")
 
 
-class BatchBounds(Value, frozen=True):
+class BatchLimits(Value, frozen=True):
     """Batched delivery: at most ``count`` messages and ``bytes_max`` body bytes per request.
 
     An incomplete batch waits up to ``linger_us`` for more messages.
@@ -246,14 +246,14 @@ class ConsumerDefinition(Value, frozen=True):
     when_full: Literal["refuse", "skip"]
     on_dead: Literal["release", "hold"] = "release"
     adaptive: bool = True
-    answers: Answers = Answers()
+    answers: StatusRules = StatusRules()
     breaker: Breaker = Breaker()
     form: Literal["request", "cloudevents-binary", "cloudevents-structured"] = "request"
-    batch: BatchBounds | None = None
+    batch: BatchLimits | None = None
     gzip: bool = False
     secrets: Annotated[tuple[Text, ...], Meta(max_length=SECRETS_MAX)] = ()
-    proof: Proof = Proof()
-    reach: Reach = Reach()
+    proof: TlsFiles = TlsFiles()
+    reach: EgressRules = EgressRules()
     dead: DeadLetterRetention = DeadLetterRetention()
     backlog_messages: Amount = 20_000_000
     options: _Options = ()
@@ -279,7 +279,7 @@ def plain_fields(definition: RouteDefinition | ConsumerDefinition) -> list[Any]:
     return fields if definition.options else fields[:-1]
 
 
-class KeyBounds(Value, frozen=True):
+class KeyLimits(Value, frozen=True):
     """Minimum retention time and maximum number of idempotency keys.
 
     A ``count_max`` of 0 disables idempotency keys.

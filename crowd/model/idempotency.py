@@ -52,13 +52,13 @@ _SPAN_PREFIX: Final = Struct(">HH")
 _LEFT_OUT: Final = Struct(">HHQ")
 
 
-class Replayed(msgspec.Struct, frozen=True, gc=False):
+class DuplicateResult(msgspec.Struct, frozen=True, gc=False):
     """Result for a duplicate that was not stored. ``position`` is that of the original message."""
 
     position: Position
 
 
-class Grouped(msgspec.Struct, frozen=True, gc=False):
+class GroupResult(msgspec.Struct, frozen=True, gc=False):
     """Result for a group of ``count`` messages from one request.
 
     The stored messages have consecutive positions from ``first``. ``replayed`` lists the runs of

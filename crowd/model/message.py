@@ -68,7 +68,7 @@ _HEAD_BYTES_MAX: Final = 5
 _ID = re.compile(r"([0-9a-f]{8})-([0-9a-f]{16})\Z")
 
 
-class Passed(msgspec.Struct, frozen=True):
+class SkippedPositions(msgspec.Struct, frozen=True):
     """Messages that need no more attempts: every position up to ``through``, and those in ``some``.
 
     The ledger issues a new value when messages are skipped or erased. Each includes all earlier ones.
@@ -149,7 +149,7 @@ def encode_message_fields(
     ))  # fmt: skip
 
 
-class MessageStem:
+class MessageTemplate:
     """Encoder for the messages of one request, which differ only in their bodies.
 
     The shared fields are encoded once. Invariant: `encode` and `encode_message` produce identical
@@ -221,7 +221,7 @@ def message_id(tag: str, position: Position) -> str:
     return f"{tag}-{position:016x}"
 
 
-class Origin(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class PredecessorCluster(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A predecessor cluster that this one was restored from.
 
     Messages up to position ``through`` keep its ``tag``. ``index`` is the log entry that recorded
@@ -240,7 +240,7 @@ class MessageIds(msgspec.Struct, frozen=True, array_like=True):
     """
 
     tag: str = ""
-    origins: tuple[Origin, ...] = ()
+    origins: tuple[PredecessorCluster, ...] = ()
 
     def of(self, position: Position) -> str:
         """Return the id of the message at `position`."""

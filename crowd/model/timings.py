@@ -20,7 +20,7 @@ Each extra bucket would add time series for every consumer.
 """
 
 
-class Timings:
+class LatencyHistogram:
     """Counts of durations per bucket, and their sum in seconds. The last bucket is unbounded."""
 
     __slots__ = ("counts", "seconds")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.ledger.unclaimed import LooseEnd, abbreviate_names
+from crowd.ledger.unclaimed import ConfigWarning, abbreviate_names
 
 if TYPE_CHECKING:
     from crowd.config.file import Configuration
@@ -31,7 +31,7 @@ def agreement(own: Configuration, ledger: Ledger) -> str:
     return detail
 
 
-def difference(own: Configuration, ledger: Ledger) -> list[LooseEnd]:
+def difference(own: Configuration, ledger: Ledger) -> list[ConfigWarning]:
     """Return a warning that groups the members by configuration, or [] if all agree."""
     alike: dict[bytes, list[str]] = {}
     for name, file in sorted({**ledger.file_hashes, own.node.name: own.file_hash}.items()):
@@ -40,7 +40,7 @@ def difference(own: Configuration, ledger: Ledger) -> list[LooseEnd]:
         return []
     groups = " / ".join(", ".join(names) for names in alike.values())
     return [
-        LooseEnd(
+        ConfigWarning(
             "The nodes' files say different things",
             f"the nodes' files differ: {groups}",
             "Give all the same routes and consumers, and have each read its file again",

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from crowd.delivery.dispatcher import DeliveryProgress
-    from crowd.ledger.unclaimed import LooseEnd
+    from crowd.ledger.unclaimed import ConfigWarning
     from crowd.raft.engine import Engine
 
 OLD_BACKLOG_S: Final = 900.0
@@ -258,7 +258,7 @@ def _held(report: DeliveryProgress) -> str:
     return f"It is held{since}.{last} It has yet to take {waits}; none is lost, and crowd tries again {again}"
 
 
-def config_alerts(config_warnings: Iterable[LooseEnd]) -> list[Alert]:
+def config_alerts(config_warnings: Iterable[ConfigWarning]) -> list[Alert]:
     """Convert route and consumer warnings to alerts."""
     return [
         Alert(

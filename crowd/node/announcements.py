@@ -17,7 +17,7 @@ from twisted.logger import Logger
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from crowd.ledger.unclaimed import LooseEnd
+    from crowd.ledger.unclaimed import ConfigWarning
     from crowd.model.clock import Clock, Timer
     from crowd.node.systemd import Systemd
 
@@ -36,7 +36,7 @@ def status_of(parts: Iterable[Part]) -> str:
     return "; ".join(["ready", *(detail for _, _, detail in parts if detail.startswith("WARNING"))])
 
 
-class Announcements:
+class ReadinessReporter:
     """Polls readiness and pings the watchdog. Runs in the reactor, so a hang stops the pings.
 
     `readiness` returns the check results, `config_warnings` returns the route and consumer warnings, and
@@ -50,7 +50,7 @@ class Announcements:
         clock: Clock,
         systemd: Systemd,
         readiness: Callable[[], Iterable[Part]],
-        config_warnings: Callable[[], Iterable[LooseEnd]],
+        config_warnings: Callable[[], Iterable[ConfigWarning]],
         greet: Callable[[], None],
     ) -> None:
         self._clock = clock

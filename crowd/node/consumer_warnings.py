@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from crowd.config import options
 from crowd.config.destinations import DESTINATIONS
 from crowd.config.destinations.void import VOID
-from crowd.ledger.unclaimed import LooseEnd
+from crowd.ledger.unclaimed import ConfigWarning
 from crowd.model.command import NO_FILE
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class ConsumerWarnings:
                 del self._from_file[consumer]
         self._save()
 
-    def find(self, own: Configuration) -> list[LooseEnd]:
+    def find(self, own: Configuration) -> list[ConfigWarning]:
         """Return the current warnings. The ledger must have applied `own`, this node's file.
 
         Orphans are reported once all members have the same file; until then the difference is.
@@ -137,20 +137,20 @@ def _destination(definition: ConsumerDefinition) -> Hashable:
     return definition.url.rstrip("/"), definition.path, definition.proof.certificate, addressing
 
 
-def _duplicate(older: str, newer: str, named: Container[str]) -> LooseEnd:
+def _duplicate(older: str, newer: str, named: Container[str]) -> ConfigWarning:
     surplus = newer if older in named else older
     do = f"remove one with `crowd consumer remove {surplus}`"
     if surplus in named:
         do = f"give them different `routes`, or take one out of the files and run `crowd consumer remove {surplus}`"
-    return LooseEnd(
+    return ConfigWarning(
         f"{older} and {newer} deliver every message twice",
         f"consumers {older} and {newer} send the same routes to the same destination",
         do, DUPLICATE, surplus,
     )  # fmt: skip
 
 
-def _orphan(name: str) -> LooseEnd:
-    return LooseEnd(
+def _orphan(name: str) -> ConfigWarning:
+    return ConfigWarning(
         f"{name} is in no configuration file any more",
         f"no member's file names consumer {name} any more, but the cluster still delivers to it",
         f"remove it with `crowd consumer remove {name}`, or keep it with `crowd consumer apply`",

@@ -35,8 +35,8 @@ class EngineMessageLog:
         return self._ledger.format >= OWNERS_SINCE
 
 
-class EngineStandings:
-    """Implementation of `crowd.producers.messages.Standings` on the local ledger."""
+class EngineMessageStatuses:
+    """Implementation of `crowd.producers.messages.MessageStatusSource` on the local ledger."""
 
     def __init__(self, engine: Engine) -> None:
         self._ledger = engine.ledger
@@ -46,7 +46,7 @@ class EngineStandings:
         """Mapping between positions and message ids."""
         return self._ledger.ids
 
-    def find(self, position: Position) -> Deferred[standings.Standing | Absence]:
+    def find(self, position: Position) -> Deferred[standings.MessageStatus | Absence]:
         """Return an already fired Deferred with a message's status, or why it has none."""
         if not 0 < position <= self._ledger.tip:
             return succeed(Absence.UNKNOWN)

@@ -21,7 +21,7 @@ from twisted.logger import Logger
 
 from crowd.delivery.planning.outcome import Outcome, in_words, outcome_of
 from crowd.delivery.trouble import sentence
-from crowd.http.client.request import Naming
+from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position
 from crowd.node.alerts import cluster_refusal, local_refusal
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from crowd.delivery.dispatcher import Dispatcher
     from crowd.delivery.planning.outcome import Answer
-    from crowd.delivery.ports import Courier
+    from crowd.delivery.ports import MessageSender
     from crowd.model.clock import Timer
     from crowd.raft.engine import Engine
 
@@ -52,30 +52,33 @@ HELD: Final = "consumer_held"
 REFUSED: Final = "producers_refused"
 
 
-class Trouble(NamedTuple):
+class AlertCondition(NamedTuple):
     """A condition and the consumer or node that it affects; ``who`` is "" for the cluster."""
 
     what: str
     who: str
 
 
-class ToldTroubles:
+class ConditionTracker:
     """Debounces conditions and tracks the reported ones. Pure; times are seconds on any clock."""
 
     def __init__(self) -> None:
-        self._since_s: dict[Trouble, float] = {}
-        self._reported: set[Trouble] = set()
-        self._before: set[Trouble] = set()
+        self._since_s: dict[AlertCondition, float] = {}
+        self._reported: set[AlertCondition] = set()
+        self._before: set[AlertCondition] = set()
 
-    def begin(self, before: Collection[Trouble]) -> None:
+    def begin(self, before: Collection[AlertCondition]) -> None:
         """Reset after a leader change. The old leader may have reported those in `before`."""
         self._since_s.clear()
         self._reported.clear()
         self._before = set(before)
 
     def look(
-        self, now_s: float, active: Collection[Trouble], is_over: Callable[[Trouble], bool]
-    ) -> list[tuple[Trouble, bool]]:
+        self,
+        now_s: float,
+        active: Collection[AlertCondition],
+        is_over: Callable[[AlertCondition], bool],
+    ) -> list[tuple[AlertCondition, bool]]:
         """Return the (condition, began) transitions to report, given the active ones `active`.
 
         An inactive condition is reported as ended only once `is_over` confirms it.
@@ -96,20 +99,20 @@ class ToldTroubles:
         return transitions
 
 
-class _Notice(NamedTuple):
+class _Notification(NamedTuple):
     id: str
     body: bytes
     since_s: float
 
 
-class Notices:
+class WebhookNotifier:
     """Polls conditions every second and posts changes one at a time, in the reactor thread."""
 
     _log = Logger()
 
     def __init__(
         self, clock: Any, wall_us: Callable[[], int], engine: Engine, dispatcher: Dispatcher,
-        sender: Courier,
+        sender: MessageSender,
     ) -> None:  # fmt: skip
         """`sender` is the sender for `notify.url`. Polling begins with `start`."""
         self._clock = clock
@@ -119,9 +122,9 @@ class Notices:
         self._sender = sender
         self._poll_loop = LoopingCall(self._poll)
         self._poll_loop.clock = clock
-        self._cluster_conditions, self._node_conditions = ToldTroubles(), ToldTroubles()
+        self._cluster_conditions, self._node_conditions = ConditionTracker(), ConditionTracker()
         self._is_leader = False
-        self._waiting: deque[_Notice] = deque()
+        self._waiting: deque[_Notification] = deque()
         self._attempts = 0
         self._is_busy = False
         self._retry_timer: Timer | None = None
@@ -162,35 +165,35 @@ class Notices:
             active = self._cluster_refusal() | self._held(now_s)
             self._enqueue(self._cluster_conditions.look(now_s, active, self._has_ended), active)
 
-    def _node_refusal(self) -> dict[Trouble, str]:
+    def _node_refusal(self) -> dict[AlertCondition, str]:
         """Return the node-local refusal condition and its reason, if there is one."""
         detail = local_refusal(self._engine)
-        return {Trouble(REFUSED, self._engine.member.node): detail} if detail else {}
+        return {AlertCondition(REFUSED, self._engine.member.node): detail} if detail else {}
 
-    def _cluster_refusal(self) -> dict[Trouble, str]:
+    def _cluster_refusal(self) -> dict[AlertCondition, str]:
         """Return the cluster-wide refusal condition and its reason, if there is one."""
         detail = cluster_refusal(self._engine)
-        return {Trouble(REFUSED, ""): detail} if detail else {}
+        return {AlertCondition(REFUSED, ""): detail} if detail else {}
 
-    def _held(self, now_s: float) -> dict[Trouble, str]:
+    def _held(self, now_s: float) -> dict[AlertCondition, str]:
         return {
-            Trouble(HELD, pipeline.definition.name): sentence("held", pipeline, now_s)
+            AlertCondition(HELD, pipeline.definition.name): sentence("held", pipeline, now_s)
             for pipeline in self._dispatcher.pipelines()
             if pipeline.plan.hold.held and not pipeline.is_replay
         }
 
-    def _previous_open_breakers(self) -> set[Trouble]:
+    def _previous_open_breakers(self) -> set[AlertCondition]:
         """Return the open circuit breakers that the previous leader recorded in the log."""
         ledger = self._engine.ledger
         return {
-            Trouble(HELD, consumer.definition.name)
+            AlertCondition(HELD, consumer.definition.name)
             for consumer in ledger.consumers.values()
             if consumer.replay_of is None
             and (known := ledger.remembered(consumer.id)) is not None
             and known.opened
         }
 
-    def _has_ended(self, condition: Trouble) -> bool:
+    def _has_ended(self, condition: AlertCondition) -> bool:
         """Return whether an inactive condition has ended: a new leader may not see it yet."""
         if condition.what == REFUSED:
             return True
@@ -203,7 +206,7 @@ class Notices:
     # --- Sending ----------------------------------------------------------------------------------
 
     def _enqueue(
-        self, transitions: list[tuple[Trouble, bool]], detail: Mapping[Trouble, str]
+        self, transitions: list[tuple[AlertCondition, bool]], detail: Mapping[AlertCondition, str]
     ) -> None:
         member, now_us = self._engine.member, self._wall_us()
         time = datetime.fromtimestamp(now_us / 1e6, UTC).isoformat(timespec="seconds")
@@ -226,7 +229,7 @@ class Notices:
                 self._waiting.popleft()
             name = f"{member.node}-{now_us:x}-{condition.what}-{condition.who}"
             body = msgspec.json.encode(notification)
-            self._waiting.append(_Notice(name, body, self._clock.seconds()))
+            self._waiting.append(_Notification(name, body, self._clock.seconds()))
         if self._waiting and not self._is_busy and self._retry_timer is None:
             self._post_next()
 
@@ -237,11 +240,11 @@ class Notices:
         self._attempts += 1
         headers = ((b"Content-Type", b"application/json"),)
         message = Message(b"POST", b"/", headers, notification.body, self._wall_us(), b"", b"http")
-        metadata = Naming(notification.id, Position(0), self._attempts)
+        metadata = DeliveryMetadata(notification.id, Position(0), self._attempts)
         answered = self._sender.attempt(message, metadata)
         answered.addCallback(self._answered, notification).addErrback(self._failed)
 
-    def _answered(self, response: Answer, notification: _Notice) -> None:
+    def _answered(self, response: Answer, notification: _Notification) -> None:
         self._is_busy = False
         if not self._poll_loop.running:
             return
@@ -261,7 +264,7 @@ class Notices:
         if self._waiting:
             self._retry_timer = self._clock.callLater(delay_s, self._post_next)
 
-    def _done(self, notification: _Notice) -> None:
+    def _done(self, notification: _Notification) -> None:
         self._attempts = 0
         if self._waiting and self._waiting[0] is notification:  # unless the full queue dropped it
             self._waiting.popleft()

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from crowd.delivery.awaited import Ending
+from crowd.delivery.awaited import WaitResult
 from crowd.raft.wire import ResponsePart
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ ACK_WITHIN_S: Final = 3.0
 class _Transfer(msgspec.Struct):
     position: int
     consumer: int
-    ending: Ending
+    ending: WaitResult
     offset: int = 0
 
 
@@ -51,7 +51,7 @@ class ResponseSender:
         self._timeouts: dict[str, Timer] = {}
         self.queued_bytes = 0
 
-    def start(self, peer: str, position: int, consumer: int, ending: Ending) -> bool:
+    def start(self, peer: str, position: int, consumer: int, ending: WaitResult) -> bool:
         """Queue a response for a peer; return False if the memory limit does not allow it."""
         if self.queued_bytes + len(ending.body) > QUEUED_BYTES_MAX:
             return False
@@ -97,7 +97,7 @@ class ResponseReceiver:
         self._source: tuple[str, int, int, int] | None = None
         self._body = bytearray()
 
-    def receive(self, peer: str, part: ResponsePart) -> Ending | None:
+    def receive(self, peer: str, part: ResponsePart) -> WaitResult | None:
         """Return the response if this part completes it. A part that is out of sequence is ignored."""
         source = peer, part.position, part.consumer, part.total
         if part.offset == 0:
@@ -108,4 +108,4 @@ class ResponseReceiver:
         if len(self._body) < part.total:
             return None
         body, self._source, self._body = self._body, None, bytearray()
-        return Ending(part.state, part.status, part.headers, bytes(body))
+        return WaitResult(part.state, part.status, part.headers, bytes(body))

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 from twisted.internet.defer import Deferred, succeed
 
-from crowd.delivery.awaited import UNKNOWN, Ending
+from crowd.delivery.awaited import UNKNOWN, WaitResult
 from crowd.delivery.client_response import LOST, NO_MEMORY, gets_original_request, unavailable
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import PARTS_SINCE, ResponseReceiver, ResponseSender
@@ -34,7 +34,7 @@ from crowd.raft.wire import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from crowd.delivery.awaited import Awaited, State
+    from crowd.delivery.awaited import ResponseWaiters, State
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
 
@@ -64,7 +64,7 @@ class WaitsEngine(Protocol):
         """Send to a peer, if it is connected."""
 
 
-class WaitTally(msgspec.Struct):
+class WaitCounters(msgspec.Struct):
     """Counters of wait outcomes.
 
     ``late`` waits timed out, ``unknown`` ones had no determinable outcome, and ``gone`` ones ended
@@ -81,18 +81,18 @@ class WaitTally(msgspec.Struct):
 
 
 class EngineWaits:
-    """Implementation of `crowd.producers.waiting.Waits` on the local engine. Reactor thread only.
+    """Implementation of `crowd.producers.waiting.ConsumerResponseSource` on the local engine. Reactor thread only.
 
     `first` lists consumer names in configuration order. They take precedence over other consumers.
     """
 
-    def __init__(self, clock: Clock, engine: WaitsEngine, awaited: Awaited) -> None:
+    def __init__(self, clock: Clock, engine: WaitsEngine, awaited: ResponseWaiters) -> None:
         self.first: Sequence[str] = ()
-        self.tally = WaitTally()
+        self.tally = WaitCounters()
         self._clock = clock
         self._engine = engine
         self._awaited = awaited
-        self._waiting: dict[_WaitKey, dict[Deferred[Ending | None], tuple[Timer, float]]] = {}
+        self._waiting: dict[_WaitKey, dict[Deferred[WaitResult | None], tuple[Timer, float]]] = {}
         self._resent: set[_WaitKey] = set()  # waits re-sent after a leader change
         self._sender, self._receiver = ResponseSender(clock, engine.send), ResponseReceiver()
         self._count = 0
@@ -118,13 +118,13 @@ class EngineWaits:
 
     def wait(
         self, position: Position, consumer: ConsumerId, within_s: float
-    ) -> Deferred[Ending | None]:
+    ) -> Deferred[WaitResult | None]:
         """Fire with the message's outcome for `consumer`, or None if it is not known in time."""
         leader = self._engine.raft.leader
         if self._closed or self._count >= WAITS_MAX or leader is None:
             self.tally.unknown += 1
             return succeed(None)
-        ended: Deferred[Ending | None] = Deferred()
+        ended: Deferred[WaitResult | None] = Deferred()
         key = (position, consumer)
         timer = self._clock.callLater(within_s, self._on_timeout, key, ended)
         self._waiting.setdefault(key, {})[ended] = timer, self._clock.seconds() + within_s
@@ -143,7 +143,7 @@ class EngineWaits:
         return raft.leader is not None and self._engine.send(raft.leader, query)
 
     def leave(
-        self, position: Position, consumer: ConsumerId, ended: Deferred[Ending | None]
+        self, position: Position, consumer: ConsumerId, ended: Deferred[WaitResult | None]
     ) -> None:
         """Cancel the wait `ended` because its producer disconnected. It will not fire."""
         key = (position, consumer)
@@ -181,7 +181,7 @@ class EngineWaits:
 
     def _wait_locally(
         self, position: Position, consumer: ConsumerId, within_s: float, who: str,
-        notify: Callable[[Ending], None],
+        notify: Callable[[WaitResult], None],
     ) -> None:  # fmt: skip
         """Register a wait on this node, which is the leader.
 
@@ -212,14 +212,18 @@ class EngineWaits:
             self._awaited.leave(consumer, position, name)
 
     def _receive(self, name: str, message: AwaitEnded) -> None:
-        ending: Ending | None = Ending(message.state, message.status, message.headers, message.body)
+        ending: WaitResult | None = WaitResult(
+            message.state, message.status, message.headers, message.body
+        )
         if isinstance(message, ResponsePart):
             self._engine.send(name, AwaitPart(message.position, message.consumer, 0))
             ending = self._receiver.receive(name, message)
         if ending is not None:
             self._ended((Position(message.position), ConsumerId(message.consumer)), ending)
 
-    def _respond(self, name: str, position: Position, consumer: ConsumerId, ending: Ending) -> None:
+    def _respond(
+        self, name: str, position: Position, consumer: ConsumerId, ending: WaitResult
+    ) -> None:
         """Send a response to a peer, or an error if it is too large for the peer's version."""
         version = self._engine.formats.supported_formats().get(name) or 1
         if len(ending.body) > (ANSWER_BYTES_MAX if version > 1 else LEGACY_BODY_BYTES_MAX):
@@ -235,7 +239,7 @@ class EngineWaits:
 
     # --- Completion -------------------------------------------------------------------------------
 
-    def _ended(self, key: _WaitKey, ending: Ending) -> None:
+    def _ended(self, key: _WaitKey, ending: WaitResult) -> None:
         """Complete all waits for a message. A late or unsolicited outcome is ignored."""
         if key in self._resent and ending.state == "delivered" and not ending.status:
             ending = self._lost_response(key, ending.state) or ending
@@ -247,22 +251,22 @@ class EngineWaits:
             setattr(self.tally, ending.state, getattr(self.tally, ending.state) + 1)
             ended.callback(None if ending == UNKNOWN else ending)
 
-    def _on_timeout(self, key: _WaitKey, late: Deferred[Ending | None]) -> None:
+    def _on_timeout(self, key: _WaitKey, late: Deferred[WaitResult | None]) -> None:
         del self._waiting[key][late]
         self._withdraw(key)
         self._count -= 1
         self.tally.late += 1
         late.callback(self._local_outcome(key))
 
-    def _local_outcome(self, key: _WaitKey) -> Ending | None:
+    def _local_outcome(self, key: _WaitKey) -> WaitResult | None:
         """Return the outcome in this node's ledger, for a wait that ends without the leader's response."""
         (position, consumer), ledger = key, self._engine.ledger
         end = ledger.final_outcome(consumer, position) if consumer in ledger.consumers else None
         if end == "delivered":
             return self._lost_response(key, end)
-        return Ending(end) if end in {"rejected", "dead"} else None
+        return WaitResult(end) if end in {"rejected", "dead"} else None
 
-    def _lost_response(self, key: _WaitKey, state: State) -> Ending | None:
+    def _lost_response(self, key: _WaitKey, state: State) -> WaitResult | None:
         """Return the error for a lost response; None if the consumer's response is never returned."""
         known = self._engine.ledger.consumers.get(key[1])
         is_returned = known is not None and gets_original_request(known.definition)

@@ -26,11 +26,11 @@ from crowd.http.server.reply import make_reply
 from crowd.http.server.target import UNDELIVERABLE, is_deliverable
 from crowd.model.client_identity import client_identity
 from crowd.model.errors import NoQuorumError
-from crowd.model.idempotency import NO_KEY, Replayed, keyed
+from crowd.model.idempotency import NO_KEY, DuplicateResult, keyed
 from crowd.model.message import Message, MessageIds, Position, RouteId, encode_message_fields
-from crowd.producers.claims import Claims
+from crowd.producers.claims import ForwardedHeaderFilter
 from crowd.producers.door.asked import Admitted, Refused
-from crowd.producers.forms import NO_REDIRECTS, FormPages, is_navigation
+from crowd.producers.forms import NO_REDIRECTS, FormRedirects, is_navigation
 from crowd.producers.group import (
     GroupTooLargeError,
     encode_elements,
@@ -48,16 +48,16 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.http.server.fields import Field
-    from crowd.http.server.proxies import Proxies
+    from crowd.http.server.proxies import TrustedProxies
     from crowd.http.server.request import Request
     from crowd.model.definition import RouteDefinition
-    from crowd.model.idempotency import Grouped
+    from crowd.model.idempotency import GroupResult
     from crowd.producers.door.asked import Verdict
-    from crowd.producers.door.door import Door
-    from crowd.producers.messages import MessagePages
-    from crowd.producers.route_doors import RouteDoors
-    from crowd.producers.through import Through
-    from crowd.producers.waiting import AwaitedEnding, Producer, Wait, Waiting
+    from crowd.producers.door.door import RouteAdmission
+    from crowd.producers.messages import MessageStatusAPI
+    from crowd.producers.route_doors import AdmissionRegistry
+    from crowd.producers.through import ReadProxy
+    from crowd.producers.waiting import AwaitedResult, SynchronousWrites, Wait, WaitingProducer
 
 METHODS_NEVER_STORED: Final = frozenset(("GET", "HEAD", "OPTIONS", "CONNECT", "TRACE"))
 """Methods that are read-only or that concern the connection itself."""
@@ -104,11 +104,11 @@ class MessageLog(Protocol):
 
     def accept(
         self, route: RouteId, stored: bytes, digests: bytes
-    ) -> Deferred[Position | Replayed]:
+    ) -> Deferred[Position | DuplicateResult]:
         """Submit an encoded message, with the `digests_of` its idempotency key or `NO_KEY`.
 
         The Deferred fires with the message's position once it is durable on a majority (I1), or
-        with `Replayed` and the original's position if the key is a duplicate. It fails with:
+        with `DuplicateResult` and the original's position if the key is a duplicate. It fails with:
 
         - KeyReusedError if the key was used for a different request.
         - RefusedError if the message is definitely not stored.
@@ -117,7 +117,7 @@ class MessageLog(Protocol):
 
     def accept_group(
         self, route: RouteId, stored: Sequence[bytes], keys: bytes
-    ) -> Deferred[Grouped]:
+    ) -> Deferred[GroupResult]:
         """Submit the messages of a bulk request; `keys` is packed by `crowd.model.idempotency`.
 
         The Deferred fires with their outcomes once all are durable. It fails like that of `accept`.
@@ -138,11 +138,11 @@ class ProducerAPI:
         message_log: MessageLog,
         routes: Sequence[RouteDefinition],
         wall_us: Callable[[], int],
-        through: Through | None = None,
-        admissions: RouteDoors | None = None,
-        proxies: Proxies | None = None,
-        waiting: Waiting | None = None,
-        redirects: MessagePages | None = None,
+        through: ReadProxy | None = None,
+        admissions: AdmissionRegistry | None = None,
+        proxies: TrustedProxies | None = None,
+        waiting: SynchronousWrites | None = None,
+        redirects: MessageStatusAPI | None = None,
     ) -> None:
         """Register the handlers of `routes`. Raises ValueError for an invalid upstream.
 
@@ -151,12 +151,12 @@ class ProducerAPI:
         """
         self.app = Klein()
         self._proxies = proxies
-        self._header_filter = Claims(proxies)
+        self._header_filter = ForwardedHeaderFilter(proxies)
         self._message_log = message_log
         self._admissions = admissions
         self._wall_us = wall_us
         self._waiting = waiting
-        self.forms: Mapping[str, FormPages] = {}
+        self.forms: Mapping[str, FormRedirects] = {}
         """Redirects to send after a browser's form submission, by route path."""
         # By default, Werkzeug sends 308 redirects for trailing slashes and merges double slashes.
         self.app.url_map.strict_slashes = False
@@ -196,7 +196,7 @@ class ProducerAPI:
         self._add(path, methods, path, handler)
         self._answers[path] = handler
 
-    def _make_handler(self, path: str, admission: Door | None) -> Callable[..., Any]:
+    def _make_handler(self, path: str, admission: RouteAdmission | None) -> Callable[..., Any]:
         def take(request: Request, **_: object) -> None:
             self._handle(path, admission, request)
 
@@ -228,7 +228,11 @@ class ProducerAPI:
         request.reply(self._admissions.preflight(request.uri, request.fields.kept))
 
     def _handle(
-        self, path: str, admission: Door | None, request: Request, known: Verdict | None = None
+        self,
+        path: str,
+        admission: RouteAdmission | None,
+        request: Request,
+        known: Verdict | None = None,
     ) -> None:
         """Admit a request and submit its message. `known` is the result of a deferred check."""
         message_log = self._message_log
@@ -296,7 +300,7 @@ class ProducerAPI:
     def _may_wait(self, path: str) -> bool:
         return self._waiting is not None and self._waiting.may_wait(path)
 
-    def _redirects(self, path: str, request: Request) -> FormPages:
+    def _redirects(self, path: str, request: Request) -> FormRedirects:
         """Return the route's form redirects if the request is a browser navigation."""
         redirects = self.forms.get(path, NO_REDIRECTS)
         return (
@@ -306,7 +310,7 @@ class ProducerAPI:
         )
 
     def _reject_or_defer(
-        self, path: str, admission: Door, request: Request, body: bytes,
+        self, path: str, admission: RouteAdmission, request: Request, body: bytes,
         passed: Refused | Deferred[Verdict],
     ) -> None:  # fmt: skip
         """Send the rejection, or resume the request when its deferred admission check completes."""
@@ -326,7 +330,12 @@ class ProducerAPI:
         )
 
     def _admit(
-        self, admission: Door | None, request: Request, body: bytes, client: bytes, scheme: bytes
+        self,
+        admission: RouteAdmission | None,
+        request: Request,
+        body: bytes,
+        client: bytes,
+        scheme: bytes,
     ) -> Verdict | Deferred[Verdict]:
         """Return the admission verdict, or a Deferred of it if the body check is expensive."""
         fields = request.fields
@@ -371,7 +380,7 @@ class ProducerAPI:
         return owner_of(path, verdict.credential, client)
 
     def _on_bulk_accepted(
-        self, grouped: Grouped, request: Request, extra: tuple[Field, ...]
+        self, grouped: GroupResult, request: Request, extra: tuple[Field, ...]
     ) -> None:
         ids, fields = self._message_log.ids, request.fields
         own: tuple[Field, ...] = ((_ID, first_id(ids, grouped)), *extra)
@@ -381,30 +390,30 @@ class ProducerAPI:
         request.reply(group_reply(ids, grouped, fields.encodings, status), own)
 
     def _on_accepted(
-        self, position: Position | Replayed, request: Request, extra: tuple[Field, ...],
-        redirects: FormPages,
+        self, position: Position | DuplicateResult, request: Request, extra: tuple[Field, ...],
+        redirects: FormRedirects,
     ) -> None:  # fmt: skip
         encodings = request.fields.encodings
         usual = ACCEPTED_GZIP if encodings and accepts_gzip(encodings) else ACCEPTED
         reply = redirects.thanks or usual
-        if isinstance(position, Replayed):
+        if isinstance(position, DuplicateResult):
             position, extra = position.position, (_REPLAYED, *extra)
         name = self._message_log.ids.of(position).encode("ascii")
         request.reply(reply, ((_ID, name), *extra))
 
     def _wait(
-        self, position: Position | Replayed, request: Request, extra: tuple[Field, ...],
-        redirects: FormPages, wait: Wait, browsers: bool, producer: Producer,  # noqa: FBT001  passed by position
+        self, position: Position | DuplicateResult, request: Request, extra: tuple[Field, ...],
+        redirects: FormRedirects, wait: Wait, browsers: bool, producer: WaitingProducer,  # noqa: FBT001  passed by position
     ) -> None:  # fmt: skip
         """Delay the response to an accepted message until the consumer responds or time is up."""
         waiting = self._waiting
         assert waiting is not None, "it has begun"
-        where = position.position if isinstance(position, Replayed) else position
+        where = position.position if isinstance(position, DuplicateResult) else position
 
-        def tell(ending: AwaitedEnding | None) -> None:
+        def tell(ending: AwaitedResult | None) -> None:
             name = self._message_log.ids.of(where).encode("ascii")
             own: tuple[Field, ...] = ((_ID, name), *extra)
-            if isinstance(position, Replayed):
+            if isinstance(position, DuplicateResult):
                 own = (_REPLAYED, *own)
             if ending and waiting.relay_response(request, ending, wait, own, for_browsers=browsers):
                 return
@@ -424,7 +433,7 @@ class ProducerAPI:
 
     def _on_refused(
         self, failure: Failure, request: Request, extra: tuple[Field, ...],
-        redirects: FormPages = NO_REDIRECTS,
+        redirects: FormRedirects = NO_REDIRECTS,
     ) -> None:  # fmt: skip
         error = failure_value(failure)
         if not is_expected(error):

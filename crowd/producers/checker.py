@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.producers.beside import failure, run
-from crowd.producers.door.asked import Asked, Field, Refused
-from crowd.producers.door.check import BodyQuestions, Check
+from crowd.producers.door.asked import AdmissionRequest, Field, Refused
+from crowd.producers.door.check import BodyCheckSettings, Check
 
 if TYPE_CHECKING:
     from crowd.producers.door.check import CheckedBody
@@ -31,7 +31,7 @@ class BodyToCheck(msgspec.Struct, frozen=True, array_like=True):
     """Request to validate a body with check number `check`; `wanted` defines an uncached check."""
 
     check: int
-    wanted: BodyQuestions | None
+    wanted: BodyCheckSettings | None
     method: bytes
     headers: list[Field]
     body: bytes
@@ -61,7 +61,7 @@ def told(found: CheckedBody | Refused) -> CheckResult:
     return CheckResult(None, bodies, found.elements.content_type, events)
 
 
-class Checker:
+class BodyValidator:
     """Request handler of the helper process, which caches compiled checks by number."""
 
     def __init__(self) -> None:
@@ -75,11 +75,13 @@ class Checker:
                 if len(checks) == CACHED_MAX:
                     del checks[next(iter(checks))]
                 checks[request.check] = Check(request.wanted)
-            candidate = Asked(request.method, request.headers, request.body, b"", 0.0, 0.0)
+            candidate = AdmissionRequest(
+                request.method, request.headers, request.body, b"", 0.0, 0.0
+            )
             return told(checks[request.check].look(candidate))
         except (Exception, MemoryError) as error:  # noqa: BLE001 - the parent logs it
             return CheckResult(broken=failure(error))
 
 
 if __name__ == "__main__":
-    sys.exit(run(BodyToCheck, Checker().answer, NICE))
+    sys.exit(run(BodyToCheck, BodyValidator().answer, NICE))

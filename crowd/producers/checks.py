@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.model.clock import Clock, Timer
-    from crowd.producers.door.asked import Asked, Refused
-    from crowd.producers.door.check import BodyQuestions, Check
+    from crowd.producers.door.asked import AdmissionRequest, Refused
+    from crowd.producers.door.check import BodyCheckSettings, Check
 
 CHECK_S: Final = 10.0
 """Timeout for one check; the worst 16 MiB body takes about 3 s. On timeout the process is killed
@@ -56,13 +56,13 @@ _BROKEN: Final = "the body could not be checked"
 
 
 class _Job(NamedTuple):
-    wanted: BodyQuestions
-    asked: Asked
+    wanted: BodyCheckSettings
+    asked: AdmissionRequest
     by_s: float
     done: Deferred[Any]
 
 
-class CheckerLink(Protocol):
+class HelperConnection(Protocol):
     """The parent's end of the connection to a helper process."""
 
     transport: Any
@@ -90,28 +90,32 @@ class CheckerLink(Protocol):
         self._on_lost()
 
 
-class Checks:
+class ValidationQueue:
     """Queue of large bodies that await validation. Reactor thread only.
 
-    `start` spawns the helper process, connects a `CheckerLink` to it, and returns a function that
+    `start` spawns the helper process, connects a `HelperConnection` to it, and returns a function that
     kills it. It raises OSError if the process cannot be started.
     """
 
     _log = Logger()
 
-    def __init__(self, clock: Clock, start: Callable[[CheckerLink], Callable[[], None]]) -> None:
+    def __init__(
+        self, clock: Clock, start: Callable[[HelperConnection], Callable[[], None]]
+    ) -> None:
         self._clock = clock
         self._start = start
         self._waiting: dict[str, deque[_Job]] = {}  # by producer, in round-robin order
         self._in_flight: _Job | None = None
         self._timeout: Timer | None = None
-        self._link: CheckerLink | None = None
+        self._link: HelperConnection | None = None
         self._end: Callable[[], None] = lambda: None
         # checks cached by the helper, with their numbers
-        self._check_numbers: dict[BodyQuestions, int] = {}
+        self._check_numbers: dict[BodyCheckSettings, int] = {}
         self._last_number = 0
 
-    def look(self, check: Check, request: Asked, producer: str) -> Deferred[CheckedBody | Refused]:
+    def look(
+        self, check: Check, request: AdmissionRequest, producer: str
+    ) -> Deferred[CheckedBody | Refused]:
         """Queue ``check.look(asked)``; the Deferred fails with RefusedError on timeout or error."""
         done: Deferred[CheckedBody | Refused] = Deferred()
         job = _Job(check.wanted, request, self._clock.seconds() + WAIT_S, done)
@@ -134,7 +138,7 @@ class Checks:
 
     def _send(self, job: _Job) -> None:
         if self._link is None:
-            connection = CheckerLink(self._on_result, self._on_lost)
+            connection = HelperConnection(self._on_result, self._on_lost)
             try:
                 self._end = self._start(connection)
             except OSError as error:
@@ -198,25 +202,25 @@ def environment() -> dict[str, str]:
     return os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
 
 
-class _One(Factory):
+class _SingleProtocolFactory(Factory):
     """Factory that supplies an existing protocol to one end of a socket pair."""
 
     noisy = False
 
-    def __init__(self, connection: CheckerLink) -> None:
+    def __init__(self, connection: HelperConnection) -> None:
         self._link = connection
 
-    def buildProtocol(self, addr: object) -> CheckerLink:
+    def buildProtocol(self, addr: object) -> HelperConnection:
         del addr
         return self._link
 
 
 def make_spawner(
     reactor: Any, module: str = "crowd.producers.checker"
-) -> Callable[[CheckerLink], Callable[[], None]]:
+) -> Callable[[HelperConnection], Callable[[], None]]:
     """Return a function that spawns `module` as a helper process, which exits with this one."""
 
-    def start(connection: CheckerLink) -> Callable[[], None]:
+    def start(connection: HelperConnection) -> Callable[[], None]:
         ours, theirs = socket.socketpair()
         with ours, theirs:
             # -P prevents imports from the node's working directory.
@@ -225,7 +229,9 @@ def make_spawner(
                 stdin=theirs.fileno(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment(),
             )  # fmt: skip
             ours.setblocking(False)
-            reactor.adoptStreamConnection(ours.fileno(), socket.AF_UNIX, _One(connection))
+            reactor.adoptStreamConnection(
+                ours.fileno(), socket.AF_UNIX, _SingleProtocolFactory(connection)
+            )
 
         def end() -> None:
             if process.returncode is None:

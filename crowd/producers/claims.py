@@ -11,16 +11,16 @@ from crowd.model.message import EVENT_MARK, HTTP_1_0_MARK
 
 if TYPE_CHECKING:
     from crowd.http.server.fields import Field
-    from crowd.http.server.proxies import Proxies
+    from crowd.http.server.proxies import TrustedProxies
     from crowd.http.server.request import Request
 
 
-class Claims:
+class ForwardedHeaderFilter:
     """Filter that removes forwarding headers unless the peer is one of the trusted `proxies`."""
 
     _log = Logger()
 
-    def __init__(self, proxies: Proxies | None) -> None:
+    def __init__(self, proxies: TrustedProxies | None) -> None:
         self._proxies = proxies
         self._warned = False
 

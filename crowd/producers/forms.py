@@ -18,20 +18,20 @@ if TYPE_CHECKING:
     from crowd.http.server.fields import Field
 
 
-class FormPages(NamedTuple):
+class FormRedirects(NamedTuple):
     """A route's redirects for success (`thanks`) and failure (`sorry`); None if not configured."""
 
     thanks: Reply | None = None
     sorry: Reply | None = None
 
 
-NO_REDIRECTS: Final = FormPages()
+NO_REDIRECTS: Final = FormRedirects()
 
 
-def form_redirects(policies: Iterable[Policy]) -> dict[str, FormPages]:
+def form_redirects(policies: Iterable[Policy]) -> dict[str, FormRedirects]:
     """Return the redirects by route path, for the routes that have any."""
     found = {
-        policy.path: FormPages(
+        policy.path: FormRedirects(
             _redirect_to(options.THANKS.of(policy)), _redirect_to(options.SORRY.of(policy))
         )
         for policy in policies

@@ -17,7 +17,7 @@ from crowd.http.server.fields import accepts_gzip
 from crowd.http.server.reply import make_reply
 from crowd.model.cloudevent import EVENT
 from crowd.model.idempotency import NO_KEY, keyed
-from crowd.model.message import EVENT_MARK, MessageIds, MessageStem, Position
+from crowd.model.message import EVENT_MARK, MessageIds, MessageTemplate, Position
 from crowd.producers.door.elements import ELEMENTS_MAX
 from crowd.producers.idempotency import digests_of_event
 from crowd.raft.proposal import MESSAGE_OVERHEAD_BYTES
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from crowd.http.server.fields import Field
     from crowd.http.server.reply import Reply
-    from crowd.model.idempotency import Grouped
+    from crowd.model.idempotency import GroupResult
     from crowd.model.message import Message
     from crowd.producers.door.elements import Elements
 
@@ -66,7 +66,7 @@ def encode_elements(message: Message, elements: Elements) -> list[bytes]:
     Raises GroupTooLargeError, before encoding the elements, if they do not fit in one log entry.
     """
     fields = tuple(_element_headers(message.headers, elements.content_type))
-    stem = MessageStem(msgspec.structs.replace(message, headers=fields))
+    stem = MessageTemplate(msgspec.structs.replace(message, headers=fields))
     bodies = elements.bodies
     own_bytes = (stem.bytes_max + MESSAGE_OVERHEAD_BYTES + len(keyed(0, bytes(32)))) * len(bodies)
     size = own_bytes + sum(map(len, bodies))
@@ -105,7 +105,9 @@ def keys_of_events(
     )
 
 
-def group_reply(ids: MessageIds, grouped: Grouped, encodings: bytes, status: int = 200) -> Reply:
+def group_reply(
+    ids: MessageIds, grouped: GroupResult, encodings: bytes, status: int = 200
+) -> Reply:
     """Return the response that lists the ids of a group's accepted or duplicate messages."""
     # Format all ids in C: hex-encode the 8-byte positions, then expand the separator.
     positions = grouped.positions()
@@ -131,7 +133,7 @@ def group_reply(ids: MessageIds, grouped: Grouped, encodings: bytes, status: int
     return make_reply(status, _COMMON_HEADERS, body)
 
 
-def first_id(ids: MessageIds, grouped: Grouped) -> bytes:
+def first_id(ids: MessageIds, grouped: GroupResult) -> bytes:
     """Return the id of a group's first message."""
     position = grouped.first
     if grouped.replayed and grouped.replayed[0][0] == 0:

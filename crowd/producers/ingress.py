@@ -19,24 +19,24 @@ from crowd.config import options
 from crowd.config.file import definitions
 from crowd.config.kinds import split_port
 from crowd.delivery.secrets import Keyring
-from crowd.http.server.announced import Balancers
+from crowd.http.server.announced import ProxyProtocolFactory
 from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import ProducerListener, Producers, WrappedEndpoint
-from crowd.http.server.proxies import Proxies
+from crowd.http.server.listener import ProducerFactory, ProducerListener, WrappedEndpoint
+from crowd.http.server.proxies import TrustedProxies
 from crowd.model.errors import ConfigurationError, SecretUnreadableError
 from crowd.producers.api import ProducerAPI
-from crowd.producers.checks import Checks, make_spawner
-from crowd.producers.door.door import Door
+from crowd.producers.checks import ValidationQueue, make_spawner
+from crowd.producers.door.door import RouteAdmission
 from crowd.producers.door.signatures import parser
 from crowd.producers.forms import form_redirects
-from crowd.producers.messages import MessagePages
+from crowd.producers.messages import MessageStatusAPI
 from crowd.producers.pass_through import PassThroughRoute, methods_of
 from crowd.producers.pass_through_slots import PassThroughSlots, SlotKind
-from crowd.producers.route_doors import RefusalTally, RouteDoors
+from crowd.producers.route_doors import AdmissionRegistry, RejectionCounters
 from crowd.producers.router import Router
-from crowd.producers.through import Through
+from crowd.producers.through import ReadProxy
 from crowd.producers.upstream import Upstreams
-from crowd.producers.waiting import Waiting
+from crowd.producers.waiting import SynchronousWrites
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -47,9 +47,9 @@ if TYPE_CHECKING:
     from crowd.http.server.tls import ProducerTLS
     from crowd.producers.api import MessageLog
     from crowd.producers.door.signatures import Verifier
-    from crowd.producers.messages import Standings
-    from crowd.producers.upstream import ReadTally
-    from crowd.producers.waiting import Waits
+    from crowd.producers.messages import MessageStatusSource
+    from crowd.producers.upstream import ReadCounters
+    from crowd.producers.waiting import ConsumerResponseSource
 
 DRAIN_S: Final = 10.0
 """How long shutdown waits for pending responses. Longer than the default `acknowledge_within`."""
@@ -95,12 +95,12 @@ class Ingress(Protocol):
         """Stop accepting requests, and finish those in flight."""
 
 
-class Behind(NamedTuple):
+class IngressBackend(NamedTuple):
     """The backend of an ingress: the Raft engine, or a worker's proxies for it."""
 
     message_log: MessageLog
-    standings: Standings
-    waits: Waits
+    standings: MessageStatusSource
+    waits: ConsumerResponseSource
 
 
 def wall_us() -> int:
@@ -150,7 +150,7 @@ def _settings(configuration: Configuration) -> list[Hashable]:
     return [(route, policies.get(route.path)) for route in configuration.pass_through]
 
 
-class Routes:
+class RouterBuilder:
     """Builder of routers. It owns the counters and upstreams that survive a reload.
 
     `name` identifies the node in the Crowd-Through header of proxied reads. `reads_max` is split
@@ -161,16 +161,16 @@ class Routes:
     _log = Logger()
 
     def __init__(
-        self, reactor: Any, behind: Behind, reads_max: int, name: bytes, share: int = 1,
+        self, reactor: Any, behind: IngressBackend, reads_max: int, name: bytes, share: int = 1,
         slots: PassThroughSlots | None = None,
     ) -> None:  # fmt: skip
-        self.tally = RefusalTally()
+        self.tally = RejectionCounters()
         self.upstreams = Upstreams(reactor, max(1, reads_max // share))
         self.slots = slots or PassThroughSlots(1, 1)
         self._reactor = reactor
         self._backend = behind
-        self._read_proxy = Through(self.upstreams, name)
-        self._checks = Checks(reactor, make_spawner(reactor))
+        self._read_proxy = ReadProxy(self.upstreams, name)
+        self._checks = ValidationQueue(reactor, make_spawner(reactor))
 
     def router(self, configuration: Configuration) -> Router:
         """Build a router for `configuration`. Raises ConfigurationError for an invalid route."""
@@ -183,24 +183,24 @@ class Routes:
                 ring.current()
         try:
             by_route = {
-                policy.path: Door(policy, rings.get(policy.path))
+                policy.path: RouteAdmission(policy, rings.get(policy.path))
                 for policy in configuration.policies
                 if not policy.has_no_checks
             }
             networks = node.trusted_proxies
-            proxies = Proxies(networks, node.proxy_field) if networks else None
-            admissions = RouteDoors(
+            proxies = TrustedProxies(networks, node.proxy_field) if networks else None
+            admissions = AdmissionRegistry(
                 by_route, wall_us, self._reactor.seconds, self.tally, proxies, self._checks
             )
             waits = {each.path: each.wait_s for each in configuration.policies if each.wait_s}
             own = {each.path for each in configuration.policies if each.answer == "upstream"}
-            pages = MessagePages(
+            pages = MessageStatusAPI(
                 self._backend.standings, {route.path for route in routes}, admissions,
                 waits.keys() - own, proxies,
             )  # fmt: skip
             producer_api = ProducerAPI(
                 self._backend.message_log, routes, wall_us, self._read_proxy, admissions, proxies,
-                Waiting(self._backend.waits, waits, self._reactor, own), pages,
+                SynchronousWrites(self._backend.waits, waits, self._reactor, own), pages,
             )  # fmt: skip
             forms = producer_api.forms = form_redirects(configuration.policies)
             hosts = [host.encode("ascii") for host in node.hosts]
@@ -221,7 +221,7 @@ class Routes:
         self._log.error("signatures cannot be verified: {error}", error=str(error))
 
 
-class OwnIngress(Service):
+class LocalIngress(Service):
     """An `Ingress` that serves requests in this process.
 
     `endpoints` correspond to `node.http`, in order, and are wrapped here in PROXY protocol and TLS
@@ -232,7 +232,7 @@ class OwnIngress(Service):
         self,
         reactor: Any,
         configuration: Configuration,
-        behind: Behind,
+        behind: IngressBackend,
         endpoints: Sequence[Any],
         name: bytes,
         tls: ProducerTLS | None = None,
@@ -248,9 +248,11 @@ class OwnIngress(Service):
             max(1, options.PASS_THROUGH.of(limits) // share),
             max(1, options.STREAMS.of(limits) // share),
         )
-        self._routes = Routes(reactor, behind, limits.reads, name, share, self._slots)
+        self._routes = RouterBuilder(reactor, behind, limits.reads, name, share, self._slots)
         router = self._routes.router(configuration)
-        self._producers = Producers(reactor, router, web_limits(configuration, share), time.time)
+        self._producers = ProducerFactory(
+            reactor, router, web_limits(configuration, share), time.time
+        )
         ports = [
             self._port(text, endpoint)
             for text, endpoint in zip(configuration.node.http, endpoints, strict=True)
@@ -343,8 +345,8 @@ class OwnIngress(Service):
             endpoint = WrappedEndpoint(endpoint, lambda factory: tls.accepting(factory, reactor))
         return endpoint
 
-    def _with_proxy_protocol(self, factory: Any) -> Balancers:
-        return Balancers(
+    def _with_proxy_protocol(self, factory: Any) -> ProxyProtocolFactory:
+        return ProxyProtocolFactory(
             factory,
             self._balancers,
             self._reactor,
@@ -353,7 +355,7 @@ class OwnIngress(Service):
         )
 
 
-def _read_metrics(tally: ReadTally) -> dict[str, float]:
+def _read_metrics(tally: ReadCounters) -> dict[str, float]:
     """Return the metrics of proxied reads by sample name."""
     answers = {
         f'crowd_read_answers_total{{status="{status}"}}': count

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from crowd.http.client.head import AnswerHead
+from crowd.http.client.head import ProxiedResponseHead
 from crowd.http.server.reply import phrase
 from crowd.http.server.stream import Stream
 
@@ -45,7 +45,7 @@ class LargeResponses:
             self.unsent_bytes -= size
 
         fields = [*reply.headers, (b"Content-Length", b"%d" % size), *extra]
-        head = AnswerHead(reply.status, phrase(reply.status), fields, size, False, False)
+        head = ProxiedResponseHead(reply.status, phrase(reply.status), fields, size, False, False)
         _BodyWriter(self._clock, request, reply.body, release).stream.begin(head)
         return True
 

@@ -1,7 +1,7 @@
 """Message status API for producers: ``GET /.crowd/messages/ID``.
 
 A query must pass the admission checks of the message's route. If that route has no authentication,
-knowing the id is sufficient. The status comes from the local node's ledger, through `Standings`.
+knowing the id is sufficient. The status comes from the local node's ledger, through `MessageStatusSource`.
 
 Paths under ``/.crowd`` are reserved. These rules take precedence over all routes because Klein
 matches static segments first, and the configuration rejects routes with this prefix.
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
     from klein import Klein
     from twisted.internet.defer import Deferred
 
-    from crowd.http.server.fields import Field, Fields
-    from crowd.http.server.proxies import Proxies
+    from crowd.http.server.fields import ClassifiedHeaders, Field
+    from crowd.http.server.proxies import TrustedProxies
     from crowd.http.server.request import Request
     from crowd.model.message import MessageIds, Position
-    from crowd.producers.door.door import Door
-    from crowd.producers.route_doors import RouteDoors
+    from crowd.producers.door.door import RouteAdmission
+    from crowd.producers.route_doors import AdmissionRegistry
 
 MESSAGES: Final = "/.crowd/messages/"
 _METHODS: Final = ("GET", "HEAD", "OPTIONS")
@@ -44,7 +44,7 @@ _HEADERS: Final = (
 )
 
 
-class ConsumerStanding(Protocol):
+class ConsumerStatusView(Protocol):
     """The delivery status of a message for one consumer."""
 
     @property
@@ -60,7 +60,7 @@ class ConsumerStanding(Protocol):
         """The number of attempts known to have failed."""
 
 
-class MessageStanding(Protocol):
+class MessageStatusView(Protocol):
     """The delivery status of a message for all its consumers."""
 
     @property
@@ -72,7 +72,7 @@ class MessageStanding(Protocol):
         """The worst state among the message's consumers."""
 
     @property
-    def consumers(self) -> tuple[ConsumerStanding, ...]:
+    def consumers(self) -> tuple[ConsumerStatusView, ...]:
         """The status for each consumer of the route."""
 
 
@@ -85,7 +85,7 @@ class Absence(enum.Enum):
     """The message was settled and is no longer retained."""
 
 
-class Standings(Protocol):
+class MessageStatusSource(Protocol):
     """Lookup of message status in this node's ledger."""
 
     @property
@@ -93,13 +93,13 @@ class Standings(Protocol):
         """The mapping between message ids and log positions."""
 
     def find(self, position: Position) -> Deferred[Any]:
-        """Look up a message; the Deferred fires with a `MessageStanding` or an `Absence`.
+        """Look up a message; the Deferred fires with a `MessageStatusView` or an `Absence`.
 
         It fails with RefusedError if the status is unavailable.
         """
 
 
-class MessagePages:
+class MessageStatusAPI:
     """Handlers for the paths under ``/.crowd``. Reactor thread only.
 
     `routes` are this node's route paths; messages of other routes are reported as unknown. For
@@ -108,11 +108,11 @@ class MessagePages:
 
     def __init__(
         self,
-        standings: Standings,
+        standings: MessageStatusSource,
         routes: Container[str],
-        admissions: RouteDoors | None = None,
+        admissions: AdmissionRegistry | None = None,
         waits: Container[str] = (),
-        proxies: Proxies | None = None,
+        proxies: TrustedProxies | None = None,
     ) -> None:
         self._statuses = standings
         self._routes = routes
@@ -143,13 +143,13 @@ class MessagePages:
         return self._statuses.find(position).addCallback(self._on_found, request, position)
 
     def _on_found(
-        self, found: MessageStanding | Absence, request: Request, position: Position
+        self, found: MessageStatusView | Absence, request: Request, position: Position
     ) -> None:
         """Respond to a status query once the lookup has completed."""
         request.reply(*self._answer(found, request, position))
 
     def _answer(
-        self, found: MessageStanding | Absence, request: Request, position: Position
+        self, found: MessageStatusView | Absence, request: Request, position: Position
     ) -> tuple[Reply, tuple[Field, ...]]:
         if isinstance(found, Absence):
             return _ABSENT[found], ()
@@ -192,7 +192,7 @@ class MessagePages:
             return problem_reply(UNKNOWN_MESSAGE, "another cluster's, by its first eight digits")
         return position
 
-    def _preflight(self, admission: Door | None, fields: Fields) -> Reply:
+    def _preflight(self, admission: RouteAdmission | None, fields: ClassifiedHeaders) -> Reply:
         """Respond to a CORS preflight with the policy of the message's route."""
         if admission is not None and admission.has_cors:
             candidate = admission.preflight(fields.kept)
@@ -212,7 +212,7 @@ _ABSENT: Final = {
 def _status_reply(
     name: str,
     position: Position,
-    status: MessageStanding,
+    status: MessageStatusView,
     with_consumers: bool,  # noqa: FBT001
 ) -> Reply:
     """Build the status response. It lists the consumers only if `with_consumers` is true."""

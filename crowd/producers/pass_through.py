@@ -36,11 +36,11 @@ from crowd.http.server.problems import problem_reply
 from crowd.http.server.reply import NO_CONTENT, make_reply
 from crowd.http.server.stream import Phase, Stream
 from crowd.model.errors import AttemptFailedError
-from crowd.producers.claims import Claims
+from crowd.producers.claims import ForwardedHeaderFilter
 from crowd.producers.door.asked import Admitted, Refused
 from crowd.producers.pass_through_slots import SlotKind
 from crowd.producers.rules import USUAL_METHODS
-from crowd.producers.through import Passage, Through, origin_of_request
+from crowd.producers.through import ProxiedRead, ReadProxy, origin_of_request
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Sequence
@@ -49,15 +49,15 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.http.server.fields import Field
-    from crowd.http.server.proxies import Proxies
+    from crowd.http.server.proxies import TrustedProxies
     from crowd.http.server.request import Request
     from crowd.model.clock import Clock, Timer
     from crowd.model.definition import RouteDefinition
     from crowd.model.message import Message
     from crowd.producers.door.asked import Verdict
-    from crowd.producers.door.door import Door
+    from crowd.producers.door.door import RouteAdmission
     from crowd.producers.pass_through_slots import PassThroughSlots
-    from crowd.producers.route_doors import RouteDoors
+    from crowd.producers.route_doors import AdmissionRegistry
     from crowd.producers.upstream import Upstream
 
 RETIRE_S: Final = 8.0
@@ -77,7 +77,7 @@ def methods_of(route: RouteDefinition) -> Sequence[str] | None:
     """Return the methods that a pass-through route matches, or None for all."""
     if ANY_METHOD in route.methods:
         return None
-    return (*route.methods, *(Through.methods if route.reads == "proxy" else ()))
+    return (*route.methods, *(ReadProxy.methods if route.reads == "proxy" else ()))
 
 
 def is_websocket_handshake(request: Request) -> bool:
@@ -99,8 +99,8 @@ class PassThroughRoute:
     """Admits and forwards the requests of one route. `settings` identify its configuration."""
 
     def __init__(
-        self, clock: Clock, through: Through, upstream: Upstream, slots: PassThroughSlots,
-        settings: Hashable, admissions: RouteDoors, admission: Door | None, proxies: Proxies | None,
+        self, clock: Clock, through: ReadProxy, upstream: Upstream, slots: PassThroughSlots,
+        settings: Hashable, admissions: AdmissionRegistry, admission: RouteAdmission | None, proxies: TrustedProxies | None,
     ) -> None:  # fmt: skip
         self.clock = clock
         self.upstream = upstream
@@ -110,7 +110,7 @@ class PassThroughRoute:
         self._admissions = admissions
         self._admission = admission
         self._proxies = proxies
-        self._header_filter = Claims(proxies)
+        self._header_filter = ForwardedHeaderFilter(proxies)
 
     def handler(self) -> Callable[..., None]:
         """Return the route's Klein handler."""
@@ -155,7 +155,7 @@ class PassThroughRoute:
         return self._admission.enter(candidate)
 
 
-class PassThroughRequest(Passage):
+class PassThroughRequest(ProxiedRead):
     """One pass-through request, from admission until both bodies have ended."""
 
     _what = "a request to"

@@ -14,7 +14,7 @@ from crowd.http.server import problems
 from crowd.http.server.fields import preflight_method
 from crowd.http.server.proof import certificate_names
 from crowd.http.server.reply import NO_CONTENT, make_reply
-from crowd.producers.door.asked import Asked, Reason, Refused
+from crowd.producers.door.asked import AdmissionRequest, Reason, Refused
 from crowd.producers.door.door import passed
 from crowd.producers.door.rate import client_key
 from crowd.producers.rules import PREFIX_ROOT_SUFFIX, USUAL_METHODS, route_of
@@ -25,12 +25,12 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
     from werkzeug.routing import Map
 
-    from crowd.http.server.fields import Field, Fields
-    from crowd.http.server.proxies import Proxies
+    from crowd.http.server.fields import ClassifiedHeaders, Field
+    from crowd.http.server.proxies import TrustedProxies
     from crowd.http.server.reply import Reply
     from crowd.producers.door.asked import Verdict
     from crowd.producers.door.check import Check, CheckedBody
-    from crowd.producers.door.door import Door
+    from crowd.producers.door.door import RouteAdmission
 
 _PROBLEMS: Final = {
     Reason.NO_CREDENTIAL: problems.NO_CREDENTIAL,
@@ -50,7 +50,7 @@ _PROBLEMS: Final = {
 _NO_HEADERS: Final[tuple[Field, ...]] = ()
 
 
-class RefusalTally:
+class RejectionCounters:
     """Counts of rejected requests by reason. They survive a reload, which replaces the checks."""
 
     def __init__(self) -> None:
@@ -60,11 +60,13 @@ class RefusalTally:
 class BodyChecks(Protocol):
     """Executor for expensive body checks."""
 
-    def look(self, check: Check, asked: Asked, producer: str) -> Deferred[CheckedBody | Refused]:
+    def look(
+        self, check: Check, asked: AdmissionRequest, producer: str
+    ) -> Deferred[CheckedBody | Refused]:
         """Queue ``check.look(asked)``; the Deferred fails with RefusedError on timeout or error."""
 
 
-class RouteDoors:
+class AdmissionRegistry:
     """The admission checks of all routes, by route path. Reactor thread only.
 
     `seconds` is a monotonic clock. The client addresses reported by `proxies` are trusted. Without
@@ -73,11 +75,11 @@ class RouteDoors:
 
     def __init__(
         self,
-        by_route: Mapping[str, Door],
+        by_route: Mapping[str, RouteAdmission],
         wall_us: Callable[[], int],
         seconds: Callable[[], float],
-        tally: RefusalTally | None = None,
-        proxies: Proxies | None = None,
+        tally: RejectionCounters | None = None,
+        proxies: TrustedProxies | None = None,
         checks: BodyChecks | None = None,
     ) -> None:
         self._checks = checks
@@ -89,7 +91,7 @@ class RouteDoors:
         )
         self._wall_us = wall_us
         self._seconds = seconds
-        self._counters = tally or RefusalTally()
+        self._counters = tally or RejectionCounters()
         self._url_map: Map | None = None
 
     def set_url_map(self, url_map: Map) -> None:
@@ -99,26 +101,28 @@ class RouteDoors:
     def __bool__(self) -> bool:
         return bool(self._by_route)
 
-    def door(self, path: str) -> Door | None:
+    def door(self, path: str) -> RouteAdmission | None:
         """Return the admission checks of the route at `path`, or None if it has none."""
         return self._by_route.get(path)
 
     def asked(
         self,
         method: bytes,
-        fields: Fields,
+        fields: ClassifiedHeaders,
         body: bytes,
         client: bytes,
         scheme: bytes,
         transport: Any,
-    ) -> Asked:
+    ) -> AdmissionRequest:
         """Build the input for the admission checks from a request and its connection."""
-        return Asked(
+        return AdmissionRequest(
             method, fields.kept, body, client, self._wall_us() / 1e6, self._seconds(),
             partial(certificate_names, transport), fields.found, scheme == b"https",
         )  # fmt: skip
 
-    def admit(self, admission: Door, asked: Asked) -> Verdict | Deferred[Verdict]:
+    def admit(
+        self, admission: RouteAdmission, asked: AdmissionRequest
+    ) -> Verdict | Deferred[Verdict]:
         """Check a complete request; return the verdict, or a Deferred if the body is expensive."""
         known = admission.enter(asked)
         if isinstance(known, Refused):
@@ -130,7 +134,7 @@ class RouteDoors:
         return checked.addCallback(lambda found: passed(known, found))
 
     def at_head(
-        self, endpoint: str, connection: Any, method: bytes, fields: Fields, *, waits: bool
+        self, endpoint: str, connection: Any, method: bytes, fields: ClassifiedHeaders, *, waits: bool
     ) -> Reply | None:  # fmt: skip
         """Return a rejection to send before the body is read, or None."""
         admission = self._by_route.get(endpoint.removesuffix(PREFIX_ROOT_SUFFIX))
@@ -170,7 +174,7 @@ class RouteDoors:
             admission = admission or self._find(other.encode("ascii"), target)
         return _NO_HEADERS if admission is None else admission.shown(headers)
 
-    def _find(self, method: bytes, target: bytes) -> Door | None:
+    def _find(self, method: bytes, target: bytes) -> RouteAdmission | None:
         """Return the admission checks of the route that matches `method` and `target`, if any."""
         assert self._url_map is not None, "the routes are there before their requests"
         return self._by_route.get(route_of(self._url_map, method, target))

@@ -36,12 +36,12 @@ if TYPE_CHECKING:
     from klein import Klein
 
     from crowd.http.server.channel import Channel
-    from crowd.http.server.fields import Field, Fields
+    from crowd.http.server.fields import ClassifiedHeaders, Field
     from crowd.http.server.reply import Reply
     from crowd.http.server.request import Request
     from crowd.http.server.shared import Shown
-    from crowd.producers.forms import FormPages
-    from crowd.producers.route_doors import RouteDoors
+    from crowd.producers.forms import FormRedirects
+    from crowd.producers.route_doors import AdmissionRegistry
 
 MATCHES_CACHED: Final = 1024
 
@@ -61,8 +61,8 @@ class Router:
     log = Logger()
 
     def __init__(
-        self, app: Klein, hosts: Iterable[bytes] = (), admissions: RouteDoors | None = None,
-        forms: Mapping[str, FormPages] | None = None, streamed: Collection[str] = (),
+        self, app: Klein, hosts: Iterable[bytes] = (), admissions: AdmissionRegistry | None = None,
+        forms: Mapping[str, FormRedirects] | None = None, streamed: Collection[str] = (),
     ) -> None:  # fmt: skip
         self._streamed = frozenset(streamed)
         self.streams_body: Callable[[bytes, bytes], bool] | None = (
@@ -110,7 +110,7 @@ class Router:
         return endpoint.removesuffix(PREFIX_ROOT_SUFFIX) in self._streamed
 
     def _at_head(
-        self, connection: Channel, method: bytes, target: bytes, fields: Fields,
+        self, connection: Channel, method: bytes, target: bytes, fields: ClassifiedHeaders,
         *, waits: bool,
     ) -> Reply | None:  # fmt: skip
         """Run the route's admission checks on a request head; return a rejection or None."""

@@ -24,7 +24,7 @@ from crowd.http.server.stream import Stream
 from crowd.http.server.target import UNDELIVERABLE, is_deliverable
 from crowd.model.errors import AttemptFailedError
 from crowd.model.message import Message
-from crowd.producers.claims import Claims
+from crowd.producers.claims import ForwardedHeaderFilter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -34,11 +34,11 @@ if TYPE_CHECKING:
 
     from crowd.http.server.fields import Field
     from crowd.http.server.problems import Problem
-    from crowd.http.server.proxies import Proxies
+    from crowd.http.server.proxies import TrustedProxies
     from crowd.http.server.reply import Reply
     from crowd.http.server.request import Request
     from crowd.model.definition import RouteDefinition
-    from crowd.producers.door.door import Door
+    from crowd.producers.door.door import RouteAdmission
     from crowd.producers.upstream import Upstream, Upstreams
 
 _ALLOW_ORIGIN: Final = b"access-control-allow-origin"
@@ -63,7 +63,7 @@ network.
 """
 
 
-def origin_of_request(request: Request, proxies: Proxies | None) -> tuple[bytes, bytes]:
+def origin_of_request(request: Request, proxies: TrustedProxies | None) -> tuple[bytes, bytes]:
     """Return the client's address and the scheme that it used, as trusted proxies report them."""
     peer, scheme, kept = request.connection.client, request.connection.scheme, request.fields.kept
     if proxies is None:
@@ -71,7 +71,7 @@ def origin_of_request(request: Request, proxies: Proxies | None) -> tuple[bytes,
     return proxies.client(peer, kept), proxies.scheme(peer, kept, scheme)
 
 
-class Through:
+class ReadProxy:
     """Factory of the handlers that proxy reads. Reactor thread only."""
 
     methods: Final = ("GET", "HEAD", "OPTIONS")
@@ -82,7 +82,10 @@ class Through:
         self._node = node
 
     def handler(
-        self, route: RouteDefinition, proxies: Proxies | None = None, admission: Door | None = None
+        self,
+        route: RouteDefinition,
+        proxies: TrustedProxies | None = None,
+        admission: RouteAdmission | None = None,
     ) -> Callable[..., Any]:
         """Return the Klein handler for a route's reads. Raises ValueError for a bad upstream.
 
@@ -93,19 +96,19 @@ class Through:
         upstream = self._upstreams.of(route)
         allowed = ", ".join(sorted({*route.methods, *self.methods})).encode("ascii")
         ours = make_reply(NO_CONTENT, ((b"Allow", allowed),), b"")
-        claims = Claims(proxies)
+        claims = ForwardedHeaderFilter(proxies)
 
         def read(request: Request, **_: object) -> None:
             kept = request.fields.kept
-            proxied = Passage(upstream, () if admission is None else admission.shown(kept))
+            proxied = ProxiedRead(upstream, () if admission is None else admission.shown(kept))
             headers = claims.filter_headers(request, kept, request.connection.client)
             self.forward(request, headers, proxies, ours, proxied, Stream(request, proxied))
 
         return read
 
     def forward(
-        self, request: Request, headers: list[Field], proxies: Proxies | None, ours: Reply,
-        proxied: Passage, stream: Stream,
+        self, request: Request, headers: list[Field], proxies: TrustedProxies | None, ours: Reply,
+        proxied: ProxiedRead, stream: Stream,
     ) -> None:  # fmt: skip
         """Send a request upstream with `headers`, or respond with an error.
 
@@ -126,7 +129,7 @@ class Through:
             proxied.begin(stream, read, (*hops, self._node), reader)
 
 
-class Passage:
+class ProxiedRead:
     """One proxied read: the protocol for the upstream's body, and the client's `stream.Source`."""
 
     _log = Logger()

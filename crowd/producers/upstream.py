@@ -15,12 +15,12 @@ from crowd.config import options
 from crowd.delivery.credentials import Credentials
 from crowd.delivery.forms.form import replace_headers
 from crowd.http.client.client import Client
-from crowd.http.client.endpoint import ReachingEndpoint, SecureEndpoint
+from crowd.http.client.endpoint import FilteredEndpoint, SecureEndpoint
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.head import read_head
 from crowd.http.client.pool import Pool
-from crowd.http.client.reach import ReachNetworks
-from crowd.http.client.read import Read
+from crowd.http.client.reach import EgressFilter
+from crowd.http.client.read import StreamingExchange
 from crowd.http.client.request import logs_in, parse_destination
 from crowd.http.client.tls import ConsumerTLS
 from crowd.model.definition import origin_of
@@ -52,7 +52,7 @@ _FAILURE_LABELS: Final[dict[str, str]] = {
 """The values of the label ``why`` of ``crowd_read_failures_total``."""
 
 
-class ReadTally:
+class ReadCounters:
     """Counters of proxied reads since startup, shared by all upstreams of a node."""
 
     def __init__(self) -> None:
@@ -80,7 +80,7 @@ class Upstream:
 
     def __init__(
         self, clock: Clock, route: RouteDefinition, endpoint: ClientEndpoint, reads_max: int,
-        tally: ReadTally,
+        tally: ReadCounters,
     ) -> None:  # fmt: skip
         """Create the client without connecting. Raises ValueError for an invalid upstream URL."""
         assert route.upstream is not None, "a route whose reads are passed on has an upstream"
@@ -118,7 +118,7 @@ class Upstream:
 
     def ask(
         self, read: Message, through: Iterable[bytes], reader: object = None,
-        hop: Iterable[bytes] = (), exchange: Callable[[bytes, bytes, object], Read] = Read,
+        hop: Iterable[bytes] = (), exchange: Callable[[bytes, bytes, object], StreamingExchange] = StreamingExchange,
     ) -> Deferred[Any]:  # fmt: skip
         """Send the request `read` upstream.
 
@@ -169,7 +169,7 @@ class Upstreams:
         connecting: Callable[[Any, RouteDefinition], ClientEndpoint] | None = None,
     ) -> None:  # fmt: skip
         """Allow `reads_max` reads per upstream. `connecting` builds a route's client endpoint."""
-        self.tally = ReadTally()
+        self.tally = ReadCounters()
         self._reactor = reactor
         self._connecting = connecting or make_endpoint
         self._reads_max = reads_max
@@ -206,7 +206,7 @@ def make_endpoint(reactor: Any, route: RouteDefinition) -> ClientEndpoint:
     assert route.upstream is not None, "a route whose reads are passed on has an upstream"
     destination = parse_destination(route.upstream, None)
     host = destination.host
-    plain = ReachingEndpoint(reactor, host, destination.port, ReachNetworks(route.reach))
+    plain = FilteredEndpoint(reactor, host, destination.port, EgressFilter(route.reach))
     if destination.scheme != "https":
         return plain
     return SecureEndpoint(plain, ConsumerTLS(reactor, host, route.proof))

@@ -6,7 +6,7 @@ lost updates, and only the consumer knows whether it was applied. Its producer t
 implicitly, and never gets 200 before delivery.
 
 The producer receives either the consumer's response, or crowd's usual response with the status URL.
-Waiting never affects whether a message is accepted (``crowd.producers.api``). `Waits` supplies the
+Waiting never affects whether a message is accepted (``crowd.producers.api``). `ConsumerResponseSource` supplies the
 consumers' responses.
 """
 
@@ -54,7 +54,7 @@ _RESET: Final = 205
 """A 205 response has no content (RFC 9110, 15.3.6), whatever the consumer sends."""
 
 
-class AwaitedEnding(Protocol):
+class AwaitedResult(Protocol):
     """The delivery result of a message for the awaited consumer."""
 
     @property
@@ -74,14 +74,14 @@ class AwaitedEnding(Protocol):
         """The response body."""
 
 
-class Waits(Protocol):
+class ConsumerResponseSource(Protocol):
     """Source of consumers' responses for waiting producers. Reactor thread only."""
 
     def consumer_of(self, route: RouteId) -> ConsumerId | None:
         """Return the consumer whose response is awaited on `route`, or None if there is none."""
 
     def wait(self, position: Position, consumer: ConsumerId, within_s: float) -> Deferred[Any]:
-        """Return a Deferred of the `AwaitedEnding`, or of None on timeout. It never fails."""
+        """Return a Deferred of the `AwaitedResult`, or of None on timeout. It never fails."""
 
     def leave(self, position: Position, consumer: ConsumerId, ended: Deferred[Any]) -> None:
         """Cancel the wait of a disconnected producer. Its Deferred `ended` will not fire."""
@@ -106,12 +106,12 @@ class Wait(NamedTuple):
         """Return the Preference-Applied header, if the producer requested the wait."""
         return ((b"Preference-Applied", b"wait=%d" % self.within_s),) if self.preferred else ()
 
-    def is_done(self, result: AwaitedEnding | None) -> bool:
+    def is_done(self, result: AwaitedResult | None) -> bool:
         """Return whether crowd may respond 200: for a conditional write, only once delivered."""
         return not self.conditional or (result is not None and result.state == "delivered")
 
 
-class Producer:
+class WaitingProducer:
     """Tracker of a waiting producer's connection. Create it before any asynchronous step.
 
     Without it, the wait of a disconnected client would occupy a slot until its timeout. A close
@@ -148,7 +148,7 @@ class Producer:
             self._ended.callback(None)
 
 
-class Waiting:
+class SynchronousWrites:
     """Synchronous writes for a node's routes. `within_s` is the maximum wait by route path.
 
     On the routes in `own`, which must also be in `within_s`, every producer waits and gets the
@@ -156,7 +156,11 @@ class Waiting:
     """
 
     def __init__(
-        self, waits: Waits, within_s: Mapping[str, float], clock: Clock, own: Container[str] = ()
+        self,
+        waits: ConsumerResponseSource,
+        within_s: Mapping[str, float],
+        clock: Clock,
+        own: Container[str] = (),
     ) -> None:
         self.own = own
         self._clock = clock
@@ -188,7 +192,7 @@ class Waiting:
             rest = [*rest, *((RESPONSE_MARK,) if is_own else ()), wait_mark(consumer)]
         return Wait(consumer, within_s, asked_s is not None, conditional, is_own), rest
 
-    def usual(self, result: AwaitedEnding | None, wait: Wait, name: bytes) -> tuple[Field, ...]:
+    def usual(self, result: AwaitedResult | None, wait: Wait, name: bytes) -> tuple[Field, ...]:
         """Return the extra headers for crowd's own response after a wait on message id `name`.
 
         ``Location`` is omitted if only the route required the wait, because such a client might
@@ -204,7 +208,7 @@ class Waiting:
         )
 
     def relay_response(
-        self, request: Request, result: AwaitedEnding, wait: Wait, extra: tuple[Field, ...],
+        self, request: Request, result: AwaitedResult, wait: Wait, extra: tuple[Field, ...],
         *, for_browsers: bool,
     ) -> bool:  # fmt: skip
         """Send the API's response, or the error that replaces it; return False if crowd's own applies."""
@@ -224,12 +228,12 @@ class Waiting:
         request.reply(reply, extra)
         return True
 
-    def producer(self, request: Request) -> Producer:
+    def producer(self, request: Request) -> WaitingProducer:
         """Start tracking the request's connection; the result is an argument of `wait`."""
-        return Producer(request, self._clock)
+        return WaitingProducer(request, self._clock)
 
     def wait(
-        self, wait: Wait, position: Position, request: Request, producer: Producer
+        self, wait: Wait, position: Position, request: Request, producer: WaitingProducer
     ) -> Deferred[Any] | None:
         """Wait for the consumer; return None if there is no consumer or the producer is gone.
 
@@ -244,7 +248,7 @@ class Waiting:
         return ended
 
 
-def relayed_reply(result: AwaitedEnding, wait: Wait, *, for_browsers: bool) -> Reply:
+def relayed_reply(result: AwaitedResult, wait: Wait, *, for_browsers: bool) -> Reply:
     """Build the producer's response from the consumer's.
 
     If `for_browsers` is true, the route has its own CORS policy, and the consumer's CORS headers

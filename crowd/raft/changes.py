@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.logger import Logger
 
-from crowd.model.command import BOOTSTRAP_FORMAT, Birth, Enroll, Expel, Member
-from crowd.raft.membership import Roster, Seat
+from crowd.model.command import BOOTSTRAP_FORMAT, AddMember, BootstrapCluster, Member, RemoveMember
+from crowd.raft.membership import ConfiguredMember, RaftConfiguration
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from crowd.raft.membership import Membership
 
 
-class Changes:
+class Reconfiguration:
     """Persists configurations one at a time, and calls `in_force` when one is durable."""
 
     _log = Logger()
@@ -70,20 +70,21 @@ class Changes:
         # The term is known only if the change is the last applied entry, not after a snapshot.
         term = ledger.applied_term if ledger.applied_index == index else 0
         member_entries = (
-            Seat(n, m.address, m.journal_id, m.since) for n, m in sorted(members.items())
+            ConfiguredMember(n, m.address, m.journal_id, m.since)
+            for n, m in sorted(members.items())
         )
-        if self._membership.follow(Roster(index, term, tuple(member_entries))):
+        if self._membership.follow(RaftConfiguration(index, term, tuple(member_entries))):
             self._log.info("members are {members}", members=", ".join(sorted(members)))
             self.remember()
 
-    def birth(self, cluster: str, tag: str) -> Birth:
+    def birth(self, cluster: str, tag: str) -> BootstrapCluster:
         """Return the bootstrap command that starts the cluster's log."""
         member_entries = self._membership.roster.seats
         members = tuple(
             Member(member_entry.name, member_entry.address, member_entry.journal_id)
             for member_entry in member_entries
         )
-        return Birth(cluster=cluster, tag=tag, members=members, format=BOOTSTRAP_FORMAT)
+        return BootstrapCluster(cluster=cluster, tag=tag, members=members, format=BOOTSTRAP_FORMAT)
 
     def enroll(self, name: str, address: str) -> None:
         """Request that a node be added as a learner, or that a member's address be changed."""
@@ -91,8 +92,8 @@ class Changes:
         def done(ledger: Ledger) -> bool:
             return name in ledger.members and ledger.members[name].address == address
 
-        def make() -> Enroll:
-            return Enroll(name=name, address=address, after=self._ledger.members_index)
+        def make() -> AddMember:
+            return AddMember(name=name, address=address, after=self._ledger.members_index)
 
         self._ensure(f"member {name}", done, make)
 
@@ -101,5 +102,5 @@ class Changes:
         self._ensure(
             f"member {name}",
             lambda ledger: name not in ledger.members,
-            lambda: Expel(name=name, after=self._ledger.members_index),
+            lambda: RemoveMember(name=name, after=self._ledger.members_index),
         )

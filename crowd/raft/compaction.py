@@ -51,7 +51,7 @@ SEGMENTS_PER_STEP: Final = 4
 """Segments deleted per job of the journal's writer, which delays the next batch by tens of ms."""
 
 
-class Pace(NamedTuple):
+class CheckpointInterval(NamedTuple):
     """Log growth that triggers a checkpoint, and so the most that a restart has to reapply.
 
     Applying 16,384 entries or 64 MiB takes about a second.
@@ -72,7 +72,7 @@ class Compaction:
         journal: Journal,
         store: CheckpointStore,
         *,
-        pace: Pace,
+        pace: CheckpointInterval,
         retention_us: int,
         retention_bytes: int = 0,
         is_settled: Callable[[int], bool] = lambda _: True,

@@ -55,7 +55,7 @@ def client_endpoint(reactor: Any, address: str) -> PeerEndpoint:
     return HostnameEndpoint(reactor, host, port)
 
 
-class Nowhere:
+class InvalidEndpoint:
     """Endpoint for an invalid address: every connection attempt fails with the parsing error."""
 
     def __init__(self, error: ValueError) -> None:

@@ -97,7 +97,7 @@ def _slope(first: Sample, last: Sample) -> float:
     return (last.gone - first.gone) / elapsed_s if elapsed_s >= STEP_S else 0.0
 
 
-class Level(msgspec.Struct, frozen=True, gc=False):
+class BacklogLevel(msgspec.Struct, frozen=True, gc=False):
     """A backlog's size (`held`), its limit (`bound`), and the `rate` at which it drains.
 
     `least` is the smallest amount that makes room, about one message. If the rate is 0, `still_s`
@@ -125,7 +125,7 @@ class Level(msgspec.Struct, frozen=True, gc=False):
         return max(math.ceil(min(left / self.rate, WAIT_MAX_S)), WAIT_MIN_S)
 
 
-def wait_s(levels: Sequence[Level]) -> int:
+def wait_s(levels: Sequence[BacklogLevel]) -> int:
     """Return the estimated seconds until none of `levels` is full, or 0 if none is full now."""
     return max((level.wait_s for level in levels if level.is_full), default=0)
 

@@ -23,19 +23,19 @@ from twisted.logger import Logger
 from crowd.ledger import Ledger
 from crowd.model.command import (
     Accept,
-    Birth,
+    AddMember,
+    BootstrapCluster,
     Define,
     Demote,
-    Enroll,
-    Expel,
+    ForkCluster,
     Index,
-    Once,
     OpenSession,
+    OperatorRequest,
     Promote,
     RaiseFormat,
-    Refound,
     Release,
     Relocate,
+    RemoveMember,
     Term,
     decode_command,
     encode_command,
@@ -53,40 +53,40 @@ from crowd.model.errors import (
     NeedsNewerCrowdError,
     PeerRejectedError,
 )
-from crowd.model.timings import Timings
-from crowd.raft.changes import Changes
+from crowd.model.timings import LatencyHistogram
+from crowd.raft.changes import Reconfiguration
 from crowd.raft.compaction import Compaction
-from crowd.raft.erasing import Erasing
-from crowd.raft.formats import Formats
+from crowd.raft.erasing import LogEraser
+from crowd.raft.formats import FormatGate
 from crowd.raft.guard import GuardedRaft
 from crowd.raft.journal.watch import LOOK_S
-from crowd.raft.lag import Lag
+from crowd.raft.lag import SlowDiskDetector
 from crowd.raft.letters import NodeLetters
 from crowd.raft.logclock import LogClock
 from crowd.raft.membership import Membership, MembershipState
 from crowd.raft.ports import REGULAR
 from crowd.raft.proposer import Proposer
 from crowd.raft.relocation import Relocator
-from crowd.raft.repairs import Repairs
+from crowd.raft.repairs import PeerRepair
 from crowd.raft.replays import ended_replays
-from crowd.raft.room import Room
-from crowd.raft.scrubbing import Scrubbing
-from crowd.raft.snapshots import Snapshots
+from crowd.raft.room import NodeCapacity
+from crowd.raft.scrubbing import ScrubScheduler
+from crowd.raft.snapshots import SnapshotTransfers
 from crowd.raft.wire import (
     PROTOCOL,
-    Ask,
     Await,
     AwaitEnded,
     Fetch,
     Fetched,
     FetchLetter,
+    ForwardedProposal,
     Hello,
     LetterFetched,
-    Offer,
     ResponseVote,
-    SnapshotPiece,
-    SnapshotWanted,
-    Told,
+    SnapshotAck,
+    SnapshotChunk,
+    StatusQuery,
+    StatusReply,
     WallClock,
 )
 
@@ -99,8 +99,8 @@ if TYPE_CHECKING:
 
     from crowd.model.clock import Clock, Timer
     from crowd.model.command import Command
-    from crowd.raft.checkpoints import Checkpoint, Loaded
-    from crowd.raft.seams import Bounds, Identity, Links, Seams
+    from crowd.raft.checkpoints import Checkpoint, CheckpointContents
+    from crowd.raft.seams import EngineDependencies, EngineLimits, Identity, Links
     from crowd.raft.storage import Storage
     from crowd.raft.wire import PeerMessage
 
@@ -125,10 +125,18 @@ CLOCK_AHEAD_WARN_S: Final = 60.0
 """Forward jumps in log time of at least this size are logged."""
 TRANSFER_TIMEOUT_S: Final = 2.0
 """Maximum time that a stopping leader waits for a follower to take over."""
-FORWARDABLE: Final = (Accept, OpenSession, Define, Enroll, Expel, Once, RaiseFormat)
+FORWARDABLE: Final = (
+    Accept,
+    OpenSession,
+    Define,
+    AddMember,
+    RemoveMember,
+    OperatorRequest,
+    RaiseFormat,
+)
 """Commands that a follower may forward. Only the leader proposes the others."""
 BIRTH: Final = "birth"
-MEMBERSHIP_CHANGES: Final = (Enroll, Promote, Demote, Expel)
+MEMBERSHIP_CHANGES: Final = (AddMember, Promote, Demote, RemoveMember)
 """Membership changes, which are made one at a time (D14)."""
 
 
@@ -144,8 +152,8 @@ class Engine(Service):
         wall_us: Callable[[], int],
         chance: random.Random,
         member: Identity,
-        seams: Seams,
-        bounds: Bounds,
+        seams: EngineDependencies,
+        bounds: EngineLimits,
     ) -> None:
         """Create the engine. No file is opened and no thread is started until `startService`.
 
@@ -161,13 +169,13 @@ class Engine(Service):
         self._waking: Timer | None = None
         self._ticking = _loop(clock, self._tick)
         self._housekeeping = _loop(clock, lambda: self._run_or_die(self._check_health))
-        self._slow_disk = Lag()
+        self._slow_disk = SlowDiskDetector()
         self._log_clock = LogClock()
         self._stamped_term: int | None = None  # last term in which this node stamped an entry
         self._appended: set[tuple[int, int]] = set()
         # Proposed in this term and not yet applied, with the time of each proposal.
         self._proposed: deque[tuple[bytes, Command, float]] = deque()
-        self.replicated = Timings()
+        self.replicated = LatencyHistogram()
         """Histogram of commit latency for the entries that this node appended as leader."""
         self._newest: tuple[int, tuple[bytes, ...]] = 0, ()  # last batch applied as leader
         self._installing: Checkpoint | None = None
@@ -198,10 +206,10 @@ class Engine(Service):
         """
         self.await_hooks: list[Callable[[str, Await | AwaitEnded], None]] = []
         """Called with a peer's message about a consumer response that a producer is waiting for."""
-        self.ask_hooks: list[Callable[[str, Ask | Told], None]] = []
+        self.ask_hooks: list[Callable[[str, StatusQuery | StatusReply], None]] = []
         """Called with a peer's query about delivery status, or its response to one."""
         self.ledger = Ledger()
-        self.formats = Formats(member.node, self.ledger)
+        self.formats = FormatGate(member.node, self.ledger)
         self.proposer = Proposer(
             member.node, _Timers(clock, self._run_or_die), self.offer, lambda: chance.randbytes(16),
             acknowledge_within_s=bounds.acknowledge_within_s,
@@ -226,7 +234,7 @@ class Engine(Service):
             self.member.peers,
             self.journal.founding,
         )
-        self.changes = Changes(
+        self.changes = Reconfiguration(
             self.membership, self.journal, self.ledger, self._on_config_durable, self.want
         )
         self.compaction = Compaction(
@@ -240,7 +248,7 @@ class Engine(Service):
             self._clock, storage.letters, self.ledger, self.send, self._connected_peers,
             self._on_letters_changed,
         )  # fmt: skip
-        self.repairs = Repairs(
+        self.repairs = PeerRepair(
             self._clock,
             self.journal,
             self.send,
@@ -248,14 +256,14 @@ class Engine(Service):
             self._on_entry_repaired,
             self._on_repaired,
         )
-        self.erasing = Erasing(
+        self.erasing = LogEraser(
             _Timers(self._clock, self._run_or_die),
             self.journal,
             self.ledger,
             self.damaged,
             self.store.poke,
         )
-        self.snapshots = Snapshots(
+        self.snapshots = SnapshotTransfers(
             self._clock,
             self.store,
             self.send,
@@ -263,13 +271,13 @@ class Engine(Service):
             self._on_snapshot_received,
             chunk_bytes=self._bounds.chunk_bytes,
         )
-        self.room = Room(
+        self.room = NodeCapacity(
             self._clock, self.journal, self.ledger, self._bounds, self._dependencies.space
         )
         self._relocator = Relocator(
             self.ledger, self, self.room, self.formats.obstacle, self._bounds.upgrade_bytes
         )
-        self._scrubbing = Scrubbing(
+        self._scrubbing = ScrubScheduler(
             self.journal, self.store, self.damaged,
             checkpoints_every=self._bounds.checkpoints_every,
         )  # fmt: skip
@@ -306,7 +314,7 @@ class Engine(Service):
         )
         self.changes.sync_from_ledger()
 
-    def _restore(self, checkpoint: Checkpoint, loaded: Loaded) -> None:
+    def _restore(self, checkpoint: Checkpoint, loaded: CheckpointContents) -> None:
         """Restore the ledger from a checkpoint. Raises DamagedError if it is invalid."""
         try:
             self.ledger.restore(loaded.sections)
@@ -598,7 +606,7 @@ class Engine(Service):
         return (
             leader is not None
             and self._links is not None
-            and self._links.send(leader, Offer(command=encoded))
+            and self._links.send(leader, ForwardedProposal(command=encoded))
         )
 
     def propose(self, command: Command) -> bool:
@@ -659,9 +667,9 @@ class Engine(Service):
                 ahead_s=ahead_s,
             )
 
-    def _may_change(self, command: Enroll | Promote | Demote | Expel) -> bool:
+    def _may_change(self, command: AddMember | Promote | Demote | RemoveMember) -> bool:
         """Return whether the leader may append a membership change now (D14)."""
-        if isinstance(command, Expel | Demote) and command.name == self.member.node:
+        if isinstance(command, RemoveMember | Demote) and command.name == self.member.node:
             self._step_down()
             return False
         return command.after == self.membership.roster.index and self.raft.config_is_committed
@@ -699,17 +707,19 @@ class Engine(Service):
 
     def _on_rare_command(self, value: Command, *, unborn: bool) -> None:
         """React to an applied command other than `Accept`. `unborn`: it preceded bootstrap."""
-        if isinstance(define := value.command if isinstance(value, Once) else value, Define):
+        if isinstance(
+            define := value.command if isinstance(value, OperatorRequest) else value, Define
+        ):
             for hook in self.define_hooks:
                 hook(define)
-        elif isinstance(value, Refound):
+        elif isinstance(value, ForkCluster):
             self.changes.sync_from_ledger()
             self._on_bootstrapped()  # nodes of the old cluster are rejected when they reconnect
         elif isinstance(value, MEMBERSHIP_CHANGES):
             # Drop it now, or a retry could undo a later request that reverses this one.
             self._drop_completed_proposals()
             self.changes.sync_from_ledger()
-        elif isinstance(value, Birth) and unborn:
+        elif isinstance(value, BootstrapCluster) and unborn:
             self.changes.sync_from_ledger()
             self._urgent = True
             self.proposer.leader_changed()  # proposals made before bootstrap are void
@@ -918,7 +928,7 @@ class Engine(Service):
         if self.ledger.tag is None and self.raft.is_leader and BIRTH not in self._wanted:
             self.want(BIRTH, lambda ledger: ledger.tag is not None, self._bootstrap_command)
 
-    def _bootstrap_command(self) -> Birth:
+    def _bootstrap_command(self) -> BootstrapCluster:
         return self.changes.birth(self.member.cluster, self._rng.randbytes(4).hex())
 
     # --- Peers: outbox for the consensus code, listener for the transport ---
@@ -1040,13 +1050,13 @@ class Engine(Service):
     def _dispatch_message(self, name: str, message: PeerMessage) -> bool:
         """Dispatch a peer's message, and return whether a tick is needed."""
         match message:
-            case Offer():
+            case ForwardedProposal():
                 self._on_forwarded(name, message.command)
             case WallClock():
                 self._log_clock.heard(name, message.wall_us, self._clock.seconds())
-            case SnapshotPiece():
+            case SnapshotChunk():
                 self._on_snapshot_chunk(name, message)
-            case SnapshotWanted():
+            case SnapshotAck():
                 if message.term == self.raft.term and self.raft.is_leader:
                     self.snapshots.wanted(name, message)
             case Fetch():
@@ -1057,13 +1067,15 @@ class Engine(Service):
                 self.letters.asked(name, message)
             case LetterFetched():
                 self.letters.fetched(name, message)
-            case Await() | AwaitEnded() | Ask() | Told():
+            case Await() | AwaitEnded() | StatusQuery() | StatusReply():
                 self._dispatch_to_hooks(name, message)
             case _:
                 return self.raft.receive(name, message)
         return False
 
-    def _dispatch_to_hooks(self, name: str, message: Await | AwaitEnded | Ask | Told) -> None:
+    def _dispatch_to_hooks(
+        self, name: str, message: Await | AwaitEnded | StatusQuery | StatusReply
+    ) -> None:
         """Pass a message that is unrelated to Raft to its hooks."""
         if isinstance(message, Await | AwaitEnded):
             for await_hook in self.await_hooks:
@@ -1072,7 +1084,7 @@ class Engine(Service):
             for ask_hook in self.ask_hooks:
                 ask_hook(name, message)
 
-    def _on_snapshot_chunk(self, name: str, chunk: SnapshotPiece) -> None:
+    def _on_snapshot_chunk(self, name: str, chunk: SnapshotChunk) -> None:
         wanted = chunk.index > self.raft.applied_index and self._installing is None
         if wanted and name == self.raft.leader and chunk.term == self.raft.term:
             self.snapshots.piece(name, chunk)

@@ -26,10 +26,10 @@ from crowd.config.replays import without_text
 from crowd.model.blank import erase_letters, erase_messages
 from crowd.model.command import (
     Accept,
-    Bury,
     Define,
     Index,
-    Once,
+    MakeLetters,
+    OperatorRequest,
     Relocate,
     encode_command,
     read_command,
@@ -58,7 +58,7 @@ DAMAGED_S: Final = 60.0
 """Time to wait for a corrupt entry to be repaired from a peer before skipping it."""
 _TAG_OFFSET: Final = len(REGULAR) + len(stamp(0)) + 1
 _WITH_MESSAGES: Final = (3, 13, 24)
-"""First tag byte of the commands that contain messages: `Accept`, `Bury` and `Relocate`. CBOR
+"""First tag byte of the commands that contain messages: `Accept`, `MakeLetters` and `Relocate`. CBOR
 starts every tag from 24 on with the same byte.
 """
 _OPERATOR_REQUEST: Final = 20
@@ -96,17 +96,19 @@ class _Sweep:
         elif isinstance(value, Relocate):
             erased = {at for at, each in enumerate(value.positions) if each in self._positions}
             value = erase_messages(value, erased | self._places.get(index, set()))
-        elif isinstance(value, Bury):
+        elif isinstance(value, MakeLetters):
             value = erase_letters(
                 value,
                 lambda position: index < self._released_below or position in self._positions,
             )
-        elif isinstance(value, Once) and isinstance(value.command, Define):
+        elif isinstance(value, OperatorRequest) and isinstance(value.command, Define):
             consumers = tuple(
                 without_text(each) if ledger.consumer_id(each.name) is None else each
                 for each in value.command.consumers
             )
-            value = Once(value.order, msgspec.structs.replace(value.command, consumers=consumers))
+            value = OperatorRequest(
+                value.order, msgspec.structs.replace(value.command, consumers=consumers)
+            )
         blank = REGULAR + stamp(log_time_us) + encode_command(value)
         assert len(blank) == len(command)
         return None if blank == command else (blank, index, term)
@@ -123,7 +125,7 @@ class _Sweep:
         return own | {offset for offset in offsets if not ledger.is_stored(here, offset)}
 
 
-class Erasing:
+class LogEraser:
     """Queue of pending erasures, and the sweep that applies them to this node's log."""
 
     _log = Logger()

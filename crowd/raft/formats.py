@@ -24,7 +24,7 @@ from crowd.model.command import (
     RELOCATE_SINCE,
     Define,
     Erase,
-    Once,
+    OperatorRequest,
     RaiseFormat,
     Reject,
     Relocate,
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 def needs(command: Command) -> tuple[int, str]:
     """Return the minimum log format for `command`, and a description of the feature that needs it."""
-    if isinstance(command, Once):
+    if isinstance(command, OperatorRequest):
         command = command.command
     if isinstance(command, RaiseFormat):
         return command.version, f"format {command.version} of the log"
@@ -66,7 +66,7 @@ def needs(command: Command) -> tuple[int, str]:
     return needed
 
 
-class Formats:
+class FormatGate:
     """Tracks the log formats that the members support, and gates commands accordingly."""
 
     _log = Logger()
@@ -181,6 +181,6 @@ class Formats:
         )
 
     def _merged_counts(self, command: Command) -> tuple[int, int]:
-        if isinstance(command, Once):
+        if isinstance(command, OperatorRequest):
             command = command.command
         return self._ledger.together(command) if isinstance(command, Define) else (0, 0)

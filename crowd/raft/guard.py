@@ -40,7 +40,7 @@ from crowd.raft.wire import (
     AppendEntries,
     NextIndex,
     PreVote,
-    PreVoteAnswer,
+    PreVoteResponse,
     RequestVote,
     ResponseVote,
     TimeoutNow,
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
         | ResponseVote
         | TimeoutNow
         | PreVote
-        | PreVoteAnswer
+        | PreVoteResponse
     )
 
 SUPPORTED_VERSION: Final = "0.3.17"
@@ -503,7 +503,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         own, voters = self.selfNode.id, self._host.voters()
         round_ = ReadRound(self.term, self.leader, voters)
         commit_term = self._log.term_at(self.commit_index)
-        response = PreVoteAnswer(
+        response = PreVoteResponse(
             term=self.term, granted=False, commit_index=self.commit_index, commit_term=commit_term
         )
         round_.record(own, response, is_voter=self._is_voter())
@@ -537,7 +537,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
                 self._on_response_vote(name, message)
             case PreVote():
                 self._on_pre_vote(name, message)
-            case PreVoteAnswer():
+            case PreVoteResponse():
                 self._on_pre_vote_response(name, message)
             case TimeoutNow():
                 if message.term == self.term and self.leader == name:
@@ -665,7 +665,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             wait_s = LEADER_LOST_MAX_S * (1 + self._rng())
             deadline_s = max(self._SyncObj__raftElectionDeadline, self._now() + wait_s)
             self._SyncObj__raftElectionDeadline = deadline_s
-        answer = PreVoteAnswer(
+        answer = PreVoteResponse(
             term=message.term if granted else self.term,
             granted=granted,
             commit_index=self.commit_index,
@@ -673,7 +673,7 @@ class GuardedRaft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         )
         self._outbox.send(name, answer)
 
-    def _on_pre_vote_response(self, name: str, message: PreVoteAnswer) -> None:
+    def _on_pre_vote_response(self, name: str, message: PreVoteResponse) -> None:
         if (round_ := self._pending_pre_votes.answered(name)) is not None:
             round_.record(name, message, is_voter=self._host.is_voter(name))
             return

@@ -13,7 +13,7 @@ STALLED_CHECKS_MAX: Final = 2
 """Consecutive checks without disk progress before stepping down. Checks run every half second."""
 
 
-class Lag:
+class SlowDiskDetector:
     """Counts the consecutive checks in which the leader's disk was stalled behind its followers."""
 
     def __init__(self) -> None:

@@ -67,7 +67,7 @@ class LinkState(Enum):
     CLOSED = auto()
 
 
-class LinkKeeper(Protocol):
+class LinkOwner(Protocol):
     """The owner of a connection, which receives its events on the reactor thread."""
 
     def identify(self, link: Link) -> str:
@@ -99,7 +99,7 @@ class LinkKeeper(Protocol):
 class Link(TwistedProtocol):
     """A connection to a peer: outbound to `called`, or inbound if that is None."""
 
-    def __init__(self, owner: LinkKeeper, *, called: str | None = None) -> None:
+    def __init__(self, owner: LinkOwner, *, called: str | None = None) -> None:
         self.called = called
         """The name of the dialed peer, or None for an inbound connection."""
         self.address: IAddress | None = None

@@ -31,19 +31,19 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from crowd.model.errors import FatalError, PeerRejectedError
-from crowd.raft.dialer import Dialer, Nowhere
+from crowd.raft.dialer import Dialer, InvalidEndpoint
 from crowd.raft.frames import encode_frame
 from crowd.raft.link import TICK_S, Link, LinkState
 from crowd.raft.wire import (
     AppendEntries,
     AwaitEnded,
     Fetched,
+    ForwardedProposal,
     Hello,
     LetterFetched,
-    Offer,
     PeerMessage,
-    SnapshotPiece,
-    Told,
+    SnapshotChunk,
+    StatusReply,
     encode_peer_message,
     objection,
 )
@@ -181,7 +181,7 @@ class PeerLinks(Service):
         try:
             endpoint = self._dial(address)
         except ValueError as error:
-            endpoint = Nowhere(ValueError(f"that is no address: {error}"))
+            endpoint = InvalidEndpoint(ValueError(f"that is no address: {error}"))
 
         def failed(why: str) -> None:
             words = f"cannot connect to {address}: {why}"
@@ -192,7 +192,7 @@ class PeerLinks(Service):
         return Dialer(
             self._clock,
             self._security.dialling(endpoint),
-            Peers(lambda: Link(self, called=peer)),
+            LinkFactory(lambda: Link(self, called=peer)),
             failed=failed,
             chance=self._rng,
             in_reserve=in_reserve,
@@ -204,7 +204,7 @@ class PeerLinks(Service):
         """Listen and dial. Raises FatalError if the address cannot be listened on."""
         super().startService()  # type: ignore[no-untyped-call]  # Twisted's
         self._emptied = None
-        factory = Peers(lambda: Link(self))
+        factory = LinkFactory(lambda: Link(self))
         results: list[Any] = []
         self._accept.listen(self._security.accepting(factory)).addBoth(results.append)
         # Twisted's endpoints listen synchronously, so any failure is known by now.
@@ -467,7 +467,7 @@ class PeerLinks(Service):
             link.tick()
 
 
-class Peers(Factory):
+class LinkFactory(Factory):
     """Protocol factory for peer connections."""
 
     noisy = False
@@ -491,4 +491,7 @@ def _format_address(address: Any) -> str:
 def _is_bulk(message: PeerMessage) -> bool:
     if isinstance(message, AppendEntries):
         return bool(message.entries)
-    return isinstance(message, Offer | SnapshotPiece | Fetched | LetterFetched | AwaitEnded | Told)
+    return isinstance(
+        message,
+        ForwardedProposal | SnapshotChunk | Fetched | LetterFetched | AwaitEnded | StatusReply,
+    )

@@ -6,7 +6,7 @@ records how many messages it held:
 - If so, the same number of tombstones replaces them, so all other messages keep their positions and
   ids. An `Erase` at the end of the log stops consumers from waiting for them.
 - If not, the entry is after the newest checkpoint, and the positions assigned from there on are
-  unknown. The log continues as that of a new cluster (`Refound`) with different ids, and all later
+  unknown. The log continues as that of a new cluster (`ForkCluster`) with different ids, and all later
   intact messages are accepted again. Consumers receive them again.
 
 Example: the newest checkpoint is at entry 100, and entries 40 and 120 are lost. According to the
@@ -34,16 +34,16 @@ from crowd.model.command import (
     Accept,
     Control,
     Define,
-    Dismiss,
     Erase,
+    ForkCluster,
     Index,
     Member,
-    Once,
     OpenSession,
+    OperatorRequest,
     RaiseFormat,
-    Refound,
     Release,
     Relocate,
+    RemoveConsumer,
     SessionId,
     Settle,
     Term,
@@ -54,7 +54,7 @@ from crowd.model.command import (
 )
 from crowd.model.errors import CrowdError
 from crowd.model.message import Position
-from crowd.raft.journal.salvage import LOST, Salvaged, read_log, rewrite
+from crowd.raft.journal.salvage import LOST, SalvagedSegment, read_log, rewrite
 from crowd.raft.ports import REGULAR
 
 if TYPE_CHECKING:
@@ -62,13 +62,13 @@ if TYPE_CHECKING:
 
     from crowd.model.command import Command
     from crowd.model.message import ConsumerId
-    from crowd.raft.journal.memory import Memory
+    from crowd.raft.journal.memory import JournalMetadata
     from crowd.raft.journal.ports import FileSystem
     from crowd.raft.journal.shape import Entry
 
 NOTHING: Final = b"\x01"
 """A no-op entry."""
-ORDERS: Final = (Define, Control, Dismiss)
+ORDERS: Final = (Define, Control, RemoveConsumer)
 """Commands that remain valid when positions and letter numbers change."""
 
 
@@ -111,13 +111,13 @@ class Salvage:
     """Salvage of one corrupt log. Call `examine`, then `give_up`."""
 
     def __init__(
-        self, filesystem: FileSystem, directory: str, metadata: Memory,
+        self, filesystem: FileSystem, directory: str, metadata: JournalMetadata,
         checkpoints: Sequence[Snapshot], tell: Callable[[str], None] = lambda _: None,
     ) -> None:  # fmt: skip
         """`checkpoints` are the intact ones in index order. `tell` receives progress messages."""
         self._filesystem, self._directory, self._metadata = filesystem, directory, metadata
         self._checkpoints, self._report = checkpoints, tell
-        self._changed: dict[int, Salvaged] = {}
+        self._changed: dict[int, SalvagedSegment] = {}
 
     def examine(self) -> Losses:
         """Determine what is lost, without changing any file.
@@ -129,7 +129,7 @@ class Salvage:
             first_index = first_index or segment.header.next_index
             values = (_read(command)[1] for command, _, _ in segment.entries)
             sessions |= {value.session for value in values if isinstance(value, Accept)}
-        planner = _Story(self._metadata, self._checkpoints, first_index, sessions)
+        planner = _SalvagePlanner(self._metadata, self._checkpoints, first_index, sessions)
         self._changed.clear()
         for segment in self._segments("applying"):
             changed = planner.take(segment)
@@ -149,18 +149,18 @@ class Salvage:
         for _, segment in sorted(self._changed.items(), reverse=True):
             rewrite(self._filesystem, self._directory, segment, keep)
 
-    def _segments(self, doing: str) -> Iterator[Salvaged]:
+    def _segments(self, doing: str) -> Iterator[SalvagedSegment]:
         last_index = max((each.index for each in self._checkpoints), default=0)
         for segment in read_log(self._filesystem, self._directory, self._metadata, last_index):
             self._report(f"{doing} segment {segment.header.number}")
             yield segment
 
 
-class _Story:
+class _SalvagePlanner:
     """Applies the log entry by entry, and builds the replacements for lost entries."""
 
     def __init__(
-        self, metadata: Memory, checkpoints: Sequence[Snapshot], first_index: int,
+        self, metadata: JournalMetadata, checkpoints: Sequence[Snapshot], first_index: int,
         sessions: set[SessionId],
     ) -> None:  # fmt: skip
         """`first_index` is the log's first index. `sessions` are those used by its batches."""
@@ -183,7 +183,7 @@ class _Story:
         self._session = SessionId(0)  # session for re-accepted messages
         self._number = self._kept_position = 0
 
-    def take(self, segment: Salvaged) -> Salvaged:
+    def take(self, segment: SalvagedSegment) -> SalvagedSegment:
         """Apply a segment and return it with lost entries replaced. Raises CrowdError."""
         header, self._entries = segment.header, []
         if self._session:
@@ -327,7 +327,7 @@ class _Story:
         self.losses.uncounted, self.losses.after = 1, ledger.ids.of(ledger.tip)
         self._kept_position = ledger.tip
         self._append_command(RaiseFormat(ERASE_SINCE))
-        self._append_command(Refound(ledger.cluster, secrets.token_hex(4), founder))
+        self._append_command(ForkCluster(ledger.cluster, secrets.token_hex(4), founder))
         self._open_session()
         self._session = SessionId(ledger.applied_index)
 
@@ -343,7 +343,7 @@ class _Story:
         elif isinstance(value, Settle):
             ranges = tuple((a, min(b, kept)) for a, b in value.ranges if a <= kept)
             value = replace(value, ranges=ranges) if ranges else None
-        elif not isinstance(value.command if isinstance(value, Once) else value, ORDERS):
+        elif not isinstance(value.command if isinstance(value, OperatorRequest) else value, ORDERS):
             value = None
         if value is not None:
             self._put(REGULAR + stamp(log_time_us) + encode_command(value))

@@ -15,7 +15,7 @@ are connected and report that they are empty. It persists the configuration firs
 adopt it from its hello. Two configurations therefore cannot be created concurrently.
 
 Identity: two clusters can have the same name, certificates, indexes and terms, for example before
-and after a restore. Their configurations tell them apart. A voter's `Seat` holds a random journal
+and after a restore. Their configurations tell them apart. A voter's `ConfiguredMember` holds a random journal
 id and the index at which the member joined, and a restore or recovery replaces all of them. So two
 nodes belong to the same cluster only if they know a common voter (`same_cluster`). This needs
 neither the log nor a new field in the hello, so it works from the start and with peers of every
@@ -69,7 +69,7 @@ _EXPLANATIONS: Final = {
 }
 
 
-class Seat(msgspec.Struct, frozen=True, array_like=True):
+class ConfiguredMember(msgspec.Struct, frozen=True, array_like=True):
     """One member in a configuration. ``journal_id`` is empty for a learner.
 
     ``since`` is the index of the change that added it. It is 0 for an initial member until the
@@ -82,7 +82,7 @@ class Seat(msgspec.Struct, frozen=True, array_like=True):
     since: int
 
 
-class Roster(msgspec.Struct, frozen=True):
+class RaftConfiguration(msgspec.Struct, frozen=True):
     """A Raft configuration: the members as of the change at ``index``, which is 0 at bootstrap.
 
     ``term`` is that entry's term, or 0 if it is unknown. Together they identify an entry that is
@@ -91,7 +91,7 @@ class Roster(msgspec.Struct, frozen=True):
 
     index: int
     term: int
-    seats: tuple[Seat, ...]
+    seats: tuple[ConfiguredMember, ...]
 
     @property
     def names(self) -> frozenset[str]:
@@ -106,13 +106,13 @@ class Roster(msgspec.Struct, frozen=True):
         )
 
 
-def encode_raft_config(cluster: str, raft_config: Roster) -> bytes:
+def encode_raft_config(cluster: str, raft_config: RaftConfiguration) -> bytes:
     """Encode a configuration as it is stored on disk and sent in the hello."""
     member_entries = map(msgspec.structs.astuple, raft_config.seats)
     return pack([_FORMAT, cluster, raft_config.index, raft_config.term, *member_entries])
 
 
-def decode_raft_config(cluster: str, memory: bytes) -> Roster:
+def decode_raft_config(cluster: str, memory: bytes) -> RaftConfiguration:
     """Decode a configuration. Raises MalformedError if it is invalid or not that of `cluster`."""
     value: Any = unpack(memory)
     match value:
@@ -127,18 +127,20 @@ def decode_raft_config(cluster: str, memory: bytes) -> Roster:
     for member_entry in seats:
         match member_entry:
             case (str(name), str(address), bytes(journal_id), int(since)):
-                taken.append(Seat(name, address, journal_id, since))
+                taken.append(ConfiguredMember(name, address, journal_id, since))
             case _:
                 raise MalformedError("a roster's member is [name, address, journal id, since]")
-    return Roster(index, term, tuple(sorted(taken, key=lambda member_entry: member_entry.name)))
+    return RaftConfiguration(
+        index, term, tuple(sorted(taken, key=lambda member_entry: member_entry.name))
+    )
 
 
-def _votes(raft_config: Roster, journal_id: bytes) -> bool:
+def _votes(raft_config: RaftConfiguration, journal_id: bytes) -> bool:
     return any(member_entry.journal_id == journal_id for member_entry in raft_config.seats)
 
 
 def member_identities(
-    raft_config: Roster, name: str, journal_id: bytes
+    raft_config: RaftConfiguration, name: str, journal_id: bytes
 ) -> frozenset[tuple[bytes, int]]:
     """Return the (journal id, joining index) pairs that identify a node's cluster.
 
@@ -188,7 +190,7 @@ class Membership:
         self._present: dict[str, bytes] = {}
         self._empty: set[str] = set()
         self._peer_identities: dict[str, frozenset[tuple[bytes, int]]] = {}
-        self._newest = Roster(0, 0, ())
+        self._newest = RaftConfiguration(0, 0, ())
         if memory:
             try:
                 self._newest = decode_raft_config(cluster, memory)
@@ -331,12 +333,13 @@ class Membership:
             return False
         journals = {**self._present, self._name: self._journal_id}
         member_entries = [
-            Seat(n, self._configured.get(n, ""), journals[n], 0) for n in sorted(journals)
+            ConfiguredMember(n, self._configured.get(n, ""), journals[n], 0)
+            for n in sorted(journals)
         ]
-        self._newest = Roster(0, 0, tuple(member_entries))
+        self._newest = RaftConfiguration(0, 0, tuple(member_entries))
         return True
 
-    def follow(self, raft_config: Roster) -> bool:
+    def follow(self, raft_config: RaftConfiguration) -> bool:
         """Adopt a newer configuration from the log. Return True if adopted; then persist `memory`."""
         if raft_config.index <= self._newest.index:
             return False

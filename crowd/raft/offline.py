@@ -2,7 +2,7 @@
 
 The node becomes the only voter, so its whole log is committed, including a tail that no quorum is
 known to have stored. The old cluster may have replaced that tail and given the same ids to other
-messages, so the messages in it get ids of the new cluster (`crowd.model.command.RefoundAt`).
+messages, so the messages in it get ids of the new cluster (`crowd.model.command.ForkClusterAt`).
 
 Order of writes: the data, then the entry that starts the new cluster, then the node's
 configuration.
@@ -18,11 +18,11 @@ import msgspec
 
 from crowd.ledger import Ledger
 from crowd.model.command import (
+    ForkCluster,
+    ForkClusterAt,
     Index,
     Member,
     RaiseFormat,
-    Refound,
-    RefoundAt,
     Term,
     encode_command,
     read_command,
@@ -31,8 +31,13 @@ from crowd.model.command import (
 )
 from crowd.model.errors import CrowdError
 from crowd.raft.journal import DiskFileSystem
-from crowd.raft.letters import LetterStore, SqliteShelf
-from crowd.raft.membership import Roster, Seat, decode_raft_config, encode_raft_config
+from crowd.raft.letters import LetterStore, SqliteLetterBackend
+from crowd.raft.membership import (
+    ConfiguredMember,
+    RaftConfiguration,
+    decode_raft_config,
+    encode_raft_config,
+)
 from crowd.raft.ports import REGULAR
 from crowd.raft.storage import open_storage
 
@@ -119,7 +124,7 @@ class OfflineNode:
         return open_storage(
             self._directory, cluster=self._cluster, node=self._node, filesystem=DiskFileSystem(),
             writer=writer, background=writer,
-            letters=lambda: LetterStore(SqliteShelf(self._directory), writer),
+            letters=lambda: LetterStore(SqliteLetterBackend(self._directory), writer),
         )  # fmt: skip
 
     def __enter__(self) -> Self:
@@ -166,7 +171,7 @@ class OfflineNode:
             ledger.skip(Index(1), Term(0))
         else:
             ledger.restore(self._restored[1].sections)
-        raft_config = Roster(0, 0, ())
+        raft_config = RaftConfiguration(0, 0, ())
         if journal.founding:
             raft_config = decode_raft_config(self._cluster, journal.founding)
         is_voter = any(
@@ -178,7 +183,7 @@ class OfflineNode:
         confirmed = ledger.tip
         while ledger.applied_index < journal.last_index:
             for command, index, term in journal.entries(ledger.applied_index + 1, READ_BYTES):
-                if isinstance(_apply(ledger, command, index, term), Refound):
+                if isinstance(_apply(ledger, command, index, term), ForkCluster):
                     commit_index = max(commit_index, index)  # its author was the only voter
                 if index <= commit_index:
                     confirmed = ledger.tip
@@ -201,19 +206,21 @@ class OfflineNode:
         term = max(journal.getCurrentTerm(), journal.last_term) + 1
         founder = Member(self._node, members[self._node], journal.journal_id)
         learners = tuple(sorted(pair for pair in members.items() if pair[0] != self._node))
-        needed, refound = FORK_FORMAT, Refound(self._cluster, tag, founder, learners)
+        needed, refound = FORK_FORMAT, ForkCluster(self._cluster, tag, founder, learners)
         if state.unconfirmed:
             needed = FORK_AT_FORMAT
-            refound = RefoundAt(self._cluster, tag, founder, learners, state.confirmed)
+            refound = ForkClusterAt(self._cluster, tag, founder, learners, state.confirmed)
         head = REGULAR + stamp(max(state.ledger.log_time_us, now_us))
         index = journal.last_index + 2
         raised = head + encode_command(RaiseFormat(needed))
         self.add([(raised, index - 1, term), (head + encode_command(refound), index, term)])
         journal.setRaftCommitIndex(index)
         journal.setCurrentTerm(term, None)
-        member_entries = [Seat(self._node, founder.address, journal.journal_id, index)]
-        member_entries += [Seat(name, address, b"", index) for name, address in learners]
-        raft_config = Roster(
+        member_entries = [ConfiguredMember(self._node, founder.address, journal.journal_id, index)]
+        member_entries += [
+            ConfiguredMember(name, address, b"", index) for name, address in learners
+        ]
+        raft_config = RaftConfiguration(
             index, term, tuple(sorted(member_entries, key=lambda member_entry: member_entry.name))
         )
         journal.remember(encode_raft_config(self._cluster, raft_config), lambda: None)

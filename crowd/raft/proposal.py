@@ -14,7 +14,13 @@ import msgspec
 
 from crowd.model.command import encode_command
 from crowd.model.errors import KeyReusedError, OutcomeUnknownError, RefusedError
-from crowd.model.idempotency import MISMATCH, Grouped, Replayed, left_out_spans, without_first
+from crowd.model.idempotency import (
+    MISMATCH,
+    DuplicateResult,
+    GroupResult,
+    left_out_spans,
+    without_first,
+)
 from crowd.model.message import Position
 
 if TYPE_CHECKING:
@@ -23,7 +29,7 @@ if TYPE_CHECKING:
     from crowd.model.command import Accept
     from crowd.model.message import RouteId
 
-Outcome = Position | Replayed | Grouped
+Outcome = Position | DuplicateResult | GroupResult
 """Result passed to a waiter: the message's position, the original's position for a duplicate, or
 the result for a group.
 """
@@ -103,7 +109,7 @@ class Proposal:
         for number, (accepted, _, count) in enumerate(self.waiters):
             if number >= self.heard:
                 accepted.callback(
-                    Grouped(Position(first), count) if count else Position(first)
+                    GroupResult(Position(first), count) if count else Position(first)
                 )  # fmt: skip
             first += count or 1
 
@@ -150,5 +156,5 @@ def _outcome(
         return None
     if count:
         replayed = tuple((at - offset, size, position) for at, size, position in own)
-        return Grouped(Position(first), count, replayed)
-    return Replayed(Position(own[0][2])) if own else Position(first)
+        return GroupResult(Position(first), count, replayed)
+    return DuplicateResult(Position(own[0][2])) if own else Position(first)

@@ -35,7 +35,7 @@ from crowd.model.errors import (
     RefusedError,
 )
 from crowd.model.idempotency import NO_KEY, keyed, moved
-from crowd.model.timings import Timings
+from crowd.model.timings import LatencyHistogram
 from crowd.raft.drain import with_jitter
 from crowd.raft.proposal import MESSAGE_OVERHEAD_BYTES, Proposal, group_bytes, notify_duplicate
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
     from crowd.model.clock import Clock, Timer
     from crowd.model.command import Command, SessionId
-    from crowd.model.idempotency import Grouped, Replayed
+    from crowd.model.idempotency import DuplicateResult, GroupResult
     from crowd.model.message import Position, RouteId
     from crowd.raft.proposal import PendingWaiter, QueuedMessage, Submission, Waiter
 
@@ -82,7 +82,7 @@ CHECK_S: Final = 0.05
 """Interval between deadline checks while producers are waiting."""
 
 
-class Acceptances(Protocol):
+class ProposalResults(Protocol):
     """The ledger queries that the proposer needs."""
 
     def session_of(self, node: str, nonce: bytes) -> SessionId | None:
@@ -121,7 +121,7 @@ class Proposer:
         self._offer = offer
         self._new_nonce = nonce
         self._within_s = acknowledge_within_s
-        self._ledger: Acceptances | None = None
+        self._ledger: ProposalResults | None = None
         self._nonce = b""
         self._session: SessionId | None = None
         self._number = 0
@@ -141,7 +141,7 @@ class Proposer:
         """Like `refusal`, but per route: for the routes of a consumer whose backlog is full."""
         self.refused = 0
         """Number of requests rejected since startup."""
-        self.acknowledged = Timings()
+        self.acknowledged = LatencyHistogram()
         """Histogram of the time from submission to acknowledgement."""
 
     @property
@@ -169,7 +169,7 @@ class Proposer:
         """Whether this node's session is open."""
         return self._session is not None
 
-    def start(self, ledger: Acceptances) -> None:
+    def start(self, ledger: ProposalResults) -> None:
         """Propose a session. The caller must call `applied` and `leader_changed` from now on."""
         self._ledger = ledger
         self._nonce = self._new_nonce()
@@ -177,11 +177,11 @@ class Proposer:
 
     def accept(
         self, route: RouteId, stored: bytes, digests: bytes = NO_KEY
-    ) -> Deferred[Position | Replayed]:
+    ) -> Deferred[Position | DuplicateResult]:
         """Submit a message. The Deferred fires with its position once it is committed (I1).
 
         `digests` are those of the idempotency key and the request, if there is a key. If the key is
-        already known, the Deferred fires with `Replayed` or fails with KeyReusedError; this is
+        already known, the Deferred fires with `DuplicateResult` or fails with KeyReusedError; this is
         immediate while new messages are being rejected.
 
         It fails with RefusedError if the message is definitely not stored, and with
@@ -200,7 +200,7 @@ class Proposer:
 
     def accept_group(
         self, route: RouteId, stored: Sequence[bytes], keys: bytes = NO_KEY
-    ) -> Deferred[Grouped]:
+    ) -> Deferred[GroupResult]:
         """Submit the messages of one request, to be stored atomically in one entry.
 
         `keys` are key records packed by `crowd.model.idempotency`, with offsets relative to the

@@ -20,7 +20,7 @@ from crowd.raft.wire import PreVote
 if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
-    from crowd.raft.wire import PreVoteAnswer
+    from crowd.raft.wire import PreVoteResponse
 
 PROBE: Final = PreVote(term=1, last_index=0, last_term=0, roster=0)
 """Never granted: every log is longer than this candidate's."""
@@ -36,7 +36,7 @@ class ReadRound:
         self._in_term: set[str] = set()
         self._leader_commit: int | None = None
 
-    def record(self, name: str, response: PreVoteAnswer, *, is_voter: bool) -> None:
+    def record(self, name: str, response: PreVoteResponse, *, is_voter: bool) -> None:
         """Count a member's response. This member records its own state in the same way."""
         if is_voter and response.term <= self._term:
             self._in_term.add(name)

@@ -35,7 +35,7 @@ CORRUPT_ENTRIES_MAX: Final = 100_000
 """Maximum corrupt entries tracked. Beyond this, online repair is futile: see ``crowd repair``."""
 
 
-class MendableLog(Protocol):
+class RepairableLog(Protocol):
     """The journal operations that repair needs."""
 
     first_index: int
@@ -54,7 +54,7 @@ class MendableLog(Protocol):
         """Durably overwrite an entry in place. `done` receives whether it is now intact."""
 
 
-class Repairs:
+class PeerRepair:
     """Tracks this node's corrupt log entries and fetches replacements from peers."""
 
     _log = Logger()
@@ -62,7 +62,7 @@ class Repairs:
     def __init__(
         self,
         clock: Clock,
-        journal: MendableLog,
+        journal: RepairableLog,
         send: Callable[[str, PeerMessage], bool],
         peers: Callable[[], Sequence[str]],
         mended: Callable[[int], object],

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from twisted.logger import Logger
 
 from crowd.config.replays import has_erased_text
-from crowd.model.command import Dismiss
+from crowd.model.command import RemoveConsumer
 
 if TYPE_CHECKING:
     from crowd.ledger import Ledger
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _log = Logger()
 
 
-def ended_replays(ledger: Ledger, *, tight: bool) -> list[Dismiss]:
+def ended_replays(ledger: Ledger, *, tight: bool) -> list[RemoveConsumer]:
     """Return the commands that the leader should propose to remove replays.
 
     A finished replay is kept while it has dead letters, because they are listed and redelivered
@@ -31,17 +31,17 @@ def ended_replays(ledger: Ledger, *, tight: bool) -> list[Dismiss]:
         if known.replay_of is None:
             continue
         if not known.backlog and not _has_letters(ledger, known):
-            found.append(Dismiss(consumer=known.id, backlog="refuse"))
+            found.append(RemoveConsumer(consumer=known.id, backlog="refuse"))
         elif has_erased_text(known.definition):
             # Only in a restored backup that has the erased definition but not the entry that ended the replay.
             _log.warn("{name} ends because its search text was erased", name=known.definition.name)
-            found.append(Dismiss(consumer=known.id, backlog="drop"))
+            found.append(RemoveConsumer(consumer=known.id, backlog="drop"))
         elif known.backlog and tight:
             _log.warn(
                 "{name} ends with {left} messages left, as the disk is nearly full",
                 name=known.definition.name, left=known.backlog,
             )  # fmt: skip
-            found.append(Dismiss(consumer=known.id, backlog="drop"))
+            found.append(RemoveConsumer(consumer=known.id, backlog="drop"))
     return found
 
 

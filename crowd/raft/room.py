@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from crowd.ledger.backlog import PendingTotal, backlog_of, upper_bound_of
 from crowd.model.errors import BacklogFullError
-from crowd.raft.drain import DrainRate, Level, wait_s
+from crowd.raft.drain import BacklogLevel, DrainRate, wait_s
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from crowd.model.errors import RefusedError
     from crowd.model.message import ConsumerId, RouteId
     from crowd.raft.journal import Journal
-    from crowd.raft.seams import Bounds, Space
+    from crowd.raft.seams import EngineLimits, Space
 
 PENDING_BYTES_MAX: Final = 16 << 20
 """Limit on entries not yet written to disk. Above it, a leader accepts no proposals and a follower
@@ -42,14 +42,14 @@ freed. Other nodes may have space in the meantime.
 """
 
 
-class Drains(NamedTuple):
+class DrainRates(NamedTuple):
     """A backlog's drain rates in bytes and in messages."""
 
     bytes: DrainRate
     messages: DrainRate
 
 
-class Room:
+class NodeCapacity:
     """This node's remaining capacity for messages and entries."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Room:
         clock: Clock,
         journal: Journal,
         ledger: Ledger,
-        bounds: Bounds,
+        bounds: EngineLimits,
         space: Callable[[], Space],
     ) -> None:
         self._clock = clock
@@ -66,9 +66,9 @@ class Room:
         self._bounds = bounds
         self._space = space
         self._full_since_s: float | None = None
-        self._drains = Drains(DrainRate(), DrainRate())
+        self._drains = DrainRates(DrainRate(), DrainRate())
         self._overlap = PendingTotal(0, 0)  # by how much the cheap bound last exceeded the backlog
-        self._consumers: dict[ConsumerId, Drains] = {}
+        self._consumers: dict[ConsumerId, DrainRates] = {}
 
     @property
     def can_accept_entries(self) -> bool:
@@ -105,7 +105,7 @@ class Room:
             del self._consumers[gone]
         for consumer in ledger.consumers.values():
             if consumer.id not in self._consumers:
-                self._consumers[consumer.id] = Drains(DrainRate(), DrainRate())
+                self._consumers[consumer.id] = DrainRates(DrainRate(), DrainRate())
             drains = self._consumers[consumer.id]
             idle = not consumer.backlog
             drains.bytes.note(now_s, consumer.settled_bytes, idle=idle)
@@ -192,16 +192,16 @@ class Room:
     def _consumer_wait_s(self, consumer: Consumer) -> int:
         definition = consumer.definition
         return _wait_s(
-            self._consumers.get(consumer.id) or Drains(DrainRate(), DrainRate()),
+            self._consumers.get(consumer.id) or DrainRates(DrainRate(), DrainRate()),
             (consumer.backlog_bytes, definition.backlog_bytes),
             (consumer.backlog, definition.backlog_messages),
         )
 
 
-def _wait_s(drains: Drains, in_bytes: tuple[int, int], in_messages: tuple[int, int]) -> int:
+def _wait_s(drains: DrainRates, in_bytes: tuple[int, int], in_messages: tuple[int, int]) -> int:
     """Return the seconds until a backlog has room, or 0. The tuples are (size, limit)."""
     held_bytes, held = in_bytes[0], in_messages[0]
     return wait_s((
-        Level(*in_bytes, drains.bytes.rate, held_bytes // max(1, held), drains.bytes.still_s),
-        Level(*in_messages, drains.messages.rate, 1, drains.messages.still_s),
+        BacklogLevel(*in_bytes, drains.bytes.rate, held_bytes // max(1, held), drains.bytes.still_s),
+        BacklogLevel(*in_messages, drains.messages.rate, 1, drains.messages.still_s),
     ))  # fmt: skip

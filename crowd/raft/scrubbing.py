@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from crowd.raft.journal import Journal, ScrubResult
 
 
-class Scrubbing:
+class ScrubScheduler:
     """Alternates between scrubbing the log and checkpoints. `damaged` receives each corrupt entry."""
 
     def __init__(

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from crowd.raft.compaction import Pace
+from crowd.raft.compaction import CheckpointInterval
 from crowd.raft.relocation import UPGRADE_BYTES
 from crowd.raft.replication import Window
 from crowd.raft.wire import SNAPSHOT_CHUNK_BYTES_MAX
@@ -52,7 +52,7 @@ class Space(NamedTuple):
     total_bytes: int
 
 
-class Bounds(NamedTuple):
+class EngineLimits(NamedTuple):
     """The engine's limits on waiting, admission (I7) and log retention.
 
     - `acknowledge_within_s` is the longest that a producer waits for a result.
@@ -70,7 +70,7 @@ class Bounds(NamedTuple):
     retention_us: int = 0
     free_bytes_min: int = 256 << 20
     free_share_min: float = 0.02
-    checkpoints: Pace = Pace()
+    checkpoints: CheckpointInterval = CheckpointInterval()
     window: Window = Window()
     chunk_bytes: int = SNAPSHOT_CHUNK_BYTES_MAX
     checkpoints_every: int = 120
@@ -98,7 +98,7 @@ class Identity(NamedTuple):
     peers: Mapping[str, str]
 
 
-class Seams(NamedTuple):
+class EngineDependencies(NamedTuple):
     """The engine's I/O dependencies.
 
     `open_storage` opens the data directory. `make_links` creates the peer transport, and is None

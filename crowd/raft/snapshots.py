@@ -15,21 +15,21 @@ from typing import TYPE_CHECKING, Final
 from twisted.logger import Logger
 
 from crowd.model.errors import PeerRejectedError
-from crowd.raft.transfer import Receiving, Sending
+from crowd.raft.transfer import SnapshotReceiver, SnapshotSender
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.model.clock import Clock
     from crowd.raft.checkpoints import Checkpoint, CheckpointStore
-    from crowd.raft.wire import PeerMessage, SnapshotPiece, SnapshotWanted
+    from crowd.raft.wire import PeerMessage, SnapshotAck, SnapshotChunk
 
 INSTALL_S: Final = 10.0
 """Time a follower has to install and acknowledge a fully received snapshot before it is resent."""
 WARN_EVERY_S: Final = 10.0
 
 
-class Snapshots:
+class SnapshotTransfers:
     """This node's snapshot transfers. `received` is called when one is complete and durable."""
 
     _log = Logger()
@@ -49,10 +49,10 @@ class Snapshots:
         self._send = send
         self._writable = writable
         self._chunk_bytes = chunk_bytes
-        self._senders: dict[str, Sending] = {}
+        self._senders: dict[str, SnapshotSender] = {}
         self._complete_s: dict[str, float] = {}
         self._source = ""
-        self._receiver = Receiving(store, send=self._answer, on_complete=received)
+        self._receiver = SnapshotReceiver(store, send=self._answer, on_complete=received)
         self._warned_s = float("-inf")
         self.sent_bytes = 0
 
@@ -83,14 +83,14 @@ class Snapshots:
             self._log.warn("{peer} needs a snapshot, and there is none here", peer=name)
             return False
         self._log.info("sends {peer} its ledger at {index}", peer=name, index=floor.index)
-        sending = self._senders[name] = Sending(
+        sending = self._senders[name] = SnapshotSender(
             self._store, floor, term, chunk_bytes=self._chunk_bytes
         )
         sending.start()
         self._pump(name, sending)
         return True
 
-    def wanted(self, name: str, message: SnapshotWanted) -> None:
+    def wanted(self, name: str, message: SnapshotAck) -> None:
         """Continue from the follower's offset. Raises PeerRejectedError if it is out of range."""
         sending = self._senders.get(name)
         if sending is None:
@@ -118,7 +118,7 @@ class Snapshots:
             else:
                 self._pump(name, sending)
 
-    def _pump(self, name: str, sending: Sending) -> None:
+    def _pump(self, name: str, sending: SnapshotSender) -> None:
         if not self._writable(name):
             return
         for offset, size_bytes in sending.chunks_due(self._clock.seconds()):
@@ -131,12 +131,12 @@ class Snapshots:
 
     # --- Follower ---
 
-    def piece(self, name: str, message: SnapshotPiece) -> None:
+    def piece(self, name: str, message: SnapshotChunk) -> None:
         """Process a chunk from the current leader."""
         self._source = name
         self._receiver.take(message)
 
-    def _answer(self, message: SnapshotWanted) -> None:
+    def _answer(self, message: SnapshotAck) -> None:
         self._send(self._source, message)
 
     # --- Both roles ---

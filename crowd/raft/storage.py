@@ -19,7 +19,7 @@ from crowd.raft.journal import open_journal
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.raft.checkpoints import Checkpoint, CheckpointStore, Loaded
+    from crowd.raft.checkpoints import Checkpoint, CheckpointContents, CheckpointStore
     from crowd.raft.journal import Journal
     from crowd.raft.journal.ports import FileSystem, Writer
     from crowd.raft.letters import LetterStore
@@ -33,7 +33,7 @@ class Storage(NamedTuple):
     journal: Journal
     store: CheckpointStore
     letters: LetterStore
-    restored: tuple[Checkpoint, Loaded] | None
+    restored: tuple[Checkpoint, CheckpointContents] | None
 
 
 def open_storage(
@@ -57,7 +57,7 @@ def open_storage(
     Raises the errors of `open_journal` and `letters`. Also raises DamagedError if the log ends
     before its own checkpoint or starts after every intact one.
     """
-    opened: list[tuple[CheckpointStore, tuple[Checkpoint, Loaded] | None]] = []
+    opened: list[tuple[CheckpointStore, tuple[Checkpoint, CheckpointContents] | None]] = []
 
     def covered() -> int:
         store = open_store(
@@ -84,7 +84,7 @@ def open_storage(
     return Storage(journal, store, kept, restored)
 
 
-def _newest_intact(store: CheckpointStore) -> tuple[Checkpoint, Loaded] | None:
+def _newest_intact(store: CheckpointStore) -> tuple[Checkpoint, CheckpointContents] | None:
     """Load and return the newest checkpoint that passes verification."""
     received = () if store.received is None else (store.received,)
     for checkpoint in sorted(
@@ -101,7 +101,7 @@ def _align_log(
     directory: str,
     journal: Journal,
     store: CheckpointStore,
-    restored: tuple[Checkpoint, Loaded] | None,
+    restored: tuple[Checkpoint, CheckpointContents] | None,
 ) -> None:
     """Ensure that the log contains the checkpoint's entry, or raise DamagedError."""
     if restored is None:

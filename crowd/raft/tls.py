@@ -27,7 +27,7 @@ from zope.interface import directlyProvides, providedBy
 from crowd.model.errors import ConfigurationError, PeerRejectedError
 from crowd.raft.certificates import identity_of
 from crowd.sockets.tls import (
-    NewestContext,
+    ReloadableContext,
     describe_verify_error,
     key_matches,
     make_options,
@@ -69,7 +69,9 @@ class MutualTLS:
         self._cluster = cluster
         self._name = name
         self._context, self.expires = self._read(certificate, private_key, authority)
-        self._newest: Any = _TellingWhy(lambda: self._context)  # mypy knows no zope.interface
+        self._newest: Any = _ExplainingVerifier(
+            lambda: self._context
+        )  # mypy knows no zope.interface
 
     expires: datetime
     """Expiry time of this node's certificate, in UTC."""
@@ -156,7 +158,7 @@ class MutualTLS:
         return _has_identity(certificate, identity)
 
 
-class _TellingWhy(NewestContext):
+class _ExplainingVerifier(ReloadableContext):
     """Connection creator that reports why verification failed, which OpenSSL's error omits."""
 
     def serverConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:  # noqa: N802, N803  Twisted's names

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 from twisted.logger import Logger
 
 from crowd.model.errors import MalformedError, NoSpaceError
-from crowd.raft.wire import SNAPSHOT_CHUNK_BYTES_MAX, SnapshotPiece, SnapshotWanted
+from crowd.raft.wire import SNAPSHOT_CHUNK_BYTES_MAX, SnapshotAck, SnapshotChunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.raft.checkpoints import Checkpoint, Incoming
+    from crowd.raft.checkpoints import Checkpoint, CheckpointReceiver
 
 CHUNKS_IN_FLIGHT_MAX: Final = 4
 """Maximum chunks in flight, and in the receiver's memory: 1 MiB covers 10 ms at 100 MiB/s."""
@@ -52,14 +52,14 @@ class CheckpointSource(Protocol):
 class CheckpointTarget(Protocol):
     """The checkpoint store, as used by the receiver."""
 
-    def receive(self, digest: bytes, total_bytes: int) -> Incoming:
+    def receive(self, digest: bytes, total_bytes: int) -> CheckpointReceiver:
         """Start receiving a checkpoint. Raises MalformedError."""
 
     def discard(self) -> None:
         """Delete the received checkpoint."""
 
 
-class Sending:
+class SnapshotSender:
     """Sender of one checkpoint to one follower, for the leader of `term`.
 
     ``offset`` is the number of bytes that the follower has acknowledged. ``refusals`` counts how
@@ -109,7 +109,7 @@ class Sending:
             self._pinned = False
             self._source.unpin(self.checkpoint)
 
-    def wanted(self, message: SnapshotWanted) -> None:
+    def wanted(self, message: SnapshotAck) -> None:
         """Process the follower's response, ignoring one for another checkpoint or term."""
         checkpoint = self.checkpoint
         if (message.term, message.digest) != (self.term, checkpoint.digest):
@@ -152,10 +152,10 @@ class Sending:
             self._sent_s = now_s
         return due
 
-    def piece(self, offset: int, size_bytes: int) -> SnapshotPiece:
+    def piece(self, offset: int, size_bytes: int) -> SnapshotChunk:
         """Read a chunk from disk and return its message. Raises StorageFailedError."""
         checkpoint = self.checkpoint
-        return SnapshotPiece(
+        return SnapshotChunk(
             self.term, checkpoint.index, checkpoint.term, checkpoint.digest,
             checkpoint.size_bytes, offset, self._source.read(checkpoint, offset, size_bytes),
         )  # fmt: skip
@@ -165,7 +165,7 @@ class Sending:
         return not self._heard and now_s - self._response_s >= GIVE_UP_S
 
 
-class Receiving:
+class SnapshotReceiver:
     """Receiver of one snapshot at a time.
 
     The engine passes it chunks from the current leader only, and calls `cancel` when the connection
@@ -180,14 +180,14 @@ class Receiving:
         self,
         target: CheckpointTarget,
         *,
-        send: Callable[[SnapshotWanted], object],
+        send: Callable[[SnapshotAck], object],
         on_complete: Callable[[Checkpoint], object],
     ) -> None:
         self._target = target
         self._send = send
         self._on_complete = on_complete
-        self._incoming: Incoming | None = None
-        self._first: SnapshotPiece | None = None  # current transfer's metadata, without data
+        self._incoming: CheckpointReceiver | None = None
+        self._first: SnapshotChunk | None = None  # current transfer's metadata, without data
         self._finishing = False
         self._completed: _TransferKey | None = None
 
@@ -203,7 +203,7 @@ class Receiving:
         self._incoming = self._first = None
         self._finishing = False
 
-    def take(self, message: SnapshotPiece) -> None:
+    def take(self, message: SnapshotChunk) -> None:
         """Process a chunk and respond with the next offset, immediately or once it is written.
 
         A chunk of another checkpoint or a later term aborts the current transfer. A chunk from an
@@ -234,17 +234,17 @@ class Receiving:
         except MalformedError as error:
             self._refuse(message, error)
 
-    def _begin(self, message: SnapshotPiece) -> bool:
+    def _begin(self, message: SnapshotChunk) -> bool:
         try:
             self._incoming = self._target.receive(message.digest, message.total)
         except MalformedError as error:
             self._log.warn("refused a snapshot: {error}", error=error)
             return False
-        self._first = SnapshotPiece(*_transfer_key(message), 0, b"")
+        self._first = SnapshotChunk(*_transfer_key(message), 0, b"")
         return True
 
     def _on_written(
-        self, incoming: Incoming, message: SnapshotPiece, result: int | NoSpaceError
+        self, incoming: CheckpointReceiver, message: SnapshotChunk, result: int | NoSpaceError
     ) -> None:
         if incoming is not self._incoming:
             return
@@ -260,8 +260,8 @@ class Receiving:
 
     def _on_finished(
         self,
-        incoming: Incoming,
-        message: SnapshotPiece,
+        incoming: CheckpointReceiver,
+        message: SnapshotChunk,
         result: Checkpoint | MalformedError | NoSpaceError,
     ) -> None:
         if incoming is not self._incoming:
@@ -279,15 +279,15 @@ class Receiving:
             self.cancel()
             self._on_complete(result)
 
-    def _refuse(self, message: SnapshotPiece, error: MalformedError) -> None:
+    def _refuse(self, message: SnapshotChunk, error: MalformedError) -> None:
         self._log.warn("refused a snapshot: {error}", error=error)
         self.cancel()
         self._answer(message, 0)
 
-    def _answer(self, message: SnapshotPiece, offset: int) -> None:
-        self._send(SnapshotWanted(message.term, message.digest, offset))
+    def _answer(self, message: SnapshotChunk, offset: int) -> None:
+        self._send(SnapshotAck(message.term, message.digest, offset))
 
 
-def _transfer_key(message: SnapshotPiece) -> _TransferKey:
+def _transfer_key(message: SnapshotChunk) -> _TransferKey:
     """Return the fields that identify a transfer, which all of its chunks share."""
     return message.term, message.index, message.index_term, message.digest, message.total

@@ -130,7 +130,7 @@ class PreVote(Value, frozen=True, tag=6):
     roster: Amount
 
 
-class PreVoteAnswer(Value, frozen=True, tag=7):
+class PreVoteResponse(Value, frozen=True, tag=7):
     """Response to a PreVote for `term`.
 
     The entry (`commit_index`, `commit_term`) is committed. A receiver whose log contains it may
@@ -143,7 +143,7 @@ class PreVoteAnswer(Value, frozen=True, tag=7):
     commit_term: Amount
 
 
-class Offer(Value, frozen=True, tag=8):
+class ForwardedProposal(Value, frozen=True, tag=8):
     """A command forwarded to the leader. There is no response: the sender watches its own ledger."""
 
     command: bytes
@@ -158,7 +158,7 @@ class WallClock(Value, frozen=True, tag=9):
     wall_us: Amount
 
 
-class SnapshotPiece(Value, frozen=True, tag=16):
+class SnapshotChunk(Value, frozen=True, tag=16):
     """A chunk of the leader's checkpoint at (`index`, `index_term`), for a lagging follower.
 
     The checkpoint has `total` bytes and is identified by `digest`, the SHA-256 that it ends with.
@@ -174,7 +174,7 @@ class SnapshotPiece(Value, frozen=True, tag=16):
     data: Annotated[bytes, Meta(min_length=1, max_length=SNAPSHOT_CHUNK_BYTES_MAX)]
 
 
-class SnapshotWanted(Value, frozen=True, tag=17):
+class SnapshotAck(Value, frozen=True, tag=17):
     """Acknowledges a snapshot up to `offset`. The data is on disk or being written."""
 
     term: Amount
@@ -249,21 +249,21 @@ class AwaitPart(Await, frozen=True, tag=41):
     """Acknowledges a `ResponsePart` and requests the next one (format 3). `within_ms` is unused."""
 
 
-class Ask(Value, frozen=True, tag=34):
+class StatusQuery(Value, frozen=True, tag=34):
     """Queries the leader for the delivery status of the message at `position`.
 
     A `position` of 0 requests the status of all consumers. `INTEGER_MAX` requests the receiver's
     own status and may be sent to any member.
 
-    `Ask` and `Told` are sent only to peers that support log format 2.
+    `StatusQuery` and `StatusReply` are sent only to peers that support log format 2.
     """
 
     number: Amount
     position: Amount
 
 
-class Told(Value, frozen=True, tag=35):
-    """Response to the `Ask` with this `number`: JSON for display, or empty from a non-leader."""
+class StatusReply(Value, frozen=True, tag=35):
+    """Response to the `StatusQuery` with this `number`: JSON for display, or empty from a non-leader."""
 
     number: Amount
     document: Annotated[bytes, Meta(max_length=STATUS_REPLY_BYTES_MAX)]
@@ -276,11 +276,11 @@ PeerMessage = (
     | ResponseVote
     | TimeoutNow
     | PreVote
-    | PreVoteAnswer
-    | Offer
+    | PreVoteResponse
+    | ForwardedProposal
     | WallClock
-    | SnapshotPiece
-    | SnapshotWanted
+    | SnapshotChunk
+    | SnapshotAck
     | Fetch
     | Fetched
     | FetchLetter
@@ -289,8 +289,8 @@ PeerMessage = (
     | AwaitEnded
     | ResponsePart
     | AwaitPart
-    | Ask
-    | Told
+    | StatusQuery
+    | StatusReply
 )
 """Every message type that may follow the hello."""
 
@@ -332,7 +332,7 @@ def decode_peer_message(data: bytes) -> PeerMessage:
     message: PeerMessage = decode_value(data, _KINDS, "a peer's message")
     if type(message) is AppendEntries:
         _check_entries(message)
-    elif type(message) is SnapshotPiece and message.offset + len(message.data) > message.total:
+    elif type(message) is SnapshotChunk and message.offset + len(message.data) > message.total:
         end = message.offset + len(message.data)
         raise MalformedFrameError(f"a piece of a snapshot up to {end} of its {message.total} bytes")
     return message

@@ -44,7 +44,7 @@ class NotChangedError(CrowdError):
     """A request failed or was rejected, or its change did not take effect in time."""
 
 
-class AnsweredError(NotChangedError):
+class AdminResponseError(NotChangedError):
     """A node sent an error response, whose HTTP status is ``status``."""
 
     def __init__(self, words: str, *, status: int) -> None:
@@ -173,7 +173,7 @@ def send(
     finally:
         connection.close()
     if response.status not in {200, 202}:
-        raise AnsweredError(
+        raise AdminResponseError(
             _error_text(port.admin, response.status, payload), status=response.status
         )
     try:
@@ -205,7 +205,7 @@ def _open_stream(port: AdminPort, path: str, token: str) -> Iterator[HTTPRespons
         if response.status != 200:
             payload = response.read(ANSWER_BYTES_MAX)
             detail = _error_text(port.admin, response.status, payload)
-            raise AnsweredError(detail, status=response.status)
+            raise AdminResponseError(detail, status=response.status)
         yield response
     except msgspec.MsgspecError as error:
         raise NotChangedError(f"{port.admin}: found no answer of crowd's: {error}") from error

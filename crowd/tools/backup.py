@@ -21,7 +21,7 @@ import msgspec
 from crowd.model.errors import CrowdError
 from crowd.raft.frames import FrameDecoder, encode_frame
 from crowd.raft.journal import DiskFileSystem
-from crowd.tools.admin_port import AnsweredError, download, send, status_of, token_of
+from crowd.tools.admin_port import AdminResponseError, download, send, status_of, token_of
 from crowd.tools.backup_file import ancestors_of, decode_frame, decode_header, is_intact, open_file
 from crowd.tools.backup_folder import Folder, timestamp
 
@@ -122,7 +122,7 @@ def take(
                 result = run.back_up_from(source, allow_stale=False)
             except CrowdError as error:
                 errors.append(str(error))
-                if isinstance(error, AnsweredError) and error.status == UNAVAILABLE:
+                if isinstance(error, AdminResponseError) and error.status == UNAVAILABLE:
                     stale.append(source)
             else:
                 if result.current:

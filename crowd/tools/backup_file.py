@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from crowd.ledger.head import read_head
-from crowd.model.command import Birth, Refound, read_command, split_entry
+from crowd.model.command import BootstrapCluster, ForkCluster, read_command, split_entry
 from crowd.model.errors import DamagedError, MalformedError
 from crowd.raft.checkpoints.shape import CheckpointVerifier
 from crowd.raft.frames import FrameDecoder, encode_frame
@@ -150,9 +150,9 @@ def ancestors_of(path: Path, header: Header) -> dict[str, int]:
             tag, ancestors = head.tag, {each.tag: each.index for each in head.accepted.origins}
         if kind == "entry" and fields[2][:1] == REGULAR:
             command = read_command(split_entry(fields[2], len(REGULAR))[1])
-            if isinstance(command, Birth):
+            if isinstance(command, BootstrapCluster):
                 tag = tag or command.tag
-            elif isinstance(command, Refound) and tag is not None:
+            elif isinstance(command, ForkCluster) and tag is not None:
                 ancestors[tag], tag = fields[0], command.tag
     ancestors.pop(header.tag, None)
     return ancestors

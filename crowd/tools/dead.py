@@ -13,7 +13,7 @@ from crowd.model.errors import CrowdError
 from crowd.model.quantity import counted
 from crowd.tools.admin_port import (
     LOOK_EVERY_S,
-    AnsweredError,
+    AdminResponseError,
     NotChangedError,
     best_port,
     send,
@@ -109,13 +109,13 @@ def get_from_any(ports: Sequence[AdminPort], path: str) -> tuple[Found, bool]:
     Raises CrowdError.
     """
     first = best_port(ports)
-    last: AnsweredError | None = None
+    last: AdminResponseError | None = None
     for port in (first, *(port for port in ports if port != first)):
         try:
             token = token_of(port)
             is_stale = warn_if_stale(port)  # first: it also explains a 404
             return send(port, "GET", path, token=token), is_stale
-        except AnsweredError as error:
+        except AdminResponseError as error:
             if error.status != 503:
                 raise
             last = error

@@ -12,7 +12,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from crowd.tools.admin_port import AnsweredError, NotChangedError, send
+from crowd.tools.admin_port import AdminResponseError, NotChangedError, send
 from crowd.tools.terminal import print_error
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def cluster_view(port: AdminPort) -> dict[str, dict[str, Any]]:
     """
     try:
         nodes = send(port, "GET", "/api/cluster")["nodes"]
-    except AnsweredError as error:
+    except AdminResponseError as error:
         if error.status != 404:
             raise
         return {}

@@ -15,7 +15,7 @@ _LINES_MAX: Final = 1_000
 """Maximum buffered lines: a few hundred kilobytes."""
 
 
-class LineFile:
+class BufferedLog:
     """Appends lines to the file at `path`. A timer on `loop` flushes ten times a second."""
 
     def __init__(self, path: str | Path, loop: Loop) -> None:

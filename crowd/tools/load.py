@@ -19,9 +19,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from crowd.tools.lines import LineFile
-from crowd.tools.sender import Sender
-from crowd.tools.tally import Answer, Report, Tally
+from crowd.tools.lines import BufferedLog
+from crowd.tools.sender import LoadConnection
+from crowd.tools.tally import LoadReport, LoadStats, RequestOutcome
 
 if TYPE_CHECKING:
     from crowd.tools.loop import Loop
@@ -92,13 +92,13 @@ class Load:
     def __init__(self, loop: Loop, plan: LoadPlan, *, log: str | None = None) -> None:
         self._loop = loop
         self._plan = plan
-        self._lines = LineFile(log, loop) if log is not None else None
-        self._idle: deque[Sender] = deque()
+        self._lines = BufferedLog(log, loop) if log is not None else None
+        self._idle: deque[LoadConnection] = deque()
         self._sent = 0
         self._open = True
-        self.tally = Tally([target.url for target in plan.targets])
+        self.tally = LoadStats([target.url for target in plan.targets])
         self._senders = [
-            Sender(loop, self, number % len(plan.targets), plan.targets[number % len(plan.targets)],
+            LoadConnection(loop, self, number % len(plan.targets), plan.targets[number % len(plan.targets)],
                  naming=log is not None)
             for number in range(plan.connections)
         ]  # fmt: skip
@@ -116,7 +116,7 @@ class Load:
             self._due()
         self._sweep()
 
-    def finish(self) -> Report:
+    def finish(self) -> LoadReport:
         """Close the connections and the log; return the results so far."""
         for sender in self._senders:
             sender.close()
@@ -126,7 +126,7 @@ class Load:
 
     # --- SenderOwner callbacks -----------------------------------------------------------
 
-    def ready(self, sender: Sender) -> None:
+    def ready(self, sender: LoadConnection) -> None:
         """Give an idle, connected sender its next request when one is due."""
         if not self._plan.rate:
             now_s = self._loop.now_s()
@@ -136,7 +136,7 @@ class Load:
         self._idle.append(sender)
         self._send_due()
 
-    def answered(self, sender: Sender, outcome: Answer) -> None:
+    def answered(self, sender: LoadConnection, outcome: RequestOutcome) -> None:
         """Record a request's outcome. The sender calls `ready` next if it is still connected."""
         self.tally.add(sender.number, outcome)
         if self._lines is not None:
@@ -166,7 +166,7 @@ class Load:
             if sender.usable:
                 self._send(sender, due_s)
 
-    def _send(self, sender: Sender, due_s: float) -> None:
+    def _send(self, sender: LoadConnection, due_s: float) -> None:
         self._sent += 1
         head, rest = self._parts[sender.number]
         sender.send(head + b"%d" % self._sent + rest if rest else head, due_s)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from crowd.tools.change_wait import ChangeWait
 
 
-class Change(msgspec.Struct, frozen=True):
+class MemberChange(msgspec.Struct, frozen=True):
     """A membership change. ``address`` is None for a removal."""
 
     name: str
@@ -90,7 +90,7 @@ def member_lines(found: Sequence[dict[str, Any]]) -> list[str]:
     return lines
 
 
-def change_members(ports: Sequence[AdminPort], change: Change, wait: ChangeWait) -> None:
+def change_members(ports: Sequence[AdminPort], change: MemberChange, wait: ChangeWait) -> None:
     """Request a membership change and wait until it takes effect.
 
     Prefers the leader, but avoids the member being removed, which would never learn of its removal.
@@ -120,7 +120,9 @@ def change_members(ports: Sequence[AdminPort], change: Change, wait: ChangeWait)
         wait.sleep(LOOK_EVERY_S)
 
 
-def _choose_node(ports: Sequence[AdminPort], change: Change) -> tuple[dict[str, Any], AdminPort]:
+def _choose_node(
+    ports: Sequence[AdminPort], change: MemberChange
+) -> tuple[dict[str, Any], AdminPort]:
     """Choose the node for the request; return its status and its admin port."""
     status = status_of(ports)
     nodes = [node for node in status["nodes"] if "error" not in node]
@@ -131,7 +133,7 @@ def _choose_node(ports: Sequence[AdminPort], change: Change) -> tuple[dict[str, 
     return best, port
 
 
-def _send(port: AdminPort, change: Change, token: str) -> None:
+def _send(port: AdminPort, change: MemberChange, token: str) -> None:
     """Send the request; raise NotChangedError if the node rejects it."""
     if change.address is None:
         send(port, "DELETE", f"/api/members/{quote(change.name, '')}", token=token)
@@ -140,7 +142,7 @@ def _send(port: AdminPort, change: Change, token: str) -> None:
         send(port, "POST", "/api/members", body, token=token)
 
 
-def _state(node: dict[str, Any], change: Change) -> str | None:
+def _state(node: dict[str, Any], change: MemberChange) -> str | None:
     """Describe what the change still waits for; return None once it is complete."""
     if "error" in node:
         return f"{node['admin']}: {node['error']}"
@@ -159,7 +161,7 @@ def _state(node: dict[str, Any], change: Change) -> str | None:
     return None
 
 
-def _done(change: Change) -> str:
+def _done(change: MemberChange) -> str:
     if change.address is None:
         return f"{change.name} is no member any more; stop it, and keep its directory out of use"
     return f"{change.name} is a member, and votes"

@@ -29,10 +29,10 @@ from crowd.raft.checkpoints.files import NAME, RECEIVED
 from crowd.raft.checkpoints.shape import Checkpoint, CheckpointVerifier
 from crowd.raft.journal import DiskFileSystem, redo
 from crowd.raft.journal.memory import FILE_NAME as MEMORY
-from crowd.raft.journal.memory import Memory, read_slots
+from crowd.raft.journal.memory import JournalMetadata, read_slots
 from crowd.raft.journal.opening import LOCK_NAME
 from crowd.raft.journal.recovery import recover
-from crowd.raft.journal.sectors import MendableFileSystem
+from crowd.raft.journal.sectors import RepairableFileSystem
 from crowd.raft.letters.sqlite import FILE_NAME as LETTERS
 from crowd.raft.letters.sqlite import flaws
 from crowd.raft.losses import Losses, Salvage, Snapshot
@@ -63,7 +63,7 @@ class NodeDirectory(msgspec.Struct, frozen=True):
     node: str = ""
 
 
-class Damage(msgspec.Struct):
+class DamageReport(msgspec.Struct):
     """The result of a check: ``refused`` problems prevent start-up, ``mendable`` ones do not.
 
     ``set_aside`` is the quarantine folder, or None if nothing was moved. ``lost`` is the data that
@@ -71,7 +71,7 @@ class Damage(msgspec.Struct):
     """
 
     refused: list[str]
-    repairable: list[str]
+    mendable: list[str]
     set_aside: str | None = None
     lost: Losses | None = None
 
@@ -107,9 +107,9 @@ class Repair:
         self._target = place
         self._report = tell
         self._directory = place.directory
-        self._filesystem = MendableFileSystem(DiskFileSystem())
-        self.damage = Damage([], [])
-        self._metadata: Memory | None = None
+        self._filesystem = RepairableFileSystem(DiskFileSystem())
+        self.damage = DamageReport([], [])
+        self._metadata: JournalMetadata | None = None
         self._checkpoints: dict[int, Snapshot] = {}  # intact ones; single-node clusters only
         self._is_log_damaged = False
         self._salvage: Salvage | None = None
@@ -137,13 +137,13 @@ class Repair:
         else:
             self._verify(self._metadata)
         self._report("reading letters")
-        self.damage.repairable.extend(flaws(self._directory))
+        self.damage.mendable.extend(flaws(self._directory))
         for problem in self.damage.refused:
             yield f"damaged, and the node does not start: {problem}"
         others = "nobody else has it" if self.is_alone else "mended by the node while it runs"
-        for problem in self.damage.repairable:
+        for problem in self.damage.mendable:
             yield f"damaged, and {others}: {problem}"
-        if not self.damage.refused and not self.damage.repairable:
+        if not self.damage.refused and not self.damage.mendable:
             yield "nothing is damaged"
 
     def check(self, *, force: bool) -> None:
@@ -265,7 +265,7 @@ class Repair:
         self._filesystem.sync_directory(path)
         self._filesystem.sync_directory(self._directory)
 
-    def _read_metadata(self, directory: str) -> Memory:
+    def _read_metadata(self, directory: str) -> JournalMetadata:
         path = f"{directory}/{MEMORY}"
         try:
             file = self._filesystem.open(path)
@@ -279,7 +279,7 @@ class Repair:
             raise DamagedError("neither copy of term and vote is whole", place=f"{path}, offset 0")
         return max(good, key=lambda slot: slot[0])[1]
 
-    def _verify(self, metadata: Memory) -> None:
+    def _verify(self, metadata: JournalMetadata) -> None:
         """Verify what start-up reads, then the entries that the checkpoint covers."""
         newest = self._newest_checkpoint(metadata.cluster)
         covered = newest.index if newest is not None else 0
@@ -295,7 +295,7 @@ class Repair:
             recover(self._filesystem, self._directory, metadata)
         except DamagedError as error:
             self._is_log_damaged = True
-            self.damage.repairable.append(str(error))
+            self.damage.mendable.append(str(error))
 
     def _check_consistent(self, found: RecoveredJournal, newest: Checkpoint | None) -> None:
         """Raise DamagedError if the log and checkpoint conflict, like ``crowd.raft.storage``."""
@@ -326,7 +326,7 @@ class Repair:
             try:
                 checkpoint = self._verify_checkpoint(f"{self._directory}/{name}", cluster)
             except DamagedError as error:
-                self.damage.repairable.append(str(error))
+                self.damage.mendable.append(str(error))
                 continue
             received = match[2] == RECEIVED
             intact.append(msgspec.structs.replace(checkpoint, installed=not received))

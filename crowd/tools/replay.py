@@ -15,7 +15,7 @@ from crowd.model.errors import CrowdError
 from crowd.model.quantity import counted
 from crowd.tools.admin_port import (
     LOOK_EVERY_S,
-    AnsweredError,
+    AdminResponseError,
     NotChangedError,
     best_port,
     optional_token,
@@ -137,7 +137,7 @@ def follow(ports: Sequence[AdminPort], name: str) -> int:
         try:
             port = port or best_port(ports)
             answer = replays(port)
-        except AnsweredError:
+        except AdminResponseError:
             raise
         except CrowdError as error:  # the node may be down; pick another one
             port, problem = None, str(error)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from crowd.tools.loop import READ, WRITE
-from crowd.tools.tally import Answer
+from crowd.tools.tally import RequestOutcome
 
 if TYPE_CHECKING:
     from crowd.tools.load import LoadTarget
@@ -22,27 +22,33 @@ _RECONNECT_S: Final = 0.1
 _READ_BYTES: Final = 1 << 16
 
 
-class SenderOwner(Protocol):
-    """Callbacks of a `Sender`. They are called from the loop, never from within `Sender.send`."""
+class LoadConnectionOwner(Protocol):
+    """Callbacks of a `LoadConnection`. They are called from the loop, never from within `LoadConnection.send`."""
 
-    def ready(self, sender: Sender) -> None:
+    def ready(self, sender: LoadConnection) -> None:
         """Handle a sender that is connected and has no request in flight."""
 
-    def answered(self, sender: Sender, outcome: Answer) -> None:
+    def answered(self, sender: LoadConnection, outcome: RequestOutcome) -> None:
         """Handle the outcome of the request that was in flight."""
 
 
-class Sender:
+class LoadConnection:
     """A keep-alive connection with at most one request in flight."""
 
     def __init__(
-        self, loop: Loop, owner: SenderOwner, number: int, target: LoadTarget, *, naming: bool
+        self,
+        loop: Loop,
+        owner: LoadConnectionOwner,
+        number: int,
+        target: LoadTarget,
+        *,
+        naming: bool,
     ) -> None:
         self._loop = loop
         self._owner = owner
         self.number = number
         self._target = target
-        self._callbacks = _NamingCallbacks(self) if naming else _Callbacks(self)
+        self._callbacks = _MessageIdCallbacks(self) if naming else _Callbacks(self)
         self._socket: socket.socket | None = None
         self._unsent = b""
         self._due_s = 0.0
@@ -140,7 +146,7 @@ class Sender:
         keep = self.keeps_alive and not self._unsent
         self.busy = False
         now_s = self._loop.now_s()
-        outcome = Answer(now_s, now_s - self._due_s, status, self.message_id, None)
+        outcome = RequestOutcome(now_s, now_s - self._due_s, status, self.message_id, None)
         self.message_id = None
         if not keep:
             self._drop()
@@ -159,7 +165,7 @@ class Sender:
         now_s = self._loop.now_s()
         self._loop.call_at(now_s + _RECONNECT_S, self.connect)
         if was_busy:
-            self._owner.answered(self, Answer(now_s, now_s - self._due_s, 0, None, reason))
+            self._owner.answered(self, RequestOutcome(now_s, now_s - self._due_s, 0, None, reason))
 
     def _drop(self) -> None:
         self.usable = False
@@ -176,7 +182,7 @@ class _Callbacks:
 
     parser: HttpResponseParser
 
-    def __init__(self, sender: Sender) -> None:
+    def __init__(self, sender: LoadConnection) -> None:
         self._sender = sender
 
     def on_message_complete(self) -> None:
@@ -184,7 +190,7 @@ class _Callbacks:
         self._sender.keeps_alive = self.parser.should_keep_alive()  # reset after this callback
 
 
-class _NamingCallbacks(_Callbacks):
+class _MessageIdCallbacks(_Callbacks):
     """llhttp callbacks that also capture the message id, for the log."""
 
     def on_header(self, name: bytes, value: bytes) -> None:

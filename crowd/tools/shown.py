@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from crowd.model.errors import ConfigurationError, CrowdError, UsageError
-from crowd.tools.admin_port import AnsweredError
+from crowd.tools.admin_port import AdminResponseError
 from crowd.tools.terminal import Tone, can_redraw, colored, print_error, say, size_of, wrapped
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-class Shown(msgspec.Struct, frozen=True):
+class CommandOutput(msgspec.Struct, frozen=True):
     """A command's result: ``value`` for JSON, ``lines`` for text, and the exit ``status``."""
 
     value: Any
@@ -25,7 +25,7 @@ class Shown(msgspec.Struct, frozen=True):
     status: int = 0
 
 
-def show(options: argparse.Namespace, fetch: Callable[[], Shown]) -> int:
+def show(options: argparse.Namespace, fetch: Callable[[], CommandOutput]) -> int:
     """Print the result of `fetch`, honoring `--json` and `--watch`; return the exit status."""
     if getattr(options, "watch", None) is not None:
         return _watch(options, fetch)
@@ -34,12 +34,12 @@ def show(options: argparse.Namespace, fetch: Callable[[], Shown]) -> int:
     return output.status
 
 
-def text_of(output: Shown, *, as_json: bool) -> str:
+def text_of(output: CommandOutput, *, as_json: bool) -> str:
     """Render a result as one line of JSON, or as text."""
     return msgspec.json.encode(output.value).decode() if as_json else "\n".join(output.lines)
 
 
-def _watch(options: argparse.Namespace, fetch: Callable[[], Shown]) -> int:
+def _watch(options: argparse.Namespace, fetch: Callable[[], CommandOutput]) -> int:
     """Repeat the output until Ctrl-C, continuing while nodes are unreachable.
 
     Text on a terminal is redrawn in place. Otherwise results are appended, with a blank line after
@@ -72,7 +72,7 @@ def _watch(options: argparse.Namespace, fetch: Callable[[], Shown]) -> int:
 
 def _is_final(error: CrowdError) -> bool:
     """Return whether retrying is useless: a usage or configuration error, or a 4xx response."""
-    refused = isinstance(error, AnsweredError) and error.status < 500
+    refused = isinstance(error, AdminResponseError) and error.status < 500
     return refused or isinstance(error, UsageError | ConfigurationError)
 
 

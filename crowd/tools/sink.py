@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
-from crowd.tools.lines import LineFile
+from crowd.tools.lines import BufferedLog
 from crowd.tools.loop import READ, WRITE, Loop
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class SinkPlan(msgspec.Struct, frozen=True):
     failed: int = 500
 
 
-class Recorded(msgspec.Struct, frozen=True, gc=False):
+class RecordedRequest(msgspec.Struct, frozen=True, gc=False):
     """One log line. ``time`` is in seconds since 1970, and ``status`` is the sink's response."""
 
     time: float
@@ -59,7 +59,7 @@ class RequestReader:
     """
 
     def __init__(
-        self, choose: Callable[[], int], answered: Callable[[int, bool, Recorded | None], None],
+        self, choose: Callable[[], int], answered: Callable[[int, bool, RecordedRequest | None], None],
         *, recording: bool,
     ) -> None:  # fmt: skip
         self._choose_status = choose
@@ -79,7 +79,7 @@ class RequestReader:
         status = self._choose_status()
         named = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
         ids = (value for name, value in named if name.lower() == "crowd-message-id")
-        record = Recorded(
+        record = RecordedRequest(
             time.time(), next(ids, None), self._parser.get_method().decode("latin-1"),
             target.decode("latin-1"), named, digest, status,
         )  # fmt: skip
@@ -147,7 +147,7 @@ class Sink:
         self.plan = plan
         self.statuses: dict[int, int] = {}
         self._rng = chance or random.Random()  # noqa: S311 - not used for security
-        self._lines = LineFile(log, loop) if log is not None else None
+        self._lines = BufferedLog(log, loop) if log is not None else None
         self._encode = msgspec.json.Encoder().encode
         self._responses: dict[tuple[int, bool], bytes] = {}
         self._connections: set[_Connection] = set()
@@ -166,11 +166,13 @@ class Sink:
         if self._lines is not None:
             self._lines.close()
 
-    def exchange(self, answered: Callable[[int, bool, Recorded | None], None]) -> RequestReader:
+    def exchange(
+        self, answered: Callable[[int, bool, RecordedRequest | None], None]
+    ) -> RequestReader:
         """Return a request parser for a new connection."""
         return RequestReader(self._choose_status, answered, recording=self._lines is not None)
 
-    def answer(self, status: int, keep_alive: bool, record: Recorded | None) -> bytes:  # noqa: FBT001 - a callback
+    def answer(self, status: int, keep_alive: bool, record: RecordedRequest | None) -> bytes:  # noqa: FBT001 - a callback
         """Count and log one request; return the encoded response."""
         self.statuses[status] = self.statuses.get(status, 0) + 1
         if record is not None and self._lines is not None:
@@ -238,7 +240,7 @@ class _Connection:
         elif self._out:
             self._send()
 
-    def _answered(self, status: int, keep_alive: bool, record: Recorded | None) -> None:  # noqa: FBT001 - a callback
+    def _answered(self, status: int, keep_alive: bool, record: RecordedRequest | None) -> None:  # noqa: FBT001 - a callback
         answer = self._sink.answer(status, keep_alive, record)
         delay_s = self._sink.plan.delay_s
         if delay_s:

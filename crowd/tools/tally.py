@@ -9,7 +9,7 @@ import msgspec
 from crowd.tools.histogram import Histogram
 
 
-class Answer(msgspec.Struct, frozen=True, gc=False):
+class RequestOutcome(msgspec.Struct, frozen=True, gc=False):
     """The outcome of one request, at loop time ``now_s``.
 
     If there was no response, ``status`` is 0 and ``error`` gives the reason.
@@ -40,7 +40,7 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
         return msgspec.json.encode(content)
 
 
-class Report(msgspec.Struct, frozen=True):
+class LoadReport(msgspec.Struct, frozen=True):
     """The results of a run. Latencies are in milliseconds, and cover successes only.
 
     ``longest_pause_s`` is the longest interval without a success. ``errors`` counts requests
@@ -67,7 +67,7 @@ class Report(msgspec.Struct, frozen=True):
     urls: dict[str, dict[str, int]]
 
 
-class Tally:
+class LoadStats:
     """Accumulates request outcomes, in total and per target."""
 
     def __init__(self, urls: list[str]) -> None:
@@ -90,7 +90,7 @@ class Tally:
         """Mark the end of sending. Idle time after it does not count as a pause."""
         self._end_s = now_s
 
-    def add(self, number: int, outcome: Answer) -> None:
+    def add(self, number: int, outcome: RequestOutcome) -> None:
         """Record the outcome of a request to the target with index `number`."""
         status = outcome.status
         self._statuses[status] = self._statuses.get(status, 0) + 1
@@ -104,7 +104,7 @@ class Tally:
         if outcome.error is not None:
             self._errors[outcome.error] = self._errors.get(outcome.error, 0) + 1
 
-    def report(self, now_s: float) -> Report:
+    def report(self, now_s: float) -> LoadReport:
         """Return the results, excluding requests that are still in flight."""
         end_s = now_s if self._end_s is None else self._end_s
         succeeded, failed = sum(self._succeeded), sum(self._failed) + self.unsent
@@ -115,7 +115,7 @@ class Tally:
         def at(percent: float) -> float:
             return round(latencies.percentile_us(percent) / 1e3, 3)
 
-        return Report(
+        return LoadReport(
             requests=succeeded + failed,
             succeeded=succeeded,
             failed=failed,
@@ -139,7 +139,7 @@ class Tally:
         )
 
 
-def report_lines(report: Report) -> list[str]:
+def report_lines(report: LoadReport) -> list[str]:
     """Format a report as text."""
     lines = [
         f"requests   {report.requests} in {report.seconds} s, {report.requests_per_s} a second",

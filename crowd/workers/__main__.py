@@ -20,10 +20,10 @@ from twisted.logger import globalLogBeginner
 from crowd.logs import json_lines
 from crowd.node import garbage, polling
 from crowd.sockets.lookups import install_threaded_resolver
-from crowd.workers.link import OneLink
+from crowd.workers.link import SingleLinkFactory
 from crowd.workers.port import SharedEndpoint
 from crowd.workers.process import LINK_FD, LISTENING_FD
-from crowd.workers.station import Station
+from crowd.workers.station import WorkerService
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,9 +43,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         SharedEndpoint(reactor, socket.socket(fileno=LISTENING_FD + place))
         for place in range(options.sockets)
     ]
-    station = Station(reactor, endpoints, reactor.stop, deferToThread)
+    station = WorkerService(reactor, endpoints, reactor.stop, deferToThread)
     with socket.socket(fileno=LINK_FD) as link:
-        reactor.adoptStreamConnection(link.fileno(), socket.AF_UNIX, OneLink(station.link))
+        reactor.adoptStreamConnection(
+            link.fileno(), socket.AF_UNIX, SingleLinkFactory(station.link)
+        )
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: reactor.callFromThread(station.drain))

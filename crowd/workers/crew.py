@@ -20,9 +20,9 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from crowd.http.server.listener import zero_backlog
-from crowd.producers.ingress import DRAIN_S, Behind, Routes
-from crowd.workers.wire import Drain, Renew, configure
-from crowd.workers.worker import Worker, counted, total
+from crowd.producers.ingress import DRAIN_S, IngressBackend, RouterBuilder
+from crowd.workers.wire import Drain, RenewTLSFiles, configure
+from crowd.workers.worker import WorkerHandle, counted, total
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -64,7 +64,7 @@ LEAVE_S: Final = 2.0
 
 _ACCEPTING: Final = "crowd_http_accepting"
 
-_NO_DEPENDENCIES: Final[Any] = Behind(*[None] * 3)  # type: ignore[arg-type]
+_NO_DEPENDENCIES: Final[Any] = IngressBackend(*[None] * 3)  # type: ignore[arg-type]
 """Placeholder dependencies: the engine process only validates routes, and the workers serve them.
 """
 
@@ -78,11 +78,15 @@ class Process(Protocol):
         """Send SIGKILL, unless the process has already exited."""
 
 
-class Spawns(Protocol):
+class SpawnWorker(Protocol):
     """Starts a worker process; implemented by `crowd.workers.process.Spawner`."""
 
     def __call__(
-        self, worker: Worker, number: int, listening: Sequence[int], ended: Callable[[str], None]
+        self,
+        worker: WorkerHandle,
+        number: int,
+        listening: Sequence[int],
+        ended: Callable[[str], None],
     ) -> Process:
         """Start a process that inherits the `listening` descriptors, and connect `worker` to it.
 
@@ -91,10 +95,10 @@ class Spawns(Protocol):
         """
 
 
-class _Post:
+class _WorkerSlot:
     """A worker slot: its current process and its restart backoff state."""
 
-    def __init__(self, number: int, worker: Worker) -> None:
+    def __init__(self, number: int, worker: WorkerHandle) -> None:
         self.number = number
         self.worker = worker
         self.process: Process | None = None
@@ -109,7 +113,7 @@ class SharedProducers(Factory):
     noisy = False
 
 
-class Crew(Service):
+class WorkerSupervisor(Service):
     """Supervises a node's workers. Used in the reactor thread only."""
 
     _log = Logger()
@@ -120,7 +124,7 @@ class Crew(Service):
         configuration: Configuration,
         endpoints: Sequence[Any],
         *,
-        spawn: Spawns,
+        spawn: SpawnWorker,
         engine: EngineSide,
         state: Callable[[Configuration], State],
         name: bytes,
@@ -133,7 +137,7 @@ class Crew(Service):
         """
         self._name = name
         self._tls = tls
-        self._routes = Routes(clock, _NO_DEPENDENCIES, 1, name)
+        self._routes = RouterBuilder(clock, _NO_DEPENDENCIES, 1, name)
         self._configure_frame = self._build_configure_frame(configuration)
         self.listening: Deferred[Any] = Deferred()
         self.draining = False
@@ -145,7 +149,8 @@ class Crew(Service):
         self._engine = engine
         self._state = state
         self._slots = [
-            _Post(number + 1, Worker(clock, engine)) for number in range(configuration.node.workers)
+            _WorkerSlot(number + 1, WorkerHandle(clock, engine))
+            for number in range(configuration.node.workers)
         ]
         self._gone: dict[str, float] = {}  # accumulated counters of exited workers
         self._ports: list[Any] = []
@@ -228,7 +233,7 @@ class Crew(Service):
         files = tuple(sorted(tls.contents.items()))
         self._configure_frame = msgspec.structs.replace(self._configure_frame, files=files)
         for slot in self._slots:
-            slot.worker.tell(Renew(files))
+            slot.worker.tell(RenewTLSFiles(files))
 
     def _build_configure_frame(self, configuration: Configuration) -> Configure:
         """Build the `Configure` frame; raise ConfigurationError if workers could not use it."""
@@ -294,9 +299,9 @@ class Crew(Service):
         self._liveness_timer.start(LOOK_S, now=False)
         return ports
 
-    def _start(self, slot: _Post) -> None:
+    def _start(self, slot: _WorkerSlot) -> None:
         slot.again = None
-        worker = slot.worker = Worker(self._clock, self._engine)
+        worker = slot.worker = WorkerHandle(self._clock, self._engine)
         slot.started_s = self._clock.seconds()
         listening = [port.fileno() for port in self._ports]
         try:
@@ -309,7 +314,7 @@ class Crew(Service):
         worker.tell(self._configure_frame)
         worker.push(self._state(self._configuration))
 
-    def _ended(self, slot: _Post, exit_reason: str) -> None:
+    def _ended(self, slot: _WorkerSlot, exit_reason: str) -> None:
         """Handle a worker's exit: schedule a restart, unless the node is stopping."""
         worker, slot.process = slot.worker, None
         self._gone = total([self._gone, counted(worker.samples)])

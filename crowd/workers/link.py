@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from crowd.workers.wire import FromWorker, ToWorker
 
 
-class WorkerLinkKeeper(Protocol):
+class WorkerLinkListener(Protocol):
     """Receives a link's events, in the reactor thread."""
 
     def link_frame(self, data: bytes) -> None:
@@ -52,7 +52,7 @@ class WorkerLink(TwistedProtocol):
     _log = Logger()
     transport: Any
 
-    def __init__(self, listener: WorkerLinkKeeper) -> None:
+    def __init__(self, listener: WorkerLinkListener) -> None:
         self.writable = True
         self.open = True
         self._listener = listener
@@ -132,7 +132,7 @@ class WorkerLink(TwistedProtocol):
         """Do nothing; `connectionLost` follows."""
 
 
-class OneLink(Factory):
+class SingleLinkFactory(Factory):
     """Factory that supplies an existing link as the protocol of a socket pair's connection."""
 
     noisy = False

@@ -24,7 +24,7 @@ from crowd.model.errors import (
     OutcomeUnknownError,
     RefusedError,
 )
-from crowd.model.idempotency import NO_KEY, Grouped, Replayed
+from crowd.model.idempotency import NO_KEY, DuplicateResult, GroupResult
 from crowd.model.message import MessageIds, Position
 from crowd.raft.drain import with_jitter
 from crowd.raft.proposal import MESSAGE_OVERHEAD_BYTES, group_bytes
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from crowd.model.clock import Clock, Timer
     from crowd.model.message import RouteId
     from crowd.raft.proposal import Outcome
-    from crowd.workers.wire import KeyKnown, MessagesRefused, PassingError, State, Together
+    from crowd.workers.wire import GroupAccepted, KeyKnown, MessagesRefused, PassingError, State
 
 OFFER_BYTES_MAX: Final = BATCH_BYTES_MAX
 """Maximum size of an offer, equal to that of a log entry. A single message may exceed it."""
@@ -130,10 +130,10 @@ class LinkMessageLog:
 
     def accept(
         self, route: RouteId, stored: bytes, digests: bytes = NO_KEY
-    ) -> Deferred[Position | Replayed]:
+    ) -> Deferred[Position | DuplicateResult]:
         """Propose a message; the Deferred fires with its position once it is durable (I1).
 
-        For a known idempotency key it fires with `Replayed` or fails with KeyReusedError. It fails
+        For a known idempotency key it fires with `DuplicateResult` or fails with KeyReusedError. It fails
         with a RefusedError if the message is definitely not stored, and with OutcomeUnknownError if
         it may be. It completes within `acknowledge_within_s` plus `GRACE_S`.
         """
@@ -146,7 +146,7 @@ class LinkMessageLog:
 
     def accept_group(
         self, route: RouteId, stored: Sequence[bytes], keys: bytes = NO_KEY
-    ) -> Deferred[Grouped]:
+    ) -> Deferred[GroupResult]:
         """Propose the messages of one request, like `Proposer.accept_group`."""
         refusal = self._refusal_of(route, keys)
         size_bytes = group_bytes(stored, keys)
@@ -215,12 +215,12 @@ class LinkMessageLog:
 
     def known(self, answer: KeyKnown) -> None:
         """Complete a duplicate request with the position of its key's original message."""
-        self._answer(answer.batch, answer.place, Replayed(answer.position))
+        self._answer(answer.batch, answer.place, DuplicateResult(answer.position))
 
-    def together(self, answer: Together) -> None:
+    def together(self, answer: GroupAccepted) -> None:
         """Complete a group's request with its result."""
         self._answer(
-            answer.batch, answer.place, Grouped(answer.first, answer.count, answer.replayed)
+            answer.batch, answer.place, GroupResult(answer.first, answer.count, answer.replayed)
         )
 
     def _answer(self, batch: int, place: int, outcome: Outcome) -> None:

@@ -20,14 +20,14 @@ from twisted.logger import InvalidLogLevelError, Logger, LogLevel
 from twisted.protocols.basic import LineReceiver
 
 from crowd.producers.checks import environment
-from crowd.workers.link import OneLink, WorkerLink
+from crowd.workers.link import SingleLinkFactory, WorkerLink
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from twisted.python.failure import Failure
 
-    from crowd.workers.worker import Worker
+    from crowd.workers.worker import WorkerHandle
 
 LINK_FD: Final = 3
 LISTENING_FD: Final = 4
@@ -37,14 +37,18 @@ LINE_BYTES_MAX: Final = 64 * 1024
 
 
 class Spawner:
-    """Starts the workers of the named node; implements `crowd.workers.crew.Spawns`."""
+    """Starts the workers of the named node; implements `crowd.workers.crew.SpawnWorker`."""
 
     def __init__(self, reactor: Any, node: str) -> None:
         self._reactor = reactor
         self._node = node
 
     def __call__(
-        self, worker: Worker, number: int, listening: Sequence[int], ended: Callable[[str], None]
+        self,
+        worker: WorkerHandle,
+        number: int,
+        listening: Sequence[int],
+        ended: Callable[[str], None],
     ) -> WorkerProcess:
         """Start a process connected to `worker`; raise OSError if it cannot be started."""
         ours, theirs = socket.socketpair()
@@ -63,7 +67,9 @@ class Spawner:
             finally:
                 os.close(nothing)
             worker.link = WorkerLink(worker)
-            self._reactor.adoptStreamConnection(ours.fileno(), socket.AF_UNIX, OneLink(worker.link))
+            self._reactor.adoptStreamConnection(
+                ours.fileno(), socket.AF_UNIX, SingleLinkFactory(worker.link)
+            )
         return process
 
     def _command_line(self, number: int, sockets: int) -> list[str]:

@@ -1,6 +1,6 @@
 """A worker's client for message status queries and for waiting on consumer responses.
 
-Implements `crowd.producers.messages.Standings` and `crowd.producers.waiting.Waits` by forwarding to
+Implements `crowd.producers.messages.MessageStatusSource` and `crowd.producers.waiting.ConsumerResponseSource` by forwarding to
 the engine process. Used in the reactor thread only.
 """
 
@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from twisted.internet.defer import Deferred, fail, succeed
 
-from crowd.delivery.awaited import UNKNOWN, Ending
-from crowd.ledger.standings import Standing, WithConsumer
+from crowd.delivery.awaited import UNKNOWN, WaitResult
+from crowd.ledger.standings import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import ConsumerId, MessageIds
 from crowd.model.value import INTEGER_MAX
 from crowd.producers.messages import Absence
-from crowd.workers.wire import AwaitConsumer, Ended, Leave, Look, MessageFound
+from crowd.workers.wire import AwaitConsumer, CancelWait, FindMessage, MessageFound, WaitEnded
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,29 +30,29 @@ QUERIES_MAX: Final = 4_096
 """
 
 
-class QuestionLink(Protocol):
+class QueryLink(Protocol):
     """The connection that carries queries; implemented by `crowd.workers.link.WorkerLink`."""
 
-    def write(self, frames: Sequence[Look | AwaitConsumer | Leave]) -> None:
+    def write(self, frames: Sequence[FindMessage | AwaitConsumer | CancelWait]) -> None:
         """Send queries."""
 
 
-class LinkQuestions:
+class EngineQueryClient:
     """Forwards status queries and waits to the engine process over `link`."""
 
-    def __init__(self, link: QuestionLink) -> None:
+    def __init__(self, link: QueryLink) -> None:
         self.ids = MessageIds()
         self._link = link
         self._number = 0
         self._consumers: dict[RouteId, ConsumerId] = {}
-        self._lookups: dict[int, tuple[Position, Deferred[Standing | Absence]]] = {}
-        self._waits: dict[int, Deferred[Ending | None]] = {}
-        self._numbers: dict[Deferred[Ending | None], int] = {}  # inverse of `_waits`
+        self._lookups: dict[int, tuple[Position, Deferred[MessageStatus | Absence]]] = {}
+        self._waits: dict[int, Deferred[WaitResult | None]] = {}
+        self._numbers: dict[Deferred[WaitResult | None], int] = {}  # inverse of `_waits`
         self._ended: DrainingError | None = None
 
     # --- Calls from request handlers ---
 
-    def find(self, position: Position) -> Deferred[Standing | Absence]:
+    def find(self, position: Position) -> Deferred[MessageStatus | Absence]:
         """Fire with a message's status; fail with a RefusedError if overloaded or disconnected.
 
         The position comes from a client-supplied id. One that is out of range cannot be encoded in
@@ -64,10 +64,10 @@ class LinkQuestions:
             return fail(self._ended)
         if self._is_full:
             return fail(RefusedError("too many ask for messages", retry_after_s=1))
-        found: Deferred[Standing | Absence] = Deferred()
+        found: Deferred[MessageStatus | Absence] = Deferred()
         self._number += 1
         self._lookups[self._number] = (position, found)
-        self._link.write([Look(self._number, position)])
+        self._link.write([FindMessage(self._number, position)])
         return found
 
     def consumer_of(self, route: RouteId) -> ConsumerId | None:
@@ -76,14 +76,14 @@ class LinkQuestions:
 
     def wait(
         self, position: Position, consumer: ConsumerId, within_s: float
-    ) -> Deferred[Ending | None]:
+    ) -> Deferred[WaitResult | None]:
         """Fire with the message's result for `consumer`, or None if it is not known in time.
 
         The engine process enforces the timeout.
         """
         if self._ended is not None or self._is_full:
             return succeed(None)
-        ended: Deferred[Ending | None] = Deferred()
+        ended: Deferred[WaitResult | None] = Deferred()
         self._number += 1
         self._waits[self._number] = ended
         self._numbers[ended] = self._number
@@ -91,14 +91,14 @@ class LinkQuestions:
         return ended
 
     def leave(
-        self, position: Position, consumer: ConsumerId, ended: Deferred[Ending | None]
+        self, position: Position, consumer: ConsumerId, ended: Deferred[WaitResult | None]
     ) -> None:
         """Cancel the wait of a disconnected producer; its Deferred `ended` will not fire."""
         del position, consumer  # the query number identifies the wait
         number = self._numbers.pop(ended, None)
         if number is not None:
             del self._waits[number]
-            self._link.write([Leave(number)])
+            self._link.write([CancelWait(number)])
 
     @property
     def _is_full(self) -> bool:
@@ -123,15 +123,15 @@ class LinkQuestions:
             found.callback(_absence(answer.state))
             return
         state: Any = answer.state  # both processes run the same build, so states are valid
-        consumers = tuple(WithConsumer(*each) for each in answer.consumers)  # type: ignore[arg-type]
-        found.callback(Standing(position, answer.route, state, consumers))
+        consumers = tuple(PerConsumerStatus(*each) for each in answer.consumers)  # type: ignore[arg-type]
+        found.callback(MessageStatus(position, answer.route, state, consumers))
 
-    def ended(self, answer: Ended) -> None:
+    def ended(self, answer: WaitEnded) -> None:
         """Complete a wait."""
         ended = self._waits.pop(answer.number, None)
         if ended is not None:
             del self._numbers[ended]
-            known = Ending(answer.state, answer.status, answer.headers, answer.body)
+            known = WaitResult(answer.state, answer.status, answer.headers, answer.body)
             ended.callback(None if known == UNKNOWN else known)
 
     def end(self, reason: str) -> None:

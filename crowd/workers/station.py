@@ -14,22 +14,22 @@ from twisted.logger import Logger
 
 from crowd.http.server.tls import ProducerTLS
 from crowd.model.errors import ConfigurationError, MalformedFrameError
-from crowd.producers.ingress import Behind, OwnIngress, utc_now
+from crowd.producers.ingress import IngressBackend, LocalIngress, utc_now
 from crowd.workers.link import WorkerLink
 from crowd.workers.message_log import LinkMessageLog
-from crowd.workers.questions import LinkQuestions
+from crowd.workers.questions import EngineQueryClient
 from crowd.workers.wire import (
     Accepted,
     Configure,
     Drain,
-    Ended,
+    GroupAccepted,
     KeyKnown,
     MessageFound,
     MessagesRefused,
     MetricSamples,
-    Renew,
+    RenewTLSFiles,
     State,
-    Together,
+    WaitEnded,
     configuration_of,
     decode_to_worker,
 )
@@ -46,8 +46,8 @@ LEAVE_S: Final = 1.0
 """Time allowed for sending the last responses after the engine process exits."""
 
 
-class Station:
-    """Connects a worker's ingress to the engine; a `crowd.workers.link.WorkerLinkKeeper`.
+class WorkerService:
+    """Connects a worker's ingress to the engine; a `crowd.workers.link.WorkerLinkListener`.
 
     `endpoints` are the producer endpoints, in the order of `node.http`. `ended` is called once,
     when the worker can exit. `away` runs a slow call in another thread.
@@ -68,9 +68,9 @@ class Station:
         self._clock = clock
         self._endpoints = endpoints
         self._ended = ended
-        self._queries = LinkQuestions(self.link)
+        self._queries = EngineQueryClient(self.link)
         self._message_log: LinkMessageLog | None = None
-        self._ingress: OwnIngress | None = None
+        self._ingress: LocalIngress | None = None
         self._files: dict[str, bytes] = {}
         self._is_open = False
         self._leaving = False
@@ -93,19 +93,19 @@ class Station:
             self._configure(frame)
         elif self._message_log is None:
             raise MalformedFrameError(f"found {type(frame).__name__}; expected Configure first")
-        elif isinstance(frame, Renew):
+        elif isinstance(frame, RenewTLSFiles):
             self._renew_tls_files(frame)
         elif isinstance(frame, Accepted):
             self._message_log.accepted(frame)
         elif isinstance(frame, KeyKnown):
             self._message_log.known(frame)
-        elif isinstance(frame, Together):
+        elif isinstance(frame, GroupAccepted):
             self._message_log.together(frame)
         elif isinstance(frame, MessagesRefused):
             self._message_log.refused(frame)
         elif isinstance(frame, MessageFound):
             self._queries.found(frame)
-        elif isinstance(frame, Ended):
+        elif isinstance(frame, WaitEnded):
             self._queries.ended(frame)
         elif isinstance(frame, State):
             self._queries.state(frame)
@@ -147,12 +147,12 @@ class Station:
             raise MalformedFrameError(str(error)) from None
 
     def _apply_configuration(
-        self, ingress: OwnIngress, configuration: Configuration
+        self, ingress: LocalIngress, configuration: Configuration
     ) -> Deferred[None]:
         """Apply a new configuration. The caller's lock keeps changes in arrival order."""
         return self._away(ingress.prepare, configuration).addCallback(lambda use: use())
 
-    def _renew_tls_files(self, frame: Renew) -> None:
+    def _renew_tls_files(self, frame: RenewTLSFiles) -> None:
         self._files = dict(frame.files)
         if self._ingress is not None:
             self._ingress.again()
@@ -169,10 +169,10 @@ class Station:
             if files is None
             else ProducerTLS(files, utc_now, lambda path: self._files.get(path, b""))
         )
-        self._ingress = OwnIngress(
+        self._ingress = LocalIngress(
             self._clock,
             configuration,
-            Behind(self._message_log, self._queries, self._queries),
+            IngressBackend(self._message_log, self._queries, self._queries),
             self._endpoints,
             frame.through,
             tls,

@@ -84,7 +84,7 @@ class OfferMessages(Value, frozen=True, tag=1):
     keys: tuple[bytes, ...] = ()
 
 
-class Look(Value, frozen=True, tag=3):
+class FindMessage(Value, frozen=True, tag=3):
     """From a worker: query the status of a message. The response is `MessageFound`.
 
     ``number`` counts a worker's status queries and waits together, from 1.
@@ -95,7 +95,7 @@ class Look(Value, frozen=True, tag=3):
 
 
 class AwaitConsumer(Value, frozen=True, tag=4):
-    """From a worker: wait for a consumer's result for a message. The response is `Ended`."""
+    """From a worker: wait for a consumer's result for a message. The response is `WaitEnded`."""
 
     number: Counted
     position: _Position
@@ -103,7 +103,7 @@ class AwaitConsumer(Value, frozen=True, tag=4):
     within_ms: Annotated[int, Meta(ge=0, le=WITHIN_MS_MAX)]
 
 
-class Leave(Value, frozen=True, tag=5):
+class CancelWait(Value, frozen=True, tag=5):
     """From a worker: cancel the `AwaitConsumer` with this ``number``. There is no response."""
 
     number: Counted
@@ -128,7 +128,7 @@ class Configure(Value, frozen=True, tag=16):
     """To a worker: the node's configuration, sent first and after every reload.
 
     ``workers`` is the number of workers that share the node's limits. ``through`` identifies the
-    node in proxied reads. ``files`` is as in `Renew`. Decode it with `configuration_of`.
+    node in proxied reads. ``files`` is as in `RenewTLSFiles`. Decode it with `configuration_of`.
     """
 
     workers: Annotated[int, Meta(ge=1, le=WORKERS_MAX)]
@@ -140,7 +140,7 @@ class Configure(Value, frozen=True, tag=16):
         return "Configure(...)"  # hide the private key
 
 
-class Renew(Value, frozen=True, tag=25):
+class RenewTLSFiles(Value, frozen=True, tag=25):
     """To a worker: new producer TLS files, as pairs of path and contents.
 
     They include a private key.
@@ -196,8 +196,8 @@ class KeyKnown(Value, frozen=True, tag=21):
     position: _Position
 
 
-class Together(Value, frozen=True, tag=22):
-    """To a worker: the result for the group at ``place``; see `crowd.model.idempotency.Grouped`."""
+class GroupAccepted(Value, frozen=True, tag=22):
+    """To a worker: the result for the group at ``place``; see `crowd.model.idempotency.GroupResult`."""
 
     batch: Counted
     place: _Place
@@ -234,10 +234,10 @@ class MessageFound(Value, frozen=True, tag=23):
     consumers: tuple[tuple[str, str, Amount], ...]
 
 
-class Ended(Value, frozen=True, tag=24):
+class WaitEnded(Value, frozen=True, tag=24):
     """To a worker: the result of wait ``number``.
 
-    The fields are those of `crowd.delivery.awaited.Ending`. ``unknown`` means that no result came
+    The fields are those of `crowd.delivery.awaited.WaitResult`. ``unknown`` means that no result came
     in time.
     """
 
@@ -248,18 +248,18 @@ class Ended(Value, frozen=True, tag=24):
     body: bytes
 
 
-FromWorker: TypeAlias = OfferMessages | MetricSamples | Look | AwaitConsumer | Leave
+FromWorker: TypeAlias = OfferMessages | MetricSamples | FindMessage | AwaitConsumer | CancelWait
 ToWorker: TypeAlias = (
     Configure
-    | Renew
+    | RenewTLSFiles
     | State
     | Accepted
     | KeyKnown
-    | Together
+    | GroupAccepted
     | MessagesRefused
     | Drain
     | MessageFound
-    | Ended
+    | WaitEnded
 )
 
 PassingError: TypeAlias = RefusedError | OutcomeUnknownError | KeyReusedError

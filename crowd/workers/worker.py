@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from crowd.delivery.awaited import UNKNOWN
 from crowd.model.errors import MalformedFrameError
-from crowd.model.idempotency import NO_KEY, Grouped, Replayed
+from crowd.model.idempotency import NO_KEY, DuplicateResult, GroupResult
 from crowd.model.metrics import MetricType, parse_sample
 from crowd.producers.messages import Absence
 from crowd.raft.frames import FRAME_BYTES_MAX
@@ -21,14 +21,14 @@ from crowd.workers.message_log import OFFER_BYTES_MAX, WINDOW_BYTES
 from crowd.workers.wire import (
     Accepted,
     AwaitConsumer,
-    Ended,
+    CancelWait,
+    FindMessage,
+    GroupAccepted,
     KeyKnown,
-    Leave,
-    Look,
     MessageFound,
     MessagesRefused,
     OfferMessages,
-    Together,
+    WaitEnded,
     decode_from_worker,
     refusal_of,
 )
@@ -38,11 +38,11 @@ if TYPE_CHECKING:
 
     from twisted.internet.defer import Deferred
 
-    from crowd.delivery.awaited import Ending
+    from crowd.delivery.awaited import WaitResult
     from crowd.model.clock import Clock
     from crowd.model.message import ConsumerId, Position
-    from crowd.producers.messages import MessageStanding, Standings
-    from crowd.producers.waiting import Waits
+    from crowd.producers.messages import MessageStatusSource, MessageStatusView
+    from crowd.producers.waiting import ConsumerResponseSource
     from crowd.raft.proposal import Outcome, Submission
     from crowd.workers.link import WorkerLink
     from crowd.workers.wire import MetricSamples, State, ToWorker
@@ -53,7 +53,7 @@ never reaches it.
 """
 
 
-class TakesMany(Protocol):
+class AcceptMany(Protocol):
     """The signature of `Proposer.accept_many`."""
 
     def __call__(self, submissions: Iterable[Submission], waited_s: float = 0.0) -> None:
@@ -63,17 +63,17 @@ class TakesMany(Protocol):
 class EngineSide(NamedTuple):
     """The engine services that a worker uses."""
 
-    accept_many: TakesMany
-    standings: Standings
-    waits: Waits
+    accept_many: AcceptMany
+    standings: MessageStatusSource
+    waits: ConsumerResponseSource
 
 
-class _Offering:
+class _PendingOffer:
     """An offer in flight, and the worker that sent it."""
 
     __slots__ = ("batch", "left", "size_bytes", "worker")
 
-    def __init__(self, worker: Worker, batch: int, count: int, size_bytes: int) -> None:
+    def __init__(self, worker: WorkerHandle, batch: int, count: int, size_bytes: int) -> None:
         self.worker = worker
         self.batch = batch
         self.left = count
@@ -85,7 +85,7 @@ class _Message:
 
     __slots__ = ("offering", "place")
 
-    def __init__(self, pending_offer: _Offering, place: int) -> None:
+    def __init__(self, pending_offer: _PendingOffer, place: int) -> None:
         self.offering = pending_offer
         self.place = place
 
@@ -105,7 +105,11 @@ class _Run:
     __slots__ = ("count", "error", "offering", "outcome", "place")
 
     def __init__(
-        self, pending_offer: _Offering, place: int, outcome: Outcome | None, error: Exception | None
+        self,
+        pending_offer: _PendingOffer,
+        place: int,
+        outcome: Outcome | None,
+        error: Exception | None,
     ) -> None:
         self.offering = pending_offer
         self.place = place
@@ -125,16 +129,16 @@ class _Run:
         if outcome is None:
             assert self.error is not None
             return MessagesRefused(batch, place, self.count, refusal_of(self.error))
-        if isinstance(outcome, Replayed):
+        if isinstance(outcome, DuplicateResult):
             return KeyKnown(batch, place, outcome.position)
-        if isinstance(outcome, Grouped):
+        if isinstance(outcome, GroupResult):
             replayed: Any = outcome.replayed  # its positions are typed as plain integers
-            return Together(batch, place, outcome.first, outcome.count, replayed)
+            return GroupAccepted(batch, place, outcome.first, outcome.count, replayed)
         return Accepted(batch, place, self.count, outcome)
 
 
-class Worker:
-    """The engine's end of one worker's link; a `crowd.workers.link.WorkerLinkKeeper`.
+class WorkerHandle:
+    """The engine's end of one worker's link; a `crowd.workers.link.WorkerLinkListener`.
 
     `samples` has the worker's latest metrics. `ready` becomes true when the first ones arrive.
     """
@@ -180,11 +184,11 @@ class Worker:
         self.silent_ticks = 0
         if isinstance(frame, OfferMessages):
             self._offered(frame)
-        elif isinstance(frame, Look):
+        elif isinstance(frame, FindMessage):
             self._on_find(frame)
         elif isinstance(frame, AwaitConsumer):
             self._on_wait(frame)
-        elif isinstance(frame, Leave):
+        elif isinstance(frame, CancelWait):
             self._cancel_wait(frame.number)
         else:
             self._on_metrics(frame)
@@ -207,7 +211,7 @@ class Worker:
         messages = offer.messages
         size_bytes = sum(map(len, messages))
         places = len(offer.routes)
-        pending_offer = _Offering(self, offer.batch, places, size_bytes)
+        pending_offer = _PendingOffer(self, offer.batch, places, size_bytes)
         waiters = [_Message(pending_offer, place) for place in range(places)]
         if offer.counts or offer.keys:
             wanted = list(_places(offer, waiters))
@@ -223,7 +227,11 @@ class Worker:
         self._engine.accept_many(wanted, offer.waited_us / 1e6)
 
     def record_result(
-        self, pending_offer: _Offering, place: int, outcome: Outcome | None, error: Exception | None
+        self,
+        pending_offer: _PendingOffer,
+        place: int,
+        outcome: Outcome | None,
+        error: Exception | None,
     ) -> None:
         """Record a slot's result, to be sent at the end of this reactor turn."""
         pending_offer.left -= 1
@@ -257,10 +265,10 @@ class Worker:
 
     # --- Queries ---
 
-    def _on_find(self, query: Look) -> None:
+    def _on_find(self, query: FindMessage) -> None:
         """Respond to a status query. The local ledger lookup cannot fail."""
 
-        def found(found: MessageStanding | Absence) -> None:
+        def found(found: MessageStatusView | Absence) -> None:
             if isinstance(found, Absence):
                 self.tell(MessageFound(query.number, None, found.value, ()))
                 return
@@ -272,10 +280,10 @@ class Worker:
     def _on_wait(self, wait: AwaitConsumer) -> None:
         """Wait for a consumer's result and send it to the worker. A wait never fails."""
 
-        def ended(ending: Ending | None) -> None:
+        def ended(ending: WaitResult | None) -> None:
             self._waits.pop(wait.number, None)
             known = UNKNOWN if ending is None else ending
-            self.tell(Ended(wait.number, known.state, known.status, known.headers, known.body))
+            self.tell(WaitEnded(wait.number, known.state, known.status, known.headers, known.body))
 
         waited = self._engine.waits.wait(wait.position, wait.consumer, wait.within_ms / 1000)
         self._waits[wait.number] = (wait.position, wait.consumer, waited)

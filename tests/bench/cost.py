@@ -28,10 +28,10 @@ from zope.interface import implementer
 from crowd.config.file import definitions, from_text
 from crowd.delivery.courier import make_sender
 from crowd.delivery.dispatcher import Dispatcher
-from crowd.http.server.listener import Producers
-from crowd.node.messages import EngineMessageLog, EngineStandings
+from crowd.http.server.listener import ProducerFactory
+from crowd.node.messages import EngineMessageLog, EngineMessageStatuses
 from crowd.node.waits import EngineWaits
-from crowd.producers.ingress import Behind, Routes, web_limits
+from crowd.producers.ingress import IngressBackend, RouterBuilder, web_limits
 from crowd.producers.pass_through_slots import PassThroughSlots
 from tests.bench.gathering import Stage
 from tests.unit.raft.cluster import Cluster
@@ -160,10 +160,10 @@ class Workload:
         if engine is self.leader and self._scenario.reaches_api:
             dispatcher.lead()
         waits = EngineWaits(clock, engine, dispatcher.awaited)
-        behind = Behind(EngineMessageLog(engine), EngineStandings(engine), waits)
+        behind = IngressBackend(EngineMessageLog(engine), EngineMessageStatuses(engine), waits)
         slots = PassThroughSlots(1024, 1024)
-        router = Routes(clock, behind, 1024, b"node", slots=slots).router(configuration)
-        return Producers(clock, router, web_limits(configuration), lambda: 0)
+        router = RouterBuilder(clock, behind, 1024, b"node", slots=slots).router(configuration)
+        return ProducerFactory(clock, router, web_limits(configuration), lambda: 0)
 
     def _connect(self, server, number):
         channel = server.buildProtocol(None)

@@ -39,13 +39,22 @@ from twisted.web.http_headers import Headers
 from crowd.delivery.courier import make_sender
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.planning.outcome import Answered
-from crowd.http.client.delivery import Delivery
+from crowd.http.client.delivery import BufferedExchange
 from crowd.http.client.endpoint import make_endpoint
 from crowd.http.client.pool import Pool
-from crowd.http.client.request import Naming, parse_destination, request_head
+from crowd.http.client.request import DeliveryMetadata, parse_destination, request_head
 from crowd.ledger import Ledger
-from crowd.model.command import Accept, Birth, Define, Index, Member, OpenSession, SessionId, Term
-from crowd.model.definition import BatchBounds, ConsumerDefinition, Retry, RouteDefinition
+from crowd.model.command import (
+    Accept,
+    BootstrapCluster,
+    Define,
+    Index,
+    Member,
+    OpenSession,
+    SessionId,
+    Term,
+)
+from crowd.model.definition import BatchLimits, ConsumerDefinition, Retry, RouteDefinition
 from crowd.model.message import ConsumerId, Message, Position, RouteId, encode_message
 
 HEADERS = (
@@ -56,7 +65,7 @@ HEADERS = (
     (b"Content-Length", b"327"),
 )
 MESSAGE = Message(b"POST", b"/leads?shop=a23m07b23", HEADERS, b"x" * 327, 1, b"127.0.0.1", b"http")
-NAMING = Naming("0123abcd-0000000000000001", Position(1), 1)
+NAMING = DeliveryMetadata("0123abcd-0000000000000001", Position(1), 1)
 JSON = b'{"shop":"a23m07b23","text":"%b"}' % (b"x" * 297)
 ENTRY = 100
 """Messages per log entry; typical at about 20,000 messages per second."""
@@ -113,7 +122,7 @@ def agent_alone(url, concurrency):
     agent = Pool(reactor, endpoint, 15.0, secure=False, at_once_max=concurrency)
 
     def once():
-        prepared = Delivery(request_head(MESSAGE, destination, NAMING), MESSAGE.body)
+        prepared = BufferedExchange(request_head(MESSAGE, destination, NAMING), MESSAGE.body)
         return agent.request(b"POST", b"", None, prepared)
 
     return once
@@ -156,7 +165,7 @@ class Log:
         self.entries = {}
         self.done = Deferred()
         self.deliveries = deliveries
-        self.append(Birth("bench", "0123abcd", (Member("a", "", bytes(16)),), 1))
+        self.append(BootstrapCluster("bench", "0123abcd", (Member("a", "", bytes(16)),), 1))
         self.append(OpenSession("a", bytes(16)))
         session = SessionId(self.ledger.applied_index)
         route = RouteDefinition("/leads", ("POST",), "refuse", None)
@@ -244,7 +253,7 @@ async def profile(url, options):
 
 async def measure_batches(url, options):
     """Print the CPU time per message and the throughput with batches, or a profile."""
-    batch = BatchBounds("ndjson", options.batch)
+    batch = BatchLimits("ndjson", options.batch)
     deliveries = max(options.deliveries, 100 * options.batch) // ENTRY * ENTRY
     profiler = cProfile.Profile()
     found = []

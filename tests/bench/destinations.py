@@ -26,7 +26,7 @@ from twisted.internet.epollreactor import EPollReactor
 from crowd.config.file import read_consumer
 from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED
-from crowd.http.client.request import Naming
+from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position
 from tests.integration.destinations import SERVERS
 
@@ -50,14 +50,14 @@ def through_sender(table: dict[str, Any], count: int, in_flight: int, size: int)
     sender = create_sender(reactor, definition, lambda: True, lambda _: None)
     message = Message(b"POST", b"/leads", HEADERS, BODY, 1, b"192.0.2.1", b"https")
 
-    def items() -> Iterator[list[tuple[Message, Naming]]]:
+    def items() -> Iterator[list[tuple[Message, DeliveryMetadata]]]:
         for first in range(1, count + 1, size):
             yield [
-                (message, Naming(f"0123abcd-{number:016x}", Position(number), 1))
+                (message, DeliveryMetadata(f"0123abcd-{number:016x}", Position(number), 1))
                 for number in range(first, first + size)
             ]
 
-    def go_on(_: Any, left: Iterator[list[tuple[Message, Naming]]]) -> Any:
+    def go_on(_: Any, left: Iterator[list[tuple[Message, DeliveryMetadata]]]) -> Any:
         for each in left:
             asked: Deferred[Any]
             asked = sender.attempt(*each[0]) if size == 1 else sender.attempt_batch(each)
@@ -68,7 +68,7 @@ def through_sender(table: dict[str, Any], count: int, in_flight: int, size: int)
         found = answers if isinstance(answers, list) else [answers]
         assert all(answer == CONFIRMED for answer in found), found[0]
 
-    def run(left: Iterator[list[tuple[Message, Naming]]], width: int) -> float:
+    def run(left: Iterator[list[tuple[Message, DeliveryMetadata]]], width: int) -> float:
         began_s, ended = time.perf_counter(), []
         lines = [go_on(None, left) or Deferred() for _ in range(width)]
         DeferredList(lines, fireOnOneErrback=True, consumeErrors=True).addBoth(ended.append)

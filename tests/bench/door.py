@@ -15,8 +15,8 @@ from hashlib import sha256
 
 from crowd.config.file import from_text
 from crowd.node import garbage
-from crowd.producers.door.asked import Admitted, Asked
-from crowd.producers.door.door import Door
+from crowd.producers.door.asked import AdmissionRequest, Admitted
+from crowd.producers.door.door import RouteAdmission
 
 KEY = b"crowd_SrDJXrxrlSLTAdLuZCExgdIiyX-4eA8d4hvBvkTbLRg"
 BODY = b'{"message":"this is a lead message", "shop": "a23m07b23", "pad":"%s"}' % (b"x" * 260)
@@ -54,7 +54,7 @@ def main() -> None:
     import tempfile
     from pathlib import Path
 
-    asked = Asked(b"POST", HEADERS, BODY, b"192.0.2.7", 0.0, 0.0)
+    asked = AdmissionRequest(b"POST", HEADERS, BODY, b"192.0.2.7", 0.0, 0.0)
     print(f"{len(BODY)} bytes, {len(HEADERS)} header fields; the best of 5 times {TIMES}")
     with tempfile.TemporaryDirectory() as directory:
         schema = Path(directory) / "schema.json"
@@ -62,7 +62,7 @@ def main() -> None:
         for name, policy in POLICIES.items():
             text = ROUTE + policy.replace("{schema}", str(schema))
             (read,) = from_text(text, "bench").policies
-            door = Door(read)
+            door = RouteAdmission(read)
             assert isinstance(door.admit(asked), Admitted)
             took_s = min(timeit.repeat(lambda: door.admit(asked), number=TIMES, repeat=5))  # noqa: B023
             print(f"{took_s / TIMES * 1e6:8.2f} us  {name}")
@@ -74,11 +74,11 @@ def decoded() -> None:
     garbage.settle()  # as in a node
     print(f"{DECODED_BYTES} bytes of JSON, decoded; processor time, the median of 9")
     (read,) = from_text(ROUTE + POLICIES["JSON"], "bench").policies
-    door = Door(read)
+    door = RouteAdmission(read)
     for name, (frame, part) in DOCUMENTS.items():
         document = frame % (part * ((DECODED_BYTES - len(frame)) // len(part)))
         headers = [*HEADERS[:4], (b"Content-Encoding", b"gzip")]
-        asked = Asked(b"POST", headers, gzip.compress(document), b"192.0.2.7", 0.0, 0.0)
+        asked = AdmissionRequest(b"POST", headers, gzip.compress(document), b"192.0.2.7", 0.0, 0.0)
         assert isinstance(door.admit(asked), Admitted)
         admit = partial(door.admit, asked)
         took_s = statistics.median(

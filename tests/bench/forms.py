@@ -23,11 +23,11 @@ import msgspec
 from twisted.internet.defer import Deferred, DeferredList
 
 from crowd.delivery.courier import make_sender
-from crowd.delivery.forms.form import Form
+from crowd.delivery.forms.form import RequestEncoder
 from crowd.delivery.forms.signing import Secret, parse_key
 from crowd.delivery.planning.outcome import Answered
-from crowd.http.client.request import Naming, parse_destination
-from crowd.model.definition import BatchBounds, ConsumerDefinition, Retry
+from crowd.http.client.request import DeliveryMetadata, parse_destination
+from crowd.model.definition import BatchLimits, ConsumerDefinition, Retry
 from crowd.model.message import Message, Position, decode_message, encode_message, message_id
 
 HEADERS = (
@@ -52,7 +52,7 @@ def definition(form, *, batch, gzip=False):
         10**9, "refuse",
     )  # fmt: skip
     if batch:
-        return msgspec.structs.replace(plain, batch=BatchBounds(form), gzip=gzip)
+        return msgspec.structs.replace(plain, batch=BatchLimits(form), gzip=gzip)
     return msgspec.structs.replace(plain, form=form, gzip=gzip)
 
 
@@ -126,7 +126,7 @@ def main():
                 b"POST", b"/leads?shop=a23m07b23", HEADERS, body(number),
                 1_700_000_000_000_000 + number * 20, b"127.0.0.1", b"http",
             ),
-            Naming(message_id("0123abcd", Position(number)), Position(number), 1),
+            DeliveryMetadata(message_id("0123abcd", Position(number)), Position(number), 1),
         )
         for number in range(1, count + 1)
     ]  # fmt: skip
@@ -141,13 +141,13 @@ def main():
     report("floor: joining the bodies", lambda: b"\n".join([message.body for message, _ in items]))
     report("decoding stored messages", lambda: [decode_message(each) for each in stored])
     for form in ("ndjson", "json", "bulk", "cloudevents"):
-        made = Form(definition(form, batch=True), destination)
+        made = RequestEncoder(definition(form, batch=True), destination)
         report(f"batch {form}", lambda made=made: made.batch(items))
-    made = Form(definition("ndjson", batch=True), destination)
+    made = RequestEncoder(definition("ndjson", batch=True), destination)
     report("batch ndjson, signed", lambda: made.batch(items, key, 1_700_000_000))
-    zipped = Form(definition("ndjson", batch=True, gzip=True), destination)
+    zipped = RequestEncoder(definition("ndjson", batch=True, gzip=True), destination)
     report("batch ndjson, gzip", lambda: zipped.batch(items))
-    bulk = Form(definition("bulk", batch=True), destination)
+    bulk = RequestEncoder(definition("bulk", batch=True), destination)
     for errors in (False, True):
         answer = {
             "took": 9,
@@ -163,12 +163,12 @@ def main():
         name = f"bulk answer, {len(text) >> 10} KiB, errors {errors}"
         report(name, lambda text=text: bulk.answers(items, Answered(200), text))
     for form in ("request", "cloudevents-binary", "cloudevents-structured"):
-        single = Form(definition(form, batch=False), destination)
+        single = RequestEncoder(definition(form, batch=False), destination)
         report(
             f"single {form}",
             lambda single=single: [single.request(message, naming) for message, naming in items],
         )
-    single = Form(definition("request", batch=False), destination)
+    single = RequestEncoder(definition("request", batch=False), destination)
     report(
         "single request, signed",
         lambda: [single.request(message, naming, key, 1_700_000_000) for message, naming in items],

@@ -14,7 +14,7 @@ import argparse
 import random
 import sys
 
-from crowd.raft.wire import Offer
+from crowd.raft.wire import ForwardedProposal
 from tests.unit.raft.cluster import Cluster
 
 STEP_S = 0.00025
@@ -76,7 +76,9 @@ class Stage:
         """Print the results."""
         latencies_s, entries = sorted(self.latencies_s), self._index - self._first
         count = len(latencies_s)
-        offers = sum(isinstance(message, Offer) for _, _, message in self.cluster.wires.sent)
+        offers = sum(
+            isinstance(message, ForwardedProposal) for _, _, message in self.cluster.wires.sent
+        )
         print(
             f"{name:>16} {count / SECONDS:8.0f}/s {count / entries:6.2f} an entry {offers / count:6.2f} proposals "
             f"{self.writes / count:6.2f} writes   mean {sum(latencies_s) / count * 1e3:4.1f} "

@@ -26,13 +26,13 @@ from twisted.internet.endpoints import TCP4ServerEndpoint
 
 from crowd.config.policy import KeyPolicy, Policy
 from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import ProducerListener, Producers
+from crowd.http.server.listener import ProducerFactory, ProducerListener
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import MessageIds, Position, RouteId
 from crowd.node import garbage, polling
 from crowd.producers.api import ProducerAPI
-from crowd.producers.door.door import Door
-from crowd.producers.route_doors import RouteDoors
+from crowd.producers.door.door import RouteAdmission
+from crowd.producers.route_doors import AdmissionRegistry
 from crowd.producers.router import Router
 
 CANDIDATES = ("open", "key", "once", "both")
@@ -104,14 +104,16 @@ def serve(candidate, seconds):
     routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
     doors = {}
     if candidate in ("key", "both"):
-        doors["/leads"] = Door(Policy("/leads", ("POST",), keys=KEYS, key_from=("bearer",)))
-    admissions = RouteDoors(doors, lambda: time.time_ns() // 1000, time.monotonic)
+        doors["/leads"] = RouteAdmission(
+            Policy("/leads", ("POST",), keys=KEYS, key_from=("bearer",))
+        )
+    admissions = AdmissionRegistry(doors, lambda: time.time_ns() // 1000, time.monotonic)
     producer_api = ProducerAPI(
         message_log, routes, lambda: time.time_ns() // 1000, admissions=admissions
     )
     endpoint = TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
     router = Router(producer_api.app, admissions=admissions)
-    producers = Producers(reactor, router, WebLimits(), time.time)
+    producers = ProducerFactory(reactor, router, WebLimits(), time.time)
     listener = ProducerListener(reactor, [endpoint], producers, drain_s=1.0)
     listener.startService()
     polling.patch_reactor_dispatch(reactor)

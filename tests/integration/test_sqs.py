@@ -13,7 +13,7 @@ from crowd.config.file import from_text
 from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED, Failed
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.request import Naming
+from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position
 from tests.integration.destinations.sqs import ACCOUNT, REGION, SQSServer
 from tests.integration.door import Authority
@@ -54,7 +54,9 @@ def deliver():
         sender = create_sender(reactor, definition, lambda: True, lambda _: None)
         message = Message(b"POST", b"/leads", (), b"{}", 1, b"192.0.2.1", b"http")
         answers = []
-        sender.attempt(message, Naming("0123abcd-1", Position(1), 1)).addBoth(answers.append)
+        sender.attempt(message, DeliveryMetadata("0123abcd-1", Position(1), 1)).addBoth(
+            answers.append
+        )
         late_s = time.monotonic() + 60
         while not answers:
             assert time.monotonic() < late_s, "no answer"

@@ -282,7 +282,7 @@ DELIVERY = (
         "if retry.not_before_s > now_s or retry.own >= POISON_FAILURES\n", "if retry.not_before_s > now_s\n",
         test="tests/unit/delivery/test_scenarios.py::test_scenario[a-stray-and-an-outage]",
     ),
-    # --- Operators ------------------------------------------------------------------------------------
+    # --- AdminServices ------------------------------------------------------------------------------------
     Mutation(
         "paused, and attempted", "a pause holds", DELIVER + "lane.py",
         "            scheduler.set_paused(now_s, paused=paused)\n", "            pass\n",
@@ -321,7 +321,7 @@ DELIVERY = (
         "skip is not counted", "what was skipped is counted", LEDGER + "consumers.py",
         "        self.skipped += self.done - before\n", "", profile="operators",
     ),
-    # --- Delivery window and backlog --------------------------------------------------------------
+    # --- BufferedExchange window and backlog --------------------------------------------------------------
     Mutation(
         "no window", "the cursor stays near the watermark", DELIVER + "planning/backlog.py",
         "            if position > self.watermark + WINDOW:\n                self._beyond = position\n"
@@ -369,7 +369,7 @@ DELIVERY = (
     ),
     Mutation(
         "bury as settled", "a dead message becomes a letter", DELIVER + "reports.py",
-        "            if not self._propose(Bury(owner, ordered, target)):\n                return False\n",
+        "            if not self._propose(MakeLetters(owner, ordered, target)):\n                return False\n",
         "            ends = tuple((each.position, each.position) for each in ordered)\n"
         "            if not self._propose(Settle(owner, ends)):\n                return False\n",
         profile="letters",

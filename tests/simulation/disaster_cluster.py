@@ -13,13 +13,13 @@ import msgspec
 from twisted.internet.defer import maybeDeferred, succeed
 from twisted.web.http_headers import Headers
 
-from crowd.admin.access_check import AccessCheck
-from crowd.admin.backup import BackupPages
+from crowd.admin.access_check import AdminAuth
+from crowd.admin.backup import BackupApi
 from crowd.model.errors import CrowdError
 from crowd.raft.letters import LetterStore
 from crowd.raft.offline import OfflineNode
 from crowd.raft.storage import open_storage
-from crowd.tools.admin_port import AnsweredError
+from crowd.tools.admin_port import AdminResponseError
 from crowd.tools.restore import load, select_members, write_checkpoint
 from tests.simulation import manners
 from tests.simulation.cluster import Cluster
@@ -133,8 +133,8 @@ class SimulatedSource:
     def __init__(self, cluster, process):
         self._cluster, self._process = cluster, process
         self.recorded = []
-        self._pages = BackupPages(
-            process.clock, process.engine, AccessCheck(TOKEN), wall_us=cluster.wall_us,
+        self._pages = BackupApi(
+            process.clock, process.engine, AdminAuth(TOKEN), wall_us=cluster.wall_us,
             record=lambda taken_us: succeed(self.recorded.append(taken_us)),
         )  # fmt: skip
 
@@ -152,7 +152,9 @@ class SimulatedSource:
             if process.alive and request.producer is not None:
                 process.turn(request.producer.stopProducing)
         if replies and replies[0] is not None:
-            raise AnsweredError(json.loads(replies[0].body)["detail"], status=replies[0].status)
+            raise AdminResponseError(
+                json.loads(replies[0].body)["detail"], status=replies[0].status
+            )
 
     def seems_current(self, last_index):
         raise AssertionError("only asked about a 0.2.0 node")

@@ -8,7 +8,15 @@ from __future__ import annotations
 
 from crowd.config.replays import without_text
 from crowd.model.blank import is_blank
-from crowd.model.command import Accept, Bury, Define, Once, Relocate, read_command, split_entry
+from crowd.model.command import (
+    Accept,
+    Define,
+    MakeLetters,
+    OperatorRequest,
+    Relocate,
+    read_command,
+    split_entry,
+)
 from crowd.model.errors import DamagedEntryError
 from crowd.raft.ports import REGULAR
 from tests.simulation.check import Check
@@ -24,7 +32,7 @@ def same_entry(one, other):
     first, second = read_command(first), read_command(second)
     if us != us_2 or type(first) is not type(second):
         return False
-    if not isinstance(first, Accept | Bury | Relocate):
+    if not isinstance(first, Accept | MakeLetters | Relocate):
         ours, theirs = _definitions(first), _definitions(second)
         is_same = [*map(without_text, ours)] == [*map(without_text, theirs)]
         return ours != theirs and first.order == second.order and is_same
@@ -36,12 +44,12 @@ def same_entry(one, other):
 
 def _definitions(value):
     """Return the consumer definitions in an operator's command."""
-    is_definition = isinstance(value, Once) and isinstance(value.command, Define)
+    is_definition = isinstance(value, OperatorRequest) and isinstance(value.command, Define)
     return value.command.consumers if is_definition else ()
 
 
 def _messages(value):
-    if isinstance(value, Bury):
+    if isinstance(value, MakeLetters):
         return [letter.message for letter in value.letters]
     return value.messages
 
@@ -89,7 +97,7 @@ class ErasedIsGone(Check):
         for each in _definitions(value):
             if process.engine.ledger.consumer_id(each.name) is None and each != without_text(each):
                 self.fail(f"{process.name} still has the text of {each.name} in entry {index}")
-        if isinstance(value, Bury):
+        if isinstance(value, MakeLetters):
             for letter in value.letters:
                 if (letter.position in story.erased) != is_blank(letter.message):
                     self.fail(f"{process.name} has letters of {letter.position} in entry {index}")

@@ -11,14 +11,14 @@ import random
 
 import msgspec
 
-from crowd.producers.waiting import Waiting
+from crowd.producers.waiting import SynchronousWrites
 
 ROUTE = "/orders"
 WAIT_S = 3.0
 NOT_IDEMPOTENT = ("idempotent", "false")
 
 
-class Marking(Waiting):
+class Marking(SynchronousWrites):
     """Marks the messages of `ROUTE`, and leaves the wait itself to the simulated producer."""
 
     def __init__(self, waits, clock):

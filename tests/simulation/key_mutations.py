@@ -203,13 +203,13 @@ KEYED = (
     ),
     Mutation(
         "a replay is stored", "a replay is told where the first one is", PROPOSAL,
-        "    return Replayed(Position(own[0][2])) if own else Position(first)\n",
+        "    return DuplicateResult(Position(own[0][2])) if own else Position(first)\n",
         "    return Position(first)\n", profile="keys",
     ),
     Mutation(
         "a group is stored", "a replayed group is told where the first one is", PROPOSAL,
-        "        return Grouped(Position(first), count, replayed)\n",
-        "        return Grouped(Position(first), count)\n", profile="keys",
+        "        return GroupResult(Position(first), count, replayed)\n",
+        "        return GroupResult(Position(first), count)\n", profile="keys",
     ),
     Mutation(
         "known ones in between", "a group's positions go around what was known", PACKED,

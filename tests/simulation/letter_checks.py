@@ -1,6 +1,6 @@
 """Letter invariants: payload integrity, replication and delivery to the target.
 
-A node *has* a letter if its letter store has the intact payload, or if the `Bury` entry is on its
+A node *has* a letter if its letter store has the intact payload, or if the `MakeLetters` entry is on its
 disk and not yet covered by one of its checkpoints.
 """
 

@@ -11,12 +11,12 @@ import msgspec
 
 from crowd.delivery.planning.backoff import DEFAULT_MAX_AGE_US
 from crowd.model.definition import (
-    Answers,
-    BatchBounds,
+    BatchLimits,
     Breaker,
     ConsumerDefinition,
     DeadLetterRetention,
     Retry,
+    StatusRules,
 )
 
 PLAIN_RETRY = Retry(50_000, 2.0, 500_000, DEFAULT_MAX_AGE_US)
@@ -29,7 +29,7 @@ KEYS = 7
 TIMEOUT_US = 300_000
 ASKED_MOST_US = 1_500_000
 DEAD_FOR_US = 1_500_000
-REFUSES = Answers(dead=("400", "410", "422"))
+REFUSES = StatusRules(dead=("400", "410", "422"))
 ORDERS = ("all", "path", "header:X-Key", "json:/key")
 
 
@@ -40,7 +40,7 @@ def host_of(definition):
 
 def plain(name, routes, chance, own):
     """Return a plain consumer definition, sometimes with batching."""
-    batch = BatchBounds("ndjson", own.choice((1, 3, 20)), linger_us=own.choice((0, 20_000)))
+    batch = BatchLimits("ndjson", own.choice((1, 3, 20)), linger_us=own.choice((0, 20_000)))
     return ConsumerDefinition(
         name=name, url=f"http://{name}.example/", path=None, routes=routes,
         concurrency=chance.randrange(1, 8), rate=None, timeout_us=TIMEOUT_US, order="none",
@@ -75,7 +75,9 @@ def draw(plain_one, chance, *, bent="", messages, body_bytes):
         retry=_retry(chance, bent),
         breaker=_breaker(chance, bent),
         adaptive=chance.random() < 0.5,
-        answers=REFUSES if chance.random() < (0.7 if bent == "letters" else 0.25) else Answers(),
+        answers=REFUSES
+        if chance.random() < (0.7 if bent == "letters" else 0.25)
+        else StatusRules(),
         rate=rate,
         backlog_bytes=small if is_small else 1 << 30,
         when_full=chance.choice(("refuse", "skip", "skip")),

@@ -17,7 +17,7 @@ from twisted.internet.defer import succeed
 
 from crowd.raft.wire import (
     AppendEntries,
-    Offer,
+    ForwardedProposal,
     decode_hello,
     decode_peer_message,
     encode_hello,
@@ -338,7 +338,8 @@ class Network:
         if not process.alive:
             return False
         if end.queued_bytes >= BULK_BYTES_MAX and (
-            isinstance(message, Offer) or (isinstance(message, AppendEntries) and message.entries)
+            isinstance(message, ForwardedProposal)
+            or (isinstance(message, AppendEntries) and message.entries)
         ):
             return False
         self.sent += 1

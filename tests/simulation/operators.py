@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 
-from crowd.admin.letters import Selection
+from crowd.admin.letters import LetterSelection
 from crowd.admin.replays import ReplayRequest
 from crowd.model.command import NO_FILE, Define, Erase
 from crowd.model.errors import ChangeRefusedError
@@ -97,7 +97,7 @@ class Operators:
         return self.define(process, definition)
 
     def define(self, process, definition):
-        """Propose a definition as `crowd.admin.consumers.EngineConsumers.apply` does."""
+        """Propose a definition as `crowd.admin.consumers.ConsumerAdmin.apply` does."""
         command = Define(process.name, NO_FILE, (), (definition,))
         process.operator_commands.ask(f"definition of {definition.name}", command)
 
@@ -133,7 +133,7 @@ class Operators:
         if not self._letters(process):
             return False
         rate = chance.choice((None, None, 20.0))
-        process.dead_letters.replay(Selection(consumer=name), to=None, rate=rate)
+        process.dead_letters.replay(LetterSelection(consumer=name), to=None, rate=rate)
         return None
 
     def _replay_elsewhere(self, process, name, fault, chance):
@@ -142,7 +142,7 @@ class Operators:
         if not fault.power:
             self._elsewhere(process, name, None, chance)
             return None
-        process.dead_letters.replay(Selection(consumer=name), to=None, rate=None)
+        process.dead_letters.replay(LetterSelection(consumer=name), to=None, rate=None)
         later_s = SOON_S + 0.2 * chance.random()
         self._cluster.world.after(later_s, self._elsewhere_later, process, name, chance)
         return None
@@ -156,13 +156,15 @@ class Operators:
         consumers = process.engine.ledger.consumers.values()
         if consumers:
             to = chance.choice([known.definition.name for known in consumers])
-            process.dead_letters.replay(Selection(consumer=name, state=state), to=to, rate=None)
+            process.dead_letters.replay(
+                LetterSelection(consumer=name, state=state), to=to, rate=None
+            )
 
     def _purge(self, process, name, fault, chance):
         numbers = self._letters(process)
         if not numbers:
             return False
-        wanted = Selection(consumer=name) if fault.power else (chance.choice(numbers),)
+        wanted = LetterSelection(consumer=name) if fault.power else (chance.choice(numbers),)
         process.dead_letters.purge(wanted, rate=None)
         return None
 
@@ -260,7 +262,7 @@ class Operators:
         busy = any(not order["ended"] for order in leader.dead_letters.orders())
         if ending == "leave" or not counts["dead"] or busy:
             return
-        wanted = Selection(consumer=definition.name)
+        wanted = LetterSelection(consumer=definition.name)
 
         def order(operators, process):
             if ending == "replay":

@@ -15,8 +15,8 @@ import hashlib
 import msgspec
 
 from crowd.config.policy import KeyPolicy, Policy
-from crowd.producers.door.door import Door
-from crowd.producers.route_doors import RouteDoors
+from crowd.producers.door.door import RouteAdmission
+from crowd.producers.route_doors import AdmissionRegistry
 from tests.simulation.front import ROUTE
 from tests.simulation.manners import KEYS
 
@@ -52,7 +52,9 @@ POLICIES = (
 
 def admissions(wall_us, seconds):
     """Return the admission checks of the keyed routes."""
-    return RouteDoors({policy.path: Door(policy) for policy in POLICIES}, wall_us, seconds)
+    return AdmissionRegistry(
+        {policy.path: RouteAdmission(policy) for policy in POLICIES}, wall_us, seconds
+    )
 
 
 class Named(msgspec.Struct, frozen=True):

@@ -17,19 +17,19 @@ from crowd.model.blank import is_blank
 from crowd.model.command import (
     NO_FILE,
     Accept,
-    Bury,
-    Conclude,
     Control,
     Define,
-    Dismiss,
     Erase,
-    Once,
+    MakeLetters,
+    OperatorRequest,
     Purge,
     Reject,
-    Remember,
+    RemoveConsumer,
     Replay,
     Settle,
+    SettleLetters,
     Skip,
+    StoreRetryStates,
 )
 from crowd.model.definition import read_start
 from crowd.model.message import decode_message
@@ -143,7 +143,7 @@ class Story:
         for name in list(self._files):
             if name not in ledger.members:
                 del self._files[name]
-        if isinstance(value, Once):
+        if isinstance(value, OperatorRequest):
             if value.order in self._orders:
                 return
             self._orders.add(value.order)
@@ -370,16 +370,16 @@ class Story:
 
 _ACTS = {
     Define: Story._define,
-    Dismiss: Story._dismiss,
+    RemoveConsumer: Story._dismiss,
     Accept: Story._accept,
     Settle: Story._settle,
     Skip: Story._skip,
     Erase: Story._erase,
     Reject: Story._reject,
     Control: Story._control,
-    Remember: Story._remember,
-    Bury: Story._make_letters,
-    Conclude: Story._conclude,
+    StoreRetryStates: Story._remember,
+    MakeLetters: Story._make_letters,
+    SettleLetters: Story._conclude,
     Replay: Story._replay,
     Purge: Story._purge,
 }

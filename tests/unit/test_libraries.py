@@ -19,7 +19,7 @@ from service_identity.hazmat import verify_service_identity
 from treq.client import HTTPClient
 
 from crowd.delivery.planning.outcome import Answered
-from crowd.model.definition import Proof
+from crowd.model.definition import TlsFiles
 from tests.bench.cost import SCENARIOS, Workload
 from tests.unit.delivery.conftest import reactor
 from tests.unit.http.client.test_endpoint import HERE, attempt, consumer, files, listen
@@ -84,7 +84,7 @@ def test_proxied_request_uses_klein_and_treq(scenario):
 def test_https_consumer_is_verified_by_service_identity(reactor, files, consumer):
     url = f"https://{HERE}:{listen(reactor, consumer, files.server_options())}"
     with library_calls() as calls:
-        assert attempt(reactor, url, proof=Proof(files.authority)) == Answered(200)
+        assert attempt(reactor, url, proof=TlsFiles(files.authority)) == Answered(200)
     assert calls["service-identity"] == 1
 
 

@@ -15,12 +15,12 @@ from crowd.config.destinations.kafka import KAFKA
 from crowd.config.destinations.postgresql import POSTGRESQL
 from crowd.config.destinations.sqs import SQS
 from crowd.config.destinations.void import VOID
-from crowd.config.kind import Kind
+from crowd.config.kind import ValueType
 from crowd.config.options import PASS_HEADERS
 
 if TYPE_CHECKING:
     from crowd.config.destinations.destination import Destination
-    from crowd.config.table import Table
+    from crowd.config.table import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 DESTINATIONS: Final = (AMQP, KAFKA, POSTGRESQL, SQS, VOID)
@@ -44,17 +44,17 @@ def _url(value: Any) -> str:
     return destination.parse(value)
 
 
-def url_type(text: str) -> Kind[str]:
+def url_type(text: str) -> ValueType[str]:
     """Return the value type of a consumer URL, with an example that matches `text`'s scheme."""
     destination = destination_of(text)
     if destination is None:
         expected = kinds.URL.expected
     else:
         expected = f'a URL such as "{destination.url}", without query or user'
-    return Kind(expected, "", _url, shown=kinds.URL.shown)
+    return ValueType(expected, "", _url, shown=kinds.URL.shown)
 
 
-def check(table: Table, consumer: ConsumerDefinition) -> None:
+def check(table: TableReader, consumer: ConsumerDefinition) -> None:
     """Report consumer keys that do not apply to its destination, or that are missing."""
     destination = destination_of(consumer.url)
     set_here = {name for name, _ in consumer.options}

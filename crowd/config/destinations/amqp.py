@@ -9,10 +9,10 @@ import msgspec
 
 from crowd.config import options
 from crowd.config.destinations.destination import Destination
-from crowd.config.kind import Kind
+from crowd.config.kind import ValueType
 
 if TYPE_CHECKING:
-    from crowd.config.table import Table
+    from crowd.config.table import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}
@@ -58,7 +58,7 @@ def _name(value: Any) -> str:
     return value
 
 
-def _check(table: Table, consumer: ConsumerDefinition) -> None:
+def _check(table: TableReader, consumer: ConsumerDefinition) -> None:
     amqp = table.table("amqp")
     if amqp.has("queue") == amqp.has("exchange"):
         amqp.problem("queue", "either a queue or an exchange")
@@ -66,7 +66,7 @@ def _check(table: Table, consumer: ConsumerDefinition) -> None:
         amqp.problem("routing_key", "nothing without an exchange")
 
 
-_NAME: Final = Kind(f'a name such as "leads", of at most {_NAME_BYTES_MAX} bytes', "", _name)
+_NAME: Final = ValueType(f'a name such as "leads", of at most {_NAME_BYTES_MAX} bytes', "", _name)
 
 QUEUE: Final = options.CONSUMER.add("amqp.queue", _NAME, None, """
     The [queue of RabbitMQ](../how-to/rabbitmq.md) that gets the messages. crowd never declares it.""", since=2)  # fmt: skip

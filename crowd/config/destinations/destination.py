@@ -11,11 +11,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.config.options import Option
-    from crowd.config.table import Table
+    from crowd.config.table import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 
-def _no_check(table: Table, consumer: ConsumerDefinition) -> None:
+def _no_check(table: TableReader, consumer: ConsumerDefinition) -> None:
     """Accept any consumer. This is the default `Destination.check`."""
 
 
@@ -33,7 +33,7 @@ class Destination(msgspec.Struct, frozen=True):
     url: str
     parse: Callable[[str], str]
     options: tuple[Option[Any], ...] = ()
-    check: Callable[[Table, ConsumerDefinition], None] = _no_check
+    check: Callable[[TableReader, ConsumerDefinition], None] = _no_check
     library: str = ""
     extra: str = ""
 

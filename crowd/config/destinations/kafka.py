@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Final
 
 from crowd.config import options
 from crowd.config.destinations.destination import Destination
-from crowd.config.kind import Kind, matching, one_of
+from crowd.config.kind import ValueType, matching, one_of
 from crowd.config.kinds import split_address
-from crowd.model.definition import Proof
+from crowd.model.definition import TlsFiles
 
 if TYPE_CHECKING:
-    from crowd.config.table import Table
+    from crowd.config.table import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 SECURE: Final = "kafka+ssl"
@@ -36,10 +36,10 @@ def _parse(text: str) -> str:
     return text
 
 
-def _check(table: Table, consumer: ConsumerDefinition) -> None:
+def _check(table: TableReader, consumer: ConsumerDefinition) -> None:
     if TOPIC.of(consumer) is None and not table.table("kafka").has("topic"):
         table.table("kafka").problem("topic", _TOPIC.expected)
-    if consumer.proof != Proof() and not consumer.url.startswith(SECURE):
+    if consumer.proof != TlsFiles() and not consumer.url.startswith(SECURE):
         table.problem("url", f"a url that begins with {SECURE}://, as tls is set")
     if consumer.reach.allow:
         table.table("reach").problem(
@@ -47,7 +47,7 @@ def _check(table: Table, consumer: ConsumerDefinition) -> None:
         )
 
 
-_TOPIC: Final = Kind(
+_TOPIC: Final = ValueType(
     'a topic such as "leads", of letters, digits, dots, underscores and hyphens',
     "",
     matching(re.compile(r"(?!\.{1,2}\Z)[a-zA-Z0-9._-]{1,249}\Z")),

@@ -11,16 +11,16 @@ from urllib.parse import unquote, urlsplit
 
 from crowd.config import kinds
 from crowd.config.destinations.destination import Destination
-from crowd.config.kind import Kind, matching
+from crowd.config.kind import ValueType, matching
 from crowd.config.options import CONSUMER
 
 if TYPE_CHECKING:
-    from crowd.config.table import Table
+    from crowd.config.table import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 PORT: Final = 5432
 
-_TABLE: Final = Kind(
+_TABLE: Final = ValueType(
     'the name of a table such as "leads" or "sales.leads"',
     "",
     # PostgreSQL limits identifiers to 63 bytes. Dots and quotes within them are not supported here.
@@ -52,7 +52,7 @@ def _parse(text: str) -> str:
     return text
 
 
-def _check(table: Table, consumer: ConsumerDefinition) -> None:
+def _check(table: TableReader, consumer: ConsumerDefinition) -> None:
     if TABLE.of(consumer) is None and not table.table("postgresql").has("table"):
         table.table("postgresql").problem("table", _TABLE.expected)
 

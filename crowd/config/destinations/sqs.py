@@ -9,10 +9,10 @@ import msgspec
 
 from crowd.config import kinds, options
 from crowd.config.destinations.destination import Destination
-from crowd.model.definition import Proof
+from crowd.model.definition import TlsFiles
 
 if TYPE_CHECKING:
-    from crowd.config.table import Table
+    from crowd.config.table import TableReader
     from crowd.model.definition import ConsumerDefinition
 
 PASSED_HEADERS_MAX: Final = 5
@@ -51,7 +51,7 @@ def _parse(text: str) -> str:
     return text
 
 
-def _check(table: Table, consumer: ConsumerDefinition) -> None:
+def _check(table: TableReader, consumer: ConsumerDefinition) -> None:
     if not table.table("auth").has("user") and not table.table("auth").has("password"):
         table.problem("auth", "the access key: its id as auth.user, its secret as auth.password")
     if consumer.order != "none" and not consumer.url.endswith(".fifo"):
@@ -64,7 +64,7 @@ def _check(table: Table, consumer: ConsumerDefinition) -> None:
     if len(passed) > PASSED_HEADERS_MAX or not all(map(_ATTRIBUTE.match, passed)):
         expected = f"at most {PASSED_HEADERS_MAX} names beside Content-Type, of letters, digits, -, _ and ."
         table.problem("pass_headers", expected)
-    if consumer.proof != Proof() and (ENDPOINT.of(consumer) or "").startswith("http://"):
+    if consumer.proof != TlsFiles() and (ENDPOINT.of(consumer) or "").startswith("http://"):
         table.table("sqs").problem("endpoint", "a url that begins with https://, as tls is set")
 
 

@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.delivery.planning.outcome import Answer
-    from crowd.http.client.request import HTTPAddress, Naming
-    from crowd.model.definition import BatchBounds
+    from crowd.http.client.request import DeliveryMetadata, HTTPAddress
+    from crowd.model.definition import BatchLimits
     from crowd.model.message import Message
 
-Items: TypeAlias = "Sequence[tuple[Message, Naming]]"
+Items: TypeAlias = "Sequence[tuple[Message, DeliveryMetadata]]"
 
 MEDIA_TYPES: Final = {
     "ndjson": b"application/x-ndjson",
@@ -62,7 +62,7 @@ def batch_id(items: Items) -> bytes:
 
 
 def batch_head(
-    batch: BatchBounds, destination: HTTPAddress, items: Items, length: int,
+    batch: BatchLimits, destination: HTTPAddress, items: Items, length: int,
     extra: Sequence[tuple[bytes, bytes]],
 ) -> bytes:  # fmt: skip
     """Return a batch's request line and headers, including the final empty line.
@@ -89,7 +89,7 @@ def batch_head(
     return b"\r\n".join(lines)
 
 
-def answers(batch: BatchBounds, items: Items, answer: Answer, body: bytes) -> list[Answer]:
+def answers(batch: BatchLimits, items: Items, answer: Answer, body: bytes) -> list[Answer]:
     """Return one result per message, in the order of `items`.
 
     Only a 2xx bulk response has per-message results. Otherwise all get the request's result.

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from crowd.delivery.planning.outcome import Answer
-    from crowd.http.client.request import Naming
+    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.message import Message
 
 MEDIA_TYPE: Final = b"application/x-ndjson"
@@ -43,15 +43,15 @@ class _Item(msgspec.Struct, frozen=True, rename={"id": "_id"}):
     error: msgspec.Raw = msgspec.Raw()
 
 
-class _BulkAnswer(msgspec.Struct, frozen=True):
+class _BulkResponse(msgspec.Struct, frozen=True):
     errors: bool
     items: list[dict[str, _Item]] = msgspec.field(default_factory=list)
 
 
-_decode = msgspec.json.Decoder(_BulkAnswer).decode
+_decode = msgspec.json.Decoder(_BulkResponse).decode
 
 
-def lines(message: Message, metadata: Naming) -> bytes:
+def lines(message: Message, metadata: DeliveryMetadata) -> bytes:
     """Return a message's action line and document line, each ending in a newline.
 
     A document must be an object. A body that is a JSON object is compacted to one line, and any
@@ -63,7 +63,9 @@ def lines(message: Message, metadata: Naming) -> bytes:
     return b'{"index":{"_id":"%b"}}\n%b\n' % (metadata.id.encode("ascii"), document)
 
 
-def answers(items: Sequence[tuple[Message, Naming]], answer: Answered, body: bytes) -> list[Answer]:
+def answers(
+    items: Sequence[tuple[Message, DeliveryMetadata]], answer: Answered, body: bytes
+) -> list[Answer]:
     """Return the per-message results of a 2xx bulk response, in batch order.
 
     If the body cannot be matched to the batch, every outcome is unknown and all messages are
@@ -89,5 +91,5 @@ def answers(items: Sequence[tuple[Message, Naming]], answer: Answered, body: byt
     return found
 
 
-def _fail_all(items: Sequence[tuple[Message, Naming]], reason: str) -> list[Answer]:
+def _fail_all(items: Sequence[tuple[Message, DeliveryMetadata]], reason: str) -> list[Answer]:
     return [Failed(FailureKind.MALFORMED, reason)] * len(items)

@@ -29,7 +29,7 @@ from crowd.http.client.request import origin_form
 from crowd.model.cloudevent import EVENT, encode_header_value
 
 if TYPE_CHECKING:
-    from crowd.http.client.request import Naming
+    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.message import Message
 
 TYPE: Final = b"crowd.message"
@@ -50,7 +50,7 @@ _NOT_IN_PATH = re.compile(rb"[^A-Za-z0-9._~!$&'()*+,;=:@/%-]|%(?![0-9A-Fa-f]{2})
 _NOT_VISIBLE = re.compile(rb"[^\x21-\x7e]")
 
 
-def attributes(message: Message, metadata: Naming) -> list[tuple[bytes, bytes]]:
+def attributes(message: Message, metadata: DeliveryMetadata) -> list[tuple[bytes, bytes]]:
     """Return ASCII attributes, except datacontenttype, for a message that is not an event."""
     target = origin_form(message.target)
     found = [
@@ -67,12 +67,12 @@ def attributes(message: Message, metadata: Naming) -> list[tuple[bytes, bytes]]:
     return found
 
 
-def _extensions(message: Message, metadata: Naming) -> list[tuple[bytes, bytes]]:
+def _extensions(message: Message, metadata: DeliveryMetadata) -> list[tuple[bytes, bytes]]:
     """Return crowd's extension attributes, which every event gets."""
     return [(b"crowdposition", b"%d" % metadata.position), (b"crowdmethod", message.method)]
 
 
-def event_json(message: Message, metadata: Naming) -> bytes:
+def event_json(message: Message, metadata: DeliveryMetadata) -> bytes:
     """Return the event in the JSON format, on one line.
 
     An event that was posted in this format only gains crowd's extensions. Otherwise a JSON body
@@ -114,7 +114,7 @@ def _members(pairs: list[tuple[bytes, bytes]]) -> list[bytes]:
     return [text]
 
 
-def as_structured(message: Message, metadata: Naming) -> Message:
+def as_structured(message: Message, metadata: DeliveryMetadata) -> Message:
     """Return the message as a structured-mode POST, keeping its unrelated headers."""
     return msgspec.structs.replace(
         message,
@@ -124,7 +124,7 @@ def as_structured(message: Message, metadata: Naming) -> Message:
     )
 
 
-def as_binary(message: Message, metadata: Naming) -> Message:
+def as_binary(message: Message, metadata: DeliveryMetadata) -> Message:
     """Return the message as a binary-mode POST: attributes in headers, body unchanged.
 
     For an event that was posted in structured mode, the body becomes the event's data.

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from crowd.delivery.forms.batch import Items
     from crowd.delivery.forms.signing import Key
     from crowd.delivery.planning.outcome import Answer
-    from crowd.http.client.request import HTTPAddress, Naming
+    from crowd.http.client.request import DeliveryMetadata, HTTPAddress
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 Fields: TypeAlias = tuple[tuple[bytes, bytes], ...]
 
 
-class Outgoing(msgspec.Struct, frozen=True, gc=False):
+class EncodedRequest(msgspec.Struct, frozen=True, gc=False):
     """A serialized request. ``head`` includes the final empty line.
 
     ``answer_bytes_max`` is the number of bytes of the response body to keep.
@@ -44,7 +44,7 @@ class Outgoing(msgspec.Struct, frozen=True, gc=False):
     answer_bytes_max: int = 0
 
 
-class Form:
+class RequestEncoder:
     """Request encoder for one consumer."""
 
     def __init__(self, definition: ConsumerDefinition, destination: HTTPAddress) -> None:
@@ -75,9 +75,9 @@ class Form:
         return batches.batch_target(self._batch.form, self._destination)
 
     def request(
-        self, message: Message, metadata: Naming, keys: Sequence[Key] = (), now_s: int = 0,
+        self, message: Message, metadata: DeliveryMetadata, keys: Sequence[Key] = (), now_s: int = 0,
         own: Fields = (),
-    ) -> Outgoing:  # fmt: skip
+    ) -> EncodedRequest:  # fmt: skip
         """Return the request for one message, signed with each of `keys`.
 
         `now_s` is the Unix time for the signatures. `own` are crowd's credential headers.
@@ -90,11 +90,11 @@ class Form:
             message = as_signed(message, keys, metadata.id.encode("ascii"), now_s)
         if own:
             message = replace_headers(message, own)
-        return Outgoing(request_head(message, self._destination, metadata), message.body)
+        return EncodedRequest(request_head(message, self._destination, metadata), message.body)
 
     def batch(
         self, items: Items, keys: Sequence[Key] = (), now_s: int = 0, own: Fields = ()
-    ) -> Outgoing:
+    ) -> EncodedRequest:
         """Return the request for a non-empty batch. The consumer must have batching enabled."""
         batch = self._batch
         assert batch is not None, "the consumer takes no batches"
@@ -110,7 +110,7 @@ class Form:
             extra += signature_headers(keys, batches.batch_id(items), now_s, body)
         head = batches.batch_head(batch, self._destination, items, len(body), extra)
         wanted = bulk.answer_bytes_max(len(items)) if batch.form == "bulk" else 0
-        return Outgoing(head, body, wanted)
+        return EncodedRequest(head, body, wanted)
 
     def answers(self, items: Items, answer: Answer, body: bytes) -> list[Answer]:
         """Return one result per message. `body` is the part of the response that was read."""

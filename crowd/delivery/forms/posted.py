@@ -32,7 +32,7 @@ _TYPE: Final = re.compile(r"[\x21-\x7e](?:[\x20-\x7e]*[\x21-\x7e])?\Z")
 _members_of: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-class Posted(msgspec.Struct, frozen=True, gc=False):
+class PostedEvent(msgspec.Struct, frozen=True, gc=False):
     """A parsed event. ``attributes`` keeps the original order and omits those about the data.
 
     ``members`` is the whole JSON object of a structured event. Neither includes crowd's own
@@ -43,7 +43,7 @@ class Posted(msgspec.Struct, frozen=True, gc=False):
     members: dict[str, msgspec.Raw] | None = None
 
 
-def parse_event(message: Message) -> Posted | None:
+def parse_event(message: Message) -> PostedEvent | None:
     """Parse a message as an event, or return None if it is not one."""
     if EVENT_MARK not in message.headers:
         return None
@@ -80,7 +80,7 @@ def data_of(members: dict[str, msgspec.Raw]) -> tuple[str | None, bytes]:
     return content_type, text.encode("utf-8") if isinstance(text, str) else bytes(data)
 
 
-def _parse_structured(message: Message) -> Posted | None:
+def _parse_structured(message: Message) -> PostedEvent | None:
     body, coding = message.body, (content_coding(message) or b"identity").strip().lower()
     try:
         if coding != b"identity":
@@ -97,14 +97,14 @@ def _parse_structured(message: Message) -> Posted | None:
     return _validate(found, {n: raw for n, raw in members.items() if n not in _CROWD_ATTRIBUTES})
 
 
-def _validate(found: dict[str, str], members: dict[str, msgspec.Raw] | None) -> Posted | None:
+def _validate(found: dict[str, str], members: dict[str, msgspec.Raw] | None) -> PostedEvent | None:
     if found.get("specversion") != "1.0":
         return None
     if not all(map(found.get, _REQUIRED)):
         return None
     left_out = (*_DATA, *_CROWD_ATTRIBUTES)
     attributes = {n: v for n, v in found.items() if _NAME.match(n) and n not in left_out}
-    return Posted(attributes, members)
+    return PostedEvent(attributes, members)
 
 
 def _text(value: bytes) -> str:

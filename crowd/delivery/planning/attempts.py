@@ -38,7 +38,7 @@ SPAN_S: Final = 10.0
 """Throughput is averaged over one to two times this interval."""
 
 
-class Tried(msgspec.Struct, frozen=True, gc=False):
+class AttemptRecord(msgspec.Struct, frozen=True, gc=False):
     """An attempt's result, its end time on the leader's clock, and whether it succeeded."""
 
     at_s: float
@@ -46,14 +46,18 @@ class Tried(msgspec.Struct, frozen=True, gc=False):
     is_done: bool
 
 
-class Attempts:
+class AttemptHistory:
     """Recent attempts of all consumers."""
 
     def __init__(self) -> None:
-        self._failed: OrderedDict[tuple[ConsumerId, Position], tuple[Tried, ...]] = OrderedDict()
-        self._delivered: deque[tuple[ConsumerId, Position, Tried]] = deque(maxlen=DELIVERED_MAX)
+        self._failed: OrderedDict[tuple[ConsumerId, Position], tuple[AttemptRecord, ...]] = (
+            OrderedDict()
+        )
+        self._delivered: deque[tuple[ConsumerId, Position, AttemptRecord]] = deque(
+            maxlen=DELIVERED_MAX
+        )
 
-    def note(self, consumer: ConsumerId, position: Position, tried: Tried) -> None:
+    def note(self, consumer: ConsumerId, position: Position, tried: AttemptRecord) -> None:
         """Record an attempt. On the hot path: a delivery costs half a microsecond."""
         if tried.is_done:
             self._delivered.append((consumer, position, tried))
@@ -69,7 +73,7 @@ class Attempts:
         failed = self._failed.get((consumer, position))
         return None if failed is None else failed[-1].answer
 
-    def at(self, position: Position) -> dict[ConsumerId, tuple[Tried, ...]]:
+    def at(self, position: Position) -> dict[ConsumerId, tuple[AttemptRecord, ...]]:
         """Return a message's attempts by consumer, oldest first. Takes about 1 ms."""
         found = {
             whose: tried for (whose, which), tried in self._failed.items() if which == position
@@ -85,16 +89,16 @@ class Attempts:
         self._delivered.clear()
 
 
-def make_attempt_record(answer: Answer, now_s: float, *, is_done: bool) -> Tried:
+def make_attempt_record(answer: Answer, now_s: float, *, is_done: bool) -> AttemptRecord:
     """Return the record of an attempt that just ended, with the response body truncated."""
     if isinstance(answer, Answered) and (
         answer.whole is not None or len(answer.piece) > PIECE_BYTES_MAX
     ):
         answer = replace(answer, whole=None, piece=answer.piece[:PIECE_BYTES_MAX])
-    return Tried(now_s, answer, is_done)
+    return AttemptRecord(now_s, answer, is_done)
 
 
-class Lately:
+class RecentActivity:
     """One consumer's recent attempts and throughput.
 
     Throughput is computed from two samples of the delivery count.
@@ -102,11 +106,11 @@ class Lately:
 
     def __init__(self, now_s: float) -> None:
         self.since_s = now_s
-        self.tried: deque[Tried] = deque(maxlen=RECENT_ATTEMPTS_MAX)
+        self.tried: deque[AttemptRecord] = deque(maxlen=RECENT_ATTEMPTS_MAX)
         self._older = self._newer = (now_s, 0)
 
     @property
-    def last(self) -> Tried | None:
+    def last(self) -> AttemptRecord | None:
         """The most recent attempt."""
         return self.tried[-1] if self.tried else None
 

@@ -1,9 +1,9 @@
 """Queue of one consumer's pending messages.
 
 Selects the next message among new messages, retries that are due, and dead letters, in order per
-key. `Plan` decides whether an attempt may start and interprets its result.
+key. `DeliveryScheduler` decides whether an attempt may start and interprets its result.
 
-Each loaded position is either with `Plan` or in exactly one place here: queued behind an earlier
+Each loaded position is either with `DeliveryScheduler` or in exactly one place here: queued behind an earlier
 message of its key, `fresh`, `probe_skipped` (skipped by a probe), or `waiting` for a retry. Letters have
 their own queue.
 
@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from crowd.delivery.planning.letter_lines import LetterLines
-from crowd.delivery.planning.order import ALL, Lines
-from crowd.delivery.planning.trial import Trial, letter_number, letter_place
+from crowd.delivery.planning.letter_lines import LetterOrdering
+from crowd.delivery.planning.order import ALL, KeyQueues
+from crowd.delivery.planning.trial import RetryState, letter_number, letter_place
 from crowd.model.command import RETRY_STATES_MAX
-from crowd.model.message import Passed, Position
+from crowd.model.message import Position, SkippedPositions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
@@ -105,23 +105,23 @@ SAVED_RETRIES_SCAN_MAX: Final = 10_000
 assert SAVED_RETRIES_MAX <= RETRY_STATES_MAX
 
 
-class Backlog:
+class PendingQueue:
     """One consumer's messages that are loaded from the ledger and not in flight."""
 
-    def __init__(self, order: Order, watermark: Position, known: Iterable[Trial] = ()) -> None:
+    def __init__(self, order: Order, watermark: Position, known: Iterable[RetryState] = ()) -> None:
         """Start after `watermark`, with the retry states `known` from an earlier leader."""
         self.cursor = watermark
         self.watermark = watermark
-        self.lines = Lines() if order.any else None
+        self.lines = KeyQueues() if order.any else None
         self.fresh: deque[Position] = deque()
         self.probe_skipped: deque[Position] = deque()
         """Unattempted messages that probes skipped. All precede those in `fresh`."""
         self.probe_failed_through = watermark
         """The highest position that failed as a probe."""
-        self.waiting: list[Trial] = []  # a heap
-        self.letters: list[Trial] = []  # a heap
+        self.waiting: list[RetryState] = []  # a heap
+        self.letters: list[RetryState] = []  # a heap
         self.letters_known: set[int] = set()
-        self.letter_lines = LetterLines() if order.any else None
+        self.letter_lines = LetterOrdering() if order.any else None
         self.holding: set[Position] = set()
         """Dead-lettered messages that block their keys, anywhere in a key queue."""
         # Load in full portions: a single free slot is not worth a query.
@@ -132,7 +132,7 @@ class Backlog:
         self._in_turns = False  # whether `probe_skipped` alternates with new messages
         self._since_letter = 0
         self._since_poison = 0
-        self.passed = Passed()
+        self.passed = SkippedPositions()
         """Positions that an operator skipped. They are dropped if they return to the queue."""
 
     # --- Loading ----------------------------------------------------------------------------------
@@ -222,7 +222,7 @@ class Backlog:
                 heappush(self.letters, retry)
                 return
 
-    def skip_through(self, passed: Passed) -> None:
+    def skip_through(self, passed: SkippedPositions) -> None:
         """Drop all messages that an operator skipped. Letters are not affected.
 
         Takes a few milliseconds when the queues are full.
@@ -271,7 +271,7 @@ class Backlog:
                 continue  # removed and added again while in flight: load it later
             self.letters_known.add(number)
             retry = self._inherited.pop(position, None)
-            retry = retry or Trial(now_s, position, 0, 0, now_s, 0.0)
+            retry = retry or RetryState(now_s, position, 0, 0, now_s, 0.0)
             if self.letter_lines is None:
                 heappush(self.letters, retry)
             else:
@@ -287,7 +287,7 @@ class Backlog:
 
     # --- Selection --------------------------------------------------------------------------------
 
-    def choose(self, now_s: float, aged_s: float) -> Trial | None:
+    def choose(self, now_s: float, aged_s: float) -> RetryState | None:
         """Remove and return the next due message, or None.
 
         New messages and retries alternate so that neither starves. Letters get an occasional turn.
@@ -302,18 +302,18 @@ class Backlog:
         self._since_letter += 1
         if self.fresh and not (due and self._fresh_went):
             self._fresh_went = True
-            return Trial(now_s, self.fresh.popleft(), 0, 0, now_s, aged_s)
+            return RetryState(now_s, self.fresh.popleft(), 0, 0, now_s, aged_s)
         if due:
             self._fresh_went = False
             return self._pop_oldest_due(now_s, aged_s)
         return None
 
-    def _pop_oldest_due(self, now_s: float, aged_s: float) -> Trial:
+    def _pop_oldest_due(self, now_s: float, aged_s: float) -> RetryState:
         """Pop the first due retry or probe-skipped message, whichever is older."""
         due = _is_due(self.waiting, now_s)
         if not self.probe_skipped or (due and self.waiting[0].position < self.probe_skipped[0]):
             return heappop(self.waiting)
-        return Trial(now_s, self.probe_skipped.popleft(), 0, 0, now_s, aged_s)
+        return RetryState(now_s, self.probe_skipped.popleft(), 0, 0, now_s, aged_s)
 
     def _defer_poison(self, now_s: float) -> None:
         """Defer poison messages while new messages wait, except for an occasional turn."""
@@ -329,7 +329,7 @@ class Backlog:
             later = replace(self.waiting[0], due_s=now_s + POISON_DELAY_S)
             heapreplace(self.waiting, later)
 
-    def choose_oldest(self, now_s: float, aged_s: float) -> Trial | None:
+    def choose_oldest(self, now_s: float, aged_s: float) -> RetryState | None:
         """Return the oldest message as a probe, or a letter if there is no message; None if none may go.
 
         A message that failed repeatedly while others were delivered is the last choice.
@@ -338,14 +338,16 @@ class Backlog:
         oldest = min(ready, key=lambda t: (t.own >= POISON_FAILURES, t.position), default=None)
         new = self.probe_skipped or self.fresh
         if new and (oldest is None or oldest.own >= POISON_FAILURES or new[0] < oldest.position):
-            return Trial(now_s, new.popleft(), 0, 0, now_s, aged_s)
+            return RetryState(now_s, new.popleft(), 0, 0, now_s, aged_s)
         if oldest is not None:
             return self._remove_retry(oldest)
         if not self.letters or self.letters[0].not_before_s > now_s:
             return None
         return self._next_letter(now_s, aged_s)
 
-    def choose_ahead(self, now_s: float, aged_s: float, leap: int, tried: Position) -> Trial | None:
+    def choose_ahead(
+        self, now_s: float, aged_s: float, leap: int, tried: Position
+    ) -> RetryState | None:
         """Return the second probe of a round whose first was `tried`, or None.
 
         It is the `leap`-th new message, or else the retry that has been due longest.
@@ -355,12 +357,14 @@ class Backlog:
                 self.probe_skipped += [
                     self.fresh.popleft() for _ in range(min(leap, len(self.fresh)) - 1)
                 ]
-            return Trial(now_s, (self.fresh or self.probe_skipped).popleft(), 0, 0, now_s, aged_s)
+            return RetryState(
+                now_s, (self.fresh or self.probe_skipped).popleft(), 0, 0, now_s, aged_s
+            )
         others = (t for t in self.waiting if t.position != tried and t.not_before_s <= now_s)
         other = min(others, default=None)
         return None if other is None else self._remove_retry(other)
 
-    def _remove_retry(self, retry: Trial) -> Trial:
+    def _remove_retry(self, retry: RetryState) -> RetryState:
         self.waiting = [each for each in self.waiting if each is not retry]
         heapify(self.waiting)
         return retry
@@ -384,7 +388,7 @@ class Backlog:
         heaps = (self.waiting, self.letters)
         return min((max(until_s, heap[0].not_before_s) for heap in heaps if heap), default=None)
 
-    def choose_messages(self, now_s: float, aged_s: float, *, turn: bool) -> Iterator[Trial]:
+    def choose_messages(self, now_s: float, aged_s: float, *, turn: bool) -> Iterator[RetryState]:
         """Yield due messages for a batch, without letters.
 
         Each stays queued until it is yielded. The source switches between new messages and retries
@@ -397,13 +401,13 @@ class Backlog:
         while True:
             due = _is_due(self.waiting, now_s) or bool(self.probe_skipped)
             if self.fresh and not self.has_priority_retries and not (due and self._fresh_went):
-                yield Trial(now_s, self.fresh.popleft(), 0, 0, now_s, aged_s)
+                yield RetryState(now_s, self.fresh.popleft(), 0, 0, now_s, aged_s)
             elif due:
                 yield self._pop_oldest_due(now_s, aged_s)
             else:
                 return
 
-    def choose_letter(self, now_s: float, aged_s: float) -> Trial | None:
+    def choose_letter(self, now_s: float, aged_s: float) -> RetryState | None:
         """Return the next letter if it is due and has its turn between batches, or None."""
         if not _is_due(self.letters, now_s):
             return None
@@ -411,7 +415,7 @@ class Backlog:
             return None
         return self._next_letter(now_s, aged_s)
 
-    def _next_letter(self, now_s: float, aged_s: float) -> Trial:
+    def _next_letter(self, now_s: float, aged_s: float) -> RetryState:
         """Pop the first letter. Its age counts from its first attempt, not from loading."""
         self._since_letter = 0
         retry = heappop(self.letters)
@@ -439,7 +443,7 @@ class Backlog:
             return -math.inf
         return self.waiting[0].due_s if self.waiting else math.inf
 
-    def put_back(self, retries: Sequence[Trial]) -> None:
+    def put_back(self, retries: Sequence[RetryState]) -> None:
         """Requeue messages that were chosen in this order but not sent."""
         self.leave(retry.position for retry in retries if retry.position in self.passed)
         left = [retry for retry in retries if retry.position not in self.passed]
@@ -450,7 +454,7 @@ class Backlog:
             if retry.attempts:
                 heappush(self.waiting, retry)
 
-    def wait(self, retry: Trial) -> None:
+    def wait(self, retry: RetryState) -> None:
         """Queue a retry, unless the message was skipped or the letter no longer exists."""
         if retry.position > 0 and retry.position not in self.passed:
             heappush(self.waiting, retry)
@@ -503,7 +507,7 @@ class Backlog:
             return True
         return bool(self.waiting) and self.waiting[0].due_s <= RECALLED_S
 
-    def pop_oldest_retries(self, most: int) -> list[Trial]:
+    def pop_oldest_retries(self, most: int) -> list[RetryState]:
         """Remove up to `most` of the oldest retries within `PARK_SPAN` of the watermark."""
         limit = self.watermark + PARK_SPAN
         low = nsmallest(
@@ -514,14 +518,14 @@ class Backlog:
         heapify(self.waiting)
         return low
 
-    def trials(self) -> Iterator[Trial]:
+    def trials(self) -> Iterator[RetryState]:
         """Yield the retry states of all queued letters and previously attempted messages."""
         in_line = () if self.letter_lines is None else self.letter_lines.trials()
         yield from chain(self.waiting, self.letters, in_line, self._inherited.values())
 
     # --- For the next leader ----------------------------------------------------------------------
 
-    def tried(self, in_flight: Iterable[Trial]) -> tuple[Trial, ...]:
+    def tried(self, in_flight: Iterable[RetryState]) -> tuple[RetryState, ...]:
         """Return the retry states of attempted messages, including `in_flight`, oldest first."""
         in_line = () if self.letter_lines is None else self.letter_lines.trials()
         seen = chain(
@@ -535,5 +539,5 @@ class Backlog:
         return tuple(nsmallest(SAVED_RETRIES_MAX, tried, key=lambda retry: retry.position))
 
 
-def _is_due(heap: list[Trial], now_s: float) -> bool:
+def _is_due(heap: list[RetryState], now_s: float) -> bool:
     return bool(heap) and heap[0].due_s <= now_s

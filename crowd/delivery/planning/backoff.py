@@ -4,7 +4,7 @@ Delays grow exponentially or follow a fixed schedule. A fraction of each delay (
 it) is uniformly random, so that messages that failed together are not retried together (M. Brooker,
 "Exponential Backoff and Jitter", AWS Architecture Blog, 2015).
 
-A message ages only while the circuit breaker is closed; `AnsweringClock` measures that time.
+A message ages only while the circuit breaker is closed; `ActiveTimeClock` measures that time.
 """
 
 from __future__ import annotations
@@ -94,14 +94,14 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
         """Return the retry limit that a failed message has reached, or None.
 
         `attempts` are the counted attempts, including this one. `age_s` is the time on the
-        `AnsweringClock` since the first.
+        `ActiveTimeClock` since the first.
         """
         if self.attempts_max and attempts >= self.attempts_max:
             return "attempts"
         return "age" if age_s >= self.for_s else None
 
 
-class AnsweringClock:
+class ActiveTimeClock:
     """Clock that stops while a consumer is paused or delayed, or its breaker is open.
 
     Invariant: it is monotonic and never runs faster than the time passed in.

@@ -1,6 +1,6 @@
 """Delivery scheduler for a consumer that accepts batches.
 
-Extends `Plan` with a *gathered* state between selection and sending. Messages stay there until the
+Extends `DeliveryScheduler` with a *gathered* state between selection and sending. Messages stay there until the
 batch reaches its count or byte limit, or its linger time expires. ``crowd.delivery.batch_lane``
 reads and sends them.
 
@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from crowd.delivery.planning.gathering import Gathering
+from crowd.delivery.planning.gathering import Batcher
 from crowd.delivery.planning.outcome import (
     Answered,
     Outcome,
@@ -36,8 +36,8 @@ from crowd.delivery.planning.outcome import (
     is_throttling,
     outcome_of,
 )
-from crowd.delivery.planning.plan import Plan
-from crowd.delivery.planning.trial import Attempt, Flight, Remembered
+from crowd.delivery.planning.plan import DeliveryScheduler
+from crowd.delivery.planning.trial import Attempt, InFlightAttempt, SavedSchedulerState
 from crowd.http.client.failure import FailureKind
 
 if TYPE_CHECKING:
@@ -45,33 +45,33 @@ if TYPE_CHECKING:
 
     from crowd.delivery.planning.outcome import Answer
     from crowd.delivery.planning.pace import AttemptRate
-    from crowd.delivery.planning.rules import Rules
-    from crowd.delivery.planning.trial import Trial
-    from crowd.model.message import Passed, Position
+    from crowd.delivery.planning.rules import SchedulerSettings
+    from crowd.delivery.planning.trial import RetryState
+    from crowd.model.message import Position, SkippedPositions
 
 
-class BatchPlan(Plan):
+class BatchScheduler(DeliveryScheduler):
     """Scheduler for batched delivery. `in_flight` and its limits count requests."""
 
     def __init__(
         self,
-        settings: Rules,
+        settings: SchedulerSettings,
         watermark: Position,
         rate: AttemptRate | None = None,
         now_s: float = 0.0,
-        remembered: Remembered | None = None,
+        remembered: SavedSchedulerState | None = None,
     ) -> None:
-        """Initialize as `Plan` does; `rules.batch` must be set."""
+        """Initialize as `DeliveryScheduler` does; `rules.batch` must be set."""
         super().__init__(settings, watermark, rate, now_s, remembered)
-        self._batched: dict[Position, Trial] = {}
-        self._carried: tuple[Trial, int] | None = None  # did not fit; starts the next batch
+        self._batched: dict[Position, RetryState] = {}
+        self._carried: tuple[RetryState, int] | None = None  # did not fit; starts the next batch
         self.is_full = False
         """Whether the current batch is full and only waits until a request may start."""
         self._begin_batch()
 
     def _begin_batch(self) -> None:
         assert self.rules.batch is not None
-        self._batcher = Gathering(self.rules.batch)
+        self._batcher = Batcher(self.rules.batch)
         self._batch_limit = self.rules.batch.count  # the smallest size limit of any member
         self.is_full = False
 
@@ -85,20 +85,20 @@ class BatchPlan(Plan):
         """Whether the current batch can take a message or another request may start."""
         return not self.is_full or super().has_room
 
-    def follow(self, settings: Rules) -> None:
+    def follow(self, settings: SchedulerSettings) -> None:
         """Apply new settings, which must also use batches."""
         self._requeue_batch()
         super().follow(settings)
         self._begin_batch()
 
-    def skip_through(self, passed: Passed) -> None:
+    def skip_through(self, passed: SkippedPositions) -> None:
         """Drop messages that an operator skipped, including those in the current batch."""
         self._requeue_batch()
         super().skip_through(passed)
 
     # --- Batching ---------------------------------------------------------------------------------
 
-    def choose(self, now_s: float) -> Iterator[Trial]:
+    def choose(self, now_s: float) -> Iterator[RetryState]:
         """Yield messages for the current batch until it is full or none is due.
 
         The caller owns each message and must dispose of it before requesting the next: with
@@ -113,7 +113,7 @@ class BatchPlan(Plan):
             if self.is_full or self.endings.is_full:
                 return
 
-    def gather(self, retry: Trial, size: int, now_s: float) -> None:
+    def gather(self, retry: RetryState, size: int, now_s: float) -> None:
         """Add a chosen message with a body of `size` bytes to this batch or the next."""
         alone_enough = self._batched and 0 < retry.batch_limit <= len(self._batched)
         if alone_enough or not self._batcher.add(size, now_s):
@@ -122,15 +122,17 @@ class BatchPlan(Plan):
         else:
             self._add_to_batch(retry)
 
-    def _add_to_batch(self, retry: Trial) -> None:
+    def _add_to_batch(self, retry: RetryState) -> None:
         self._batched[retry.position] = retry
         if retry.batch_limit:
             self._batch_limit = min(self._batch_limit, retry.batch_limit)
         self.is_full = len(self._batched) >= self._batch_limit or self._batcher.is_full
 
-    def start_alone(self, retry: Trial, now_s: float) -> None:
+    def start_alone(self, retry: RetryState, now_s: float) -> None:
         """Mark a chosen message as in flight on its own."""
-        self._in_flight[retry.position] = Flight(retry, now_s, False, (), self.hold.delivered)
+        self._in_flight[retry.position] = InFlightAttempt(
+            retry, now_s, False, (), self.hold.delivered
+        )
 
     def _requeue_batch(self) -> None:
         """Return the current batch's messages to the queue."""
@@ -142,7 +144,7 @@ class BatchPlan(Plan):
             self._begin_batch()
             self.backlog.put_back(retries)
 
-    def _unqueued_retries(self) -> Iterable[Trial]:
+    def _unqueued_retries(self) -> Iterable[RetryState]:
         over = [self._carried[0]] if self._carried is not None else []
         return [*super()._unqueued_retries(), *self._batched.values(), *over]
 
@@ -180,7 +182,7 @@ class BatchPlan(Plan):
                 retry if retry.attempts else replace(retry, first_s=now_s, aged_s=aged_s)
                 for retry in gathered.values()
             )
-            self._in_flight[first.position] = Flight(
+            self._in_flight[first.position] = InFlightAttempt(
                 first, now_s, False, tuple(batch_members), self.hold.delivered
             )
         return [Attempt(retry.position, retry.attempts + 1) for retry in gathered.values()]
@@ -232,7 +234,7 @@ class BatchPlan(Plan):
         self, position: Position, answer: Answer, now_s: float, draw: float,
         *, told: bool = False, given: bool = False, repeatable: bool = True,
     ) -> Outcome:  # fmt: skip
-        """Complete a single-message attempt, as `Plan.answered` does."""
+        """Complete a single-message attempt, as `DeliveryScheduler.answered` does."""
         outcome = super().answered(
             position, answer, now_s, draw, told=told, given=given, repeatable=repeatable
         )
@@ -297,7 +299,11 @@ class BatchPlan(Plan):
         ]
 
     def _report_batch(
-        self, answers: Sequence[Answer], outcomes: Sequence[Outcome], flight: Flight, now_s: float
+        self,
+        answers: Sequence[Answer],
+        outcomes: Sequence[Outcome],
+        flight: InFlightAttempt,
+        now_s: float,
     ) -> None:
         """Report a batch to the breaker and the concurrency limiter as a single result.
 

@@ -49,7 +49,7 @@ after about 50 samples for a baseline of 0.3, and about 25 for 0.5.
 """
 
 
-class _Trial(NamedTuple):
+class _Experiment(NamedTuple):
     """The limit and the overload rate before an experiment."""
 
     limit: int
@@ -64,7 +64,7 @@ class _Trial(NamedTuple):
         return share < self.share - min(self.share, 1 - self.share) / 2
 
 
-class Concurrency:
+class ConcurrencyLimiter:
     """Adaptive limiter. `limit` is the current maximum of attempts in flight."""
 
     def __init__(self, bound: int, *, adaptive: bool) -> None:
@@ -73,7 +73,7 @@ class Concurrency:
         self._slow_start = False
         self._latency_min_s: float | None = None
         self._baseline = 0.0
-        self._experiment: _Trial | None = None
+        self._experiment: _Experiment | None = None
         self._since_s = float("-inf")  # earlier attempts ran under another limit
         self.follow(bound, adaptive=adaptive)
         self._begin_window()
@@ -196,5 +196,5 @@ class Concurrency:
         elif share > self._baseline + OVERLOAD_MARGIN and self.limit > 1:
             limit = self.limit
             self._set_limit(limit // 2, now_s)
-            self._experiment = _Trial(limit, share)
+            self._experiment = _Experiment(limit, share)
         self._baseline *= BASELINE_DECAY

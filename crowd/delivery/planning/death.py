@@ -21,8 +21,8 @@ from crowd.delivery.planning.trial import FROM_EARLIER_LEADER
 
 if TYPE_CHECKING:
     from crowd.delivery.planning.outcome import Answer
-    from crowd.delivery.planning.rules import Rules
-    from crowd.delivery.planning.trial import DeathReason, Flight, Trial
+    from crowd.delivery.planning.rules import SchedulerSettings
+    from crowd.delivery.planning.trial import DeathReason, InFlightAttempt, RetryState
 
 
 class Failure(NamedTuple):
@@ -33,7 +33,7 @@ class Failure(NamedTuple):
 
 
 def judged(
-    settings: Rules, flight: Flight, retry: Trial, answer: Answer, outcome: Outcome,
+    settings: SchedulerSettings, flight: InFlightAttempt, retry: RetryState, answer: Answer, outcome: Outcome,
     *, delivered: int, was_held: bool,
 ) -> Failure:  # fmt: skip
     """Classify a failure for its message.
@@ -57,7 +57,7 @@ def judged(
 
 
 def dead_letter_reason(
-    settings: Rules, retry: Trial, answer: Answer, outcome: Outcome, failure: Failure,
+    settings: SchedulerSettings, retry: RetryState, answer: Answer, outcome: Outcome, failure: Failure,
     *, counted: int, age_s: float,
 ) -> DeathReason | None:  # fmt: skip
     """Return the reason to dead-letter a failed message, or None to retry it.

@@ -20,8 +20,8 @@ from crowd.delivery.planning.trial import letter_number
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from crowd.delivery.planning.trial import Dead
-    from crowd.model.message import Passed, Position
+    from crowd.delivery.planning.trial import PendingDeadLetter
+    from crowd.model.message import Position, SkippedPositions
 
 SETTLE_MAX: Final = 4_096
 """Positions in one `Settle`; a quarter of what a command may hold."""
@@ -35,20 +35,20 @@ reassigned and then assigned back, or there was no capacity. A commit takes mill
 """
 
 
-class Endings:
+class UncommittedResults:
     """Final results that are not yet known to be in the ledger."""
 
     def __init__(self) -> None:
         self.delivered: list[Position] = []
         """Delivered messages that are not proposed yet."""
-        self.dead: list[Dead] = []
+        self.dead: list[PendingDeadLetter] = []
         """Unproposed dead-letter results: existing letters first, then messages in order of
         failure.
         """
         self.concluded: list[int] = []
         """Delivered letters that are not proposed yet."""
         self._proposed: deque[tuple[Position, ...]] = deque()
-        self._proposed_letters: dict[Position, Dead] = {}  # proposed as dead letters
+        self._proposed_letters: dict[Position, PendingDeadLetter] = {}  # proposed as dead letters
         self._letters: dict[int, float] = {}  # letter number -> time of proposal
 
     @property
@@ -61,7 +61,7 @@ class Endings:
         """Whether unproposed dead messages have reached `DEAD_MAX`."""
         return len(self.dead) >= DEAD_MAX
 
-    def add_dead(self, dead: Dead) -> None:
+    def add_dead(self, dead: PendingDeadLetter) -> None:
         """Queue a dead-letter result. Existing letters go first: they need no new capacity."""
         if dead.position < 0:
             self.dead.insert(0, dead)
@@ -132,7 +132,7 @@ class Endings:
         self.dead.extend(dead[position] for position in positions if not is_settled(position))
         return [position for position in positions if is_settled(position)]
 
-    def skip_through(self, passed: Passed) -> list[Position]:
+    def skip_through(self, passed: SkippedPositions) -> list[Position]:
         """Drop the results of skipped messages; return the positions of the dead ones."""
         self.delivered = [position for position in self.delivered if position not in passed]
         gone = [dead.position for dead in self.dead if dead.position in passed]

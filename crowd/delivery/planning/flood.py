@@ -15,7 +15,7 @@ SPAN_S: Final = 60.0
 """The detection window, and the quiet time that ends a burst."""
 
 
-class Flood:
+class DeadLetterBurst:
     """One consumer's current burst of dead letters. `count` is 0 if there is none."""
 
     def __init__(self) -> None:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from crowd.model.definition import BatchBounds
+    from crowd.model.definition import BatchLimits
 
 
-class Gathering:
+class Batcher:
     """The message count, size and start time of an accumulating batch.
 
     Invariant: at most `count` messages, and at most `bytes_max` bytes unless there is only one.
     """
 
-    def __init__(self, batch: BatchBounds) -> None:
+    def __init__(self, batch: BatchLimits) -> None:
         self._count_max = batch.count
         self._bytes_max = batch.bytes_max
         self._linger_s = batch.linger_us / 1e6

@@ -63,7 +63,7 @@ _DEFAULT_FAILURES: Final = 10
 _DEFAULT_RATIO: Final = 0.9
 
 
-class Blame(enum.Enum):
+class ProbeFailureCause(enum.Enum):
     """The probable cause of a failed probe."""
 
     CONSUMER = enum.auto()
@@ -80,7 +80,7 @@ class Blame(enum.Enum):
     """A rejection from the application."""
 
 
-class Hold:
+class CircuitBreaker:
     """Circuit breaker state for one consumer.
 
     While it is open (`held`), `why` is the reason and `since_s` the time it opened. The next probe
@@ -225,7 +225,7 @@ class Hold:
 
     def probe_failed(
         self, now_s: float, why: str, retry_after_s: float | None = None,
-        *, blames: Blame = Blame.CONSUMER, has_other: bool = False,
+        *, blames: ProbeFailureCause = ProbeFailureCause.CONSUMER, has_other: bool = False,
     ) -> None:  # fmt: skip
         """Record a failed probe, and schedule the next one.
 
@@ -237,17 +237,19 @@ class Hold:
         self.why = why
         self._all_ask = self._all_ask and retry_after_s is not None
         is_second, is_young = self.skips_ahead, now_s < self.since_s + PATIENCE_S
-        if blames is Blame.CONSUMER:
+        if blames is ProbeFailureCause.CONSUMER:
             self.leap = 1
         elif is_second:
             self.leap = min(2 * self.leap, PROBE_SKIP_MAX)
-        is_quick = blames is Blame.MESSAGE or (blames is Blame.HANDLER and is_young)
+        is_quick = blames is ProbeFailureCause.MESSAGE or (
+            blames is ProbeFailureCause.HANDLER and is_young
+        )
         self._pause(now_s, retry_after_s, is_quick=is_quick)
-        if is_second or not has_other or blames is Blame.CONSUMER:
+        if is_second or not has_other or blames is ProbeFailureCause.CONSUMER:
             return
-        if self._all_ask and blames is Blame.CLIENT:
+        if self._all_ask and blames is ProbeFailureCause.CLIENT:
             self.skips_ahead = True  # after the pause that the consumer asked for
-        elif not (is_young and (self._all_ask or blames is Blame.SILENCE)):
+        elif not (is_young and (self._all_ask or blames is ProbeFailureCause.SILENCE)):
             self.skips_ahead = True
             self.new_s = self.until_s = now_s
 

@@ -12,13 +12,13 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Final
 
-from crowd.delivery.planning.order import Lines
+from crowd.delivery.planning.order import KeyQueues
 from crowd.delivery.planning.trial import letter_number
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from crowd.delivery.planning.trial import Trial
+    from crowd.delivery.planning.trial import RetryState
     from crowd.model.message import Position
 
 QUEUED_MAX: Final = 1_000
@@ -27,17 +27,17 @@ and for the attempt.
 """
 
 
-class LetterLines:
+class LetterOrdering:
     """Letters that are unopened or queued behind another letter with the same key."""
 
     def __init__(self) -> None:
-        self._unopened: list[tuple[Position, Trial]] = []  # a heap, by original position
-        self._lines = Lines()
-        self._behind: dict[Position, Trial] = {}
+        self._unopened: list[tuple[Position, RetryState]] = []  # a heap, by original position
+        self._lines = KeyQueues()
+        self._behind: dict[Position, RetryState] = {}
         self.is_whole = True
         """Whether all letters have been added. Until then the next one is unknown."""
 
-    def add(self, position: Position, retry: Trial) -> None:
+    def add(self, position: Position, retry: RetryState) -> None:
         """Add a letter with its original `position`, unless it is already in a key queue."""
         if retry.position not in self._behind:
             heappush(self._unopened, (position, retry))
@@ -49,7 +49,7 @@ class LetterLines:
             return None
         return self._unopened[0][1].position
 
-    def open(self, key: bytes | None) -> Trial | None:
+    def open(self, key: bytes | None) -> RetryState | None:
         """Put the next letter in the queue for `key`; return it if it is the head."""
         _, retry = heappop(self._unopened)
         if self._lines.enter(retry.position, key):
@@ -61,7 +61,7 @@ class LetterLines:
         """Return the key of a letter at the head of its queue."""
         return self._lines.key_of(place)
 
-    def leave(self, place: Position) -> Trial | None:
+    def leave(self, place: Position) -> RetryState | None:
         """Remove the head of a key queue; return the new head, if any."""
         head = self._lines.leave(place)
         return None if head is None else self._behind.pop(head)
@@ -73,7 +73,7 @@ class LetterLines:
         ]
         heapify(self._unopened)
 
-    def trials(self) -> Iterator[Trial]:
+    def trials(self) -> Iterator[RetryState]:
         """Yield the retry states of all letters stored here."""
         yield from (retry for _, retry in self._unopened)
         yield from self._behind.values()

@@ -19,7 +19,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from crowd.model.message import Message, Passed, Position
+    from crowd.model.message import Message, Position, SkippedPositions
 
 KEY_BYTES: Final = 16
 """Size of a key's digest, so that memory use does not depend on the value's length. A collision is
@@ -106,7 +106,7 @@ def _member(value: Any, token: str) -> Any:
     return _MISSING
 
 
-class Lines:
+class KeyQueues:
     """One FIFO queue of positions per key. Only the head of a queue may be attempted.
 
     Invariant: a position is either the head of its key's queue or waits in that queue.
@@ -164,7 +164,7 @@ class Lines:
         """Return whether a position is the head of a queue."""
         return position in self._key_of
 
-    def skip_through(self, passed: Passed, holding: Container[Position]) -> None:
+    def skip_through(self, passed: SkippedPositions, holding: Container[Position]) -> None:
         """Remove queued positions that are in `passed`, except those `holding` their key.
 
         Heads stay until `leave` is called.

@@ -17,7 +17,7 @@ from crowd.config import options
 from crowd.delivery.planning.redirect import is_login_page
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import DETAIL_LENGTH_MAX
-from crowd.model.definition import Answers
+from crowd.model.definition import StatusRules
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -112,22 +112,22 @@ replicas rejects everything, one message in 256 reaches this by chance.
 """
 
 
-class Meanings(Answers, frozen=True):
-    """A consumer's status overrides: `Answers`, plus the statuses that count as delivered."""
+class StatusOverrides(StatusRules, frozen=True):
+    """A consumer's status overrides: `StatusRules`, plus the statuses that count as delivered."""
 
     done: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, definition: ConsumerDefinition) -> Meanings:
+    def of(cls, definition: ConsumerDefinition) -> StatusOverrides:
         """Return the overrides in a consumer's definition."""
         said = definition.answers
         return cls(said.retry, said.hold, said.dead, options.DONE.of(definition))
 
 
-_NO_OVERRIDES: Final = Meanings()
+_NO_OVERRIDES: Final = StatusOverrides()
 
 
-def outcome_of(answer: Answer, answers: Meanings = _NO_OVERRIDES) -> Outcome:
+def outcome_of(answer: Answer, answers: StatusOverrides = _NO_OVERRIDES) -> Outcome:
     """Return the outcome of an attempt for its message.
 
     The overrides in `answers` take precedence over the defaults, but a 2xx always delivers.
@@ -146,7 +146,7 @@ def outcome_of(answer: Answer, answers: Meanings = _NO_OVERRIDES) -> Outcome:
     return Outcome.UNKNOWN if answer.kind in _MAY_HAVE_ARRIVED else Outcome.RETRY
 
 
-def _override_for(status: int, answers: Meanings) -> Outcome | None:
+def _override_for(status: int, answers: StatusOverrides) -> Outcome | None:
     """Return the override for a status, if any. An exact match takes precedence over a class."""
     if answers is _NO_OVERRIDES:
         return None
@@ -163,7 +163,7 @@ def _override_for(status: int, answers: Meanings) -> Outcome | None:
     return None
 
 
-def refused_for_s(answer: Answer, answers: Meanings, *, letter: bool) -> float | None:
+def refused_for_s(answer: Answer, answers: StatusOverrides, *, letter: bool) -> float | None:
     """Return the age at which this rejection dead-letters; None leaves it to `retry.for`.
 
     A `letter` has failed before, and the operator wants a quick result: it fails at once on a
@@ -178,7 +178,7 @@ def refused_for_s(answer: Answer, answers: Meanings, *, letter: bool) -> float |
     return None
 
 
-def is_final(answer: Answer, answers: Meanings) -> bool:
+def is_final(answer: Answer, answers: StatusOverrides) -> bool:
     """Return whether an unsuccessful response is passed on to a waiting producer.
 
     True for 3xx and 4xx, except "try later" statuses and those with an override.
@@ -191,7 +191,7 @@ def is_final(answer: Answer, answers: Meanings) -> bool:
     )
 
 
-def is_rejection(answer: Answer, answers: Meanings) -> bool:
+def is_rejection(answer: Answer, answers: StatusOverrides) -> bool:
     """Return whether a response tells its client that the write was not done.
 
     A 302 or 303 usually follows a successful write, unless it leads to a login page.
@@ -203,7 +203,7 @@ def is_rejection(answer: Answer, answers: Meanings) -> bool:
     return 300 <= answer.status <= 499
 
 
-def may_have_been_processed(answer: Answer, answers: Meanings) -> bool:
+def may_have_been_processed(answer: Answer, answers: StatusOverrides) -> bool:
     """Return whether the consumer may have done the work of a failed attempt (RFC 9110, 9.2.2).
 
     A status that `answers` names has the meaning that the operator gave it.
@@ -251,7 +251,7 @@ def is_there(answer: Answer) -> bool:
     return answer.kind is FailureKind.REFUSED
 
 
-def is_message_specific(answer: Answer, answers: Meanings) -> bool:
+def is_message_specific(answer: Answer, answers: StatusOverrides) -> bool:
     """Return whether a response is probably specific to the request's content."""
     return is_final(answer, answers) and not is_misplaced(answer)
 

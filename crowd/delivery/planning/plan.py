@@ -34,12 +34,17 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from crowd.delivery.planning.backlog import POISON_FAILURES, RECALLED_S, SAVED_RETRIES_MAX, Backlog
-from crowd.delivery.planning.backoff import AnsweringClock
-from crowd.delivery.planning.concurrency import Concurrency
+from crowd.delivery.planning.backlog import (
+    POISON_FAILURES,
+    RECALLED_S,
+    SAVED_RETRIES_MAX,
+    PendingQueue,
+)
+from crowd.delivery.planning.backoff import ActiveTimeClock
+from crowd.delivery.planning.concurrency import ConcurrencyLimiter
 from crowd.delivery.planning.death import dead_letter_reason, judged
-from crowd.delivery.planning.endings import DEAD_MAX, Endings
-from crowd.delivery.planning.hold import Blame, Hold
+from crowd.delivery.planning.endings import DEAD_MAX, UncommittedResults
+from crowd.delivery.planning.hold import CircuitBreaker, ProbeFailureCause
 from crowd.delivery.planning.outcome import (
     Answered,
     Outcome,
@@ -59,10 +64,10 @@ from crowd.delivery.planning.outcome import (
 from crowd.delivery.planning.trial import (
     FROM_EARLIER_LEADER,
     Attempt,
-    Dead,
-    Flight,
-    Remembered,
-    Trial,
+    InFlightAttempt,
+    PendingDeadLetter,
+    RetryState,
+    SavedSchedulerState,
     letter_number,
     letter_place,
 )
@@ -74,34 +79,34 @@ if TYPE_CHECKING:
 
     from crowd.delivery.planning.outcome import Answer
     from crowd.delivery.planning.pace import AttemptRate
-    from crowd.delivery.planning.rules import Rules
+    from crowd.delivery.planning.rules import SchedulerSettings
     from crowd.delivery.planning.trial import DeathReason
-    from crowd.model.message import Passed
+    from crowd.model.message import SkippedPositions
 
 UNBLOCK_MAX: Final = 512
 """Blocked messages examined per turn: about half a millisecond."""
 
 
-class Plan:
+class DeliveryScheduler:
     """One consumer's delivery state, which exists only on the current leader."""
 
     def __init__(
         self,
-        rules: Rules,
+        rules: SchedulerSettings,
         watermark: Position,
         rate: AttemptRate | None = None,
         now_s: float = 0.0,
-        remembered: Remembered | None = None,
+        remembered: SavedSchedulerState | None = None,
     ) -> None:
         """Start after `watermark`, with the state `remembered` from the previous leader."""
         self.rules = rules
         self.rate = rate
         retries = _inherited(remembered, now_s) if remembered is not None else []
-        self.backlog = Backlog(rules.order, watermark, retries)
-        self.endings = Endings()
-        self.hold = Hold(rules.breaker, is_totally_ordered=rules.order.by == "all")
+        self.backlog = PendingQueue(rules.order, watermark, retries)
+        self.endings = UncommittedResults()
+        self.hold = CircuitBreaker(rules.breaker, is_totally_ordered=rules.order.by == "all")
         self.hold.was_held = remembered is not None and remembered.held
-        self.pace = Concurrency(rules.concurrency, adaptive=rules.adaptive)
+        self.pace = ConcurrencyLimiter(rules.concurrency, adaptive=rules.adaptive)
         self.aside: set[Position] = set()
         """Messages that would be dead-lettered if there were letter capacity."""
         self.paused = False
@@ -109,20 +114,20 @@ class Plan:
         """Messages of waiting clients that go ahead of the breaker and the backlog."""
         self.is_blocked: Callable[[bytes], object] | None = None
         """Returns a true value for an ordering key whose messages must wait for a replay."""
-        self.blocked: dict[Position, Trial] = {}
+        self.blocked: dict[Position, RetryState] = {}
         """The first messages of those keys, in the order in which they were last examined."""
         self.revision = 0
         """Incremented on every change to the state saved for the next leader."""
-        self._in_flight: dict[Position, Flight] = {}
-        self._deferred: list[Trial] = []  # deferred while their key is in flight
+        self._in_flight: dict[Position, InFlightAttempt] = {}
+        self._deferred: list[RetryState] = []  # deferred while their key is in flight
         self._too_much: set[Position] = set()  # up to two overloads since the last delivery
-        self._overflow: list[Dead] = []  # not repeatable, and awaiting letter capacity
+        self._overflow: list[PendingDeadLetter] = []  # not repeatable, and awaiting letter capacity
         self._probed = Position(0)  # the last probe's message
         self._probe_retry_after_s: float | None = None  # and its Retry-After
         self._is_unreachable = False  # the last attempt got no connection
         self._suspended_until_s = -math.inf
         self._suspend_reason = ""
-        self._age_clock = AnsweringClock(remembered.aged_s if remembered else 0.0)
+        self._age_clock = ActiveTimeClock(remembered.aged_s if remembered else 0.0)
         self._update_age_clock(now_s)
 
     # --- State ------------------------------------------------------------------------------------
@@ -193,7 +198,7 @@ class Plan:
             for trial in (flight.trial, *flight.batch_members)
         )
 
-    def retry_state_of(self, place: Position) -> Trial | None:
+    def retry_state_of(self, place: Position) -> RetryState | None:
         """Return the retry state of a queued message or letter, or None.
 
         Scans all queues: about 10 ms at the maximum size.
@@ -203,7 +208,7 @@ class Plan:
 
     # --- Operator actions -------------------------------------------------------------------------
 
-    def follow(self, rules: Rules) -> None:
+    def follow(self, rules: SchedulerSettings) -> None:
         """Apply new settings with the same order. Attempts in flight are not affected."""
         assert rules.order == self.rules.order
         self.rules = rules
@@ -237,7 +242,7 @@ class Plan:
         self, positions: Iterable[Position], keys: Sequence[bytes | None] = (),
         others: Sequence[Position] = (), now_s: float = 0.0,
     ) -> None:  # fmt: skip
-        """Load positions as `Backlog.take` does; `others` are settled without an attempt."""
+        """Load positions as `PendingQueue.take` does; `others` are settled without an attempt."""
         before = self.cursor
         self.backlog.take(positions, keys, others)
         if self._is_unreachable and self.cursor > before and not self.hold.held:
@@ -264,7 +269,7 @@ class Plan:
         else:
             backlog.leave(positions)
 
-    def skip_through(self, passed: Passed) -> None:
+    def skip_through(self, passed: SkippedPositions) -> None:
         """Drop messages that an operator skipped. Attempts in flight finish first."""
         self.revision += 1
         self.backlog.skip_through(passed)
@@ -303,7 +308,7 @@ class Plan:
         self, numbers: Collection[int], now_s: float,
         position_of: Callable[[int], Position] = Position,
     ) -> bool:  # fmt: skip
-        """Call `Backlog.sync_letters`, also reloading letters whose result had no effect."""
+        """Call `PendingQueue.sync_letters`, also reloading letters whose result had no effect."""
         left = self.endings.overdue_letters(numbers, now_s)
         self.backlog.letters_known.difference_update(left)
         self.backlog.leave(map(letter_place, left))
@@ -328,7 +333,7 @@ class Plan:
         may = not (self.hold.held or self.endings.dead or self.aside)
         if may and self.backlog.is_crowded:
             for retry in self.backlog.pop_oldest_retries(limit):
-                parked = Dead(
+                parked = PendingDeadLetter(
                     retry.position, "window", 0, "", retry.attempts, retry.first_s, now_s,
                     retry.spared, retry.aged_s, retry.not_before_s,
                 )  # fmt: skip
@@ -347,7 +352,7 @@ class Plan:
                 return self._start(retry, now_s)
         return None
 
-    def _choose(self, now_s: float) -> Trial | None:
+    def _choose(self, now_s: float) -> RetryState | None:
         aged_s, hold = self._age_clock.aged_s(now_s), self.hold
         if not hold.held:
             return self.backlog.choose(now_s, aged_s)
@@ -360,12 +365,12 @@ class Plan:
             hold.probe_failed(now_s, hold.why, self._probe_retry_after_s)  # the round is over
         return retry
 
-    def _choose_urgent(self, now_s: float) -> Trial | None:
+    def _choose_urgent(self, now_s: float) -> RetryState | None:
         """Return the next waiting client's message, if concurrency and rate allow an attempt."""
         while now_s >= self._urgent_due_s():
             position = self.urgent.popleft()
             if self.backlog.remove_new(position):
-                retry = Trial(now_s, position, 0, 0, now_s, self._age_clock.aged_s(now_s))
+                retry = RetryState(now_s, position, 0, 0, now_s, self._age_clock.aged_s(now_s))
                 if not self._defer_if_key_busy(retry):
                     return retry
         return None
@@ -388,7 +393,7 @@ class Plan:
             else max(self._suspended_until_s, self.rate.due_s())
         )
 
-    def _defer_if_key_busy(self, retry: Trial) -> bool:
+    def _defer_if_key_busy(self, retry: RetryState) -> bool:
         """Defer a message or letter whose key is in flight or replaying; return whether so.
 
         One deferred for a key in flight is requeued when any attempt ends. A deferred letter gets
@@ -410,7 +415,7 @@ class Plan:
             backlog.prefer_letter()
         return True
 
-    def _waits_for_replay(self, retry: Trial) -> bool:
+    def _waits_for_replay(self, retry: RetryState) -> bool:
         key = self.backlog.key_of(retry.position)
         return key is not None and self.is_blocked is not None and bool(self.is_blocked(key))
 
@@ -423,7 +428,7 @@ class Plan:
             else:
                 self.backlog.wait(retry)
 
-    def _end(self, position: Position) -> Flight:
+    def _end(self, position: Position) -> InFlightAttempt:
         """Remove an attempt from those in flight, and requeue the deferred messages."""
         flight = self._in_flight.pop(position)
         beside, self._deferred = self._deferred, []
@@ -431,7 +436,7 @@ class Plan:
             self.backlog.wait(retry)
         return flight
 
-    def _start(self, retry: Trial, now_s: float, *, urgent: bool = False) -> Attempt:
+    def _start(self, retry: RetryState, now_s: float, *, urgent: bool = False) -> Attempt:
         """Mark a single message as in flight."""
         if not retry.attempts and retry.first_s != now_s:
             # Nothing was sent last time, and age counts from the first attempt.
@@ -441,7 +446,7 @@ class Plan:
         probe = self.hold.held and not urgent
         if not urgent:
             self.hold.probing = probe
-        flight = Flight(retry, now_s, probe, (), self.hold.delivered, urgent)
+        flight = InFlightAttempt(retry, now_s, probe, (), self.hold.delivered, urgent)
         self._in_flight[retry.position] = flight
         return Attempt(retry.position, retry.attempts + 1)
 
@@ -474,7 +479,7 @@ class Plan:
         """Prioritize the letters at `places`, whose missing payloads have arrived."""
         self.backlog.prioritize_letters(places, now_s)
 
-    def _put_back(self, flight: Flight, due_s: float) -> None:
+    def _put_back(self, flight: InFlightAttempt, due_s: float) -> None:
         if flight.probe:
             self.hold.probing = False
         self.backlog.wait(replace(flight.trial, due_s=due_s, not_before_s=due_s))
@@ -554,7 +559,7 @@ class Plan:
         )  # fmt: skip
         return outcome
 
-    def _record_success(self, flight: Flight, now_s: float) -> None:
+    def _record_success(self, flight: InFlightAttempt, now_s: float) -> None:
         """Report a success to the breaker, and start recovery if it closes."""
         if flight.probe:
             self.hold.probing = False
@@ -566,7 +571,9 @@ class Plan:
             self.backlog.prioritize_retries(now_s, in_turns=self.hold.reopened_at_once)
             self._update_age_clock(now_s)
 
-    def _hear(self, answer: Answer, outcome: Outcome, flight: Flight, now_s: float) -> None:
+    def _hear(
+        self, answer: Answer, outcome: Outcome, flight: InFlightAttempt, now_s: float
+    ) -> None:
         """Report a failure to the breaker and the concurrency limiter.
 
         Local failures are ignored, as are those of letters other than probes: a letter has been
@@ -603,18 +610,22 @@ class Plan:
         if position > 0 and is_overload(answer):
             self._report_overload(answer, flight, now_s)
 
-    def _probe_failure_cause(self, answer: Answer) -> Blame:
+    def _probe_failure_cause(self, answer: Answer) -> ProbeFailureCause:
         """Return the probable cause of a failed probe."""
         if is_consumer_wide(answer):
-            return Blame.CONSUMER
+            return ProbeFailureCause.CONSUMER
         if not isinstance(answer, Answered):
-            return Blame.SILENCE if answer.kind is FailureKind.TIMEOUT else Blame.OVERLOAD
+            return (
+                ProbeFailureCause.SILENCE
+                if answer.kind is FailureKind.TIMEOUT
+                else ProbeFailureCause.OVERLOAD
+            )
         if not is_there(answer):
-            return Blame.CLIENT if answer.status == 429 else Blame.OVERLOAD
+            return ProbeFailureCause.CLIENT if answer.status == 429 else ProbeFailureCause.OVERLOAD
         if answer.status < 500:
-            return Blame.MESSAGE
+            return ProbeFailureCause.MESSAGE
         # Each probe of a consumer that is not idempotent costs a dead letter.
-        return Blame.HANDLER if self.rules.idempotent else Blame.OVERLOAD
+        return ProbeFailureCause.HANDLER if self.rules.idempotent else ProbeFailureCause.OVERLOAD
 
     @property
     def _has_no_alternative(self) -> bool:
@@ -626,7 +637,7 @@ class Plan:
         asked_s = answer.retry_after_s if isinstance(answer, Answered) else None
         return None if asked_s is None else self.rules.backoff.capped_retry_after_s(asked_s)
 
-    def _report_overload(self, answer: Answer, flight: Flight, now_s: float) -> None:
+    def _report_overload(self, answer: Answer, flight: InFlightAttempt, now_s: float) -> None:
         """Report an overload to the limiter, unless one message causes it repeatedly."""
         if len(self._too_much) < 2:
             self._too_much.add(flight.trial.position)
@@ -634,7 +645,7 @@ class Plan:
         if asked or not flight.trial.attempts:
             self.pace.overloaded(now_s, flight.started_s, asked=asked)
 
-    def _done(self, position: Position, retry: Trial) -> None:
+    def _done(self, position: Position, retry: RetryState) -> None:
         """Record a delivery."""
         if retry.attempts:
             self.revision += 1
@@ -649,7 +660,7 @@ class Plan:
         self._leave(position)
 
     def _failed(  # noqa: PLR0913  the last three are keywords
-        self, flight: Flight, retry: Trial, answer: Answer, outcome: Outcome, now_s: float,
+        self, flight: InFlightAttempt, retry: RetryState, answer: Answer, outcome: Outcome, now_s: float,
         draw: float, *, was_held: bool, batch_limit: int = 0, repeatable: bool = True,
     ) -> None:  # fmt: skip
         """Schedule a retry for a failed message, or dead-letter it.
@@ -690,7 +701,7 @@ class Plan:
         if reason is not None and not batch_limit:
             if retry.position > 0 or letter_number(retry.position) in self.backlog.letters_known:
                 status = answer.status if isinstance(answer, Answered) else 0
-                dead = Dead(
+                dead = PendingDeadLetter(
                     retry.position, reason, status, last_words(answer), attempts, retry.first_s,
                     now_s, uncounted, retry.aged_s, now_s + (self._asked_s(answer) or 0.0), may_repeat,
                 )  # fmt: skip
@@ -722,7 +733,7 @@ class Plan:
         refused = outcome is Outcome.RETRY and is_there(answer)
         return self.hold.evicts_head(now_s, refused=refused)
 
-    def set_aside(self, dead: Dead, now_s: float) -> None:
+    def set_aside(self, dead: PendingDeadLetter, now_s: float) -> None:
         """Keep a message waiting because there is no capacity for its dead letter.
 
         The delay grows with the number of such messages, so that about one per second is retried.
@@ -735,7 +746,7 @@ class Plan:
         due_s = now_s + min(self.rules.backoff.longest_s, 1.0 + len(self.aside))
         due_s = max(due_s, dead.not_before_s)
         self.backlog.wait(
-            Trial(
+            RetryState(
                 due_s, dead.position, dead.attempts, dead.spared, dead.first_s, dead.aged_s,
                 delivered=self.hold.delivered, not_before_s=due_s,
             )
@@ -754,7 +765,7 @@ class Plan:
 
     # --- For the next leader ----------------------------------------------------------------------
 
-    def remember(self, now_s: float) -> Remembered:
+    def remember(self, now_s: float) -> SavedSchedulerState:
         """Return the state to replicate for the next leader."""
         running = [
             replace(trial, due_s=now_s)
@@ -764,7 +775,7 @@ class Plan:
         ]
         # Include unproposed dead messages: their letters may find no capacity.
         dead = [
-            Trial(
+            RetryState(
                 max(now_s, each.not_before_s),
                 each.position,
                 each.attempts,
@@ -779,14 +790,14 @@ class Plan:
         if self.hold.held:
             tried = tuple(_without_backoff(trial, now_s) for trial in tried)
         held = self.hold.held or self.hold.was_held
-        return Remembered(self._age_clock.aged_s(now_s), tried, held)
+        return SavedSchedulerState(self._age_clock.aged_s(now_s), tried, held)
 
-    def _unqueued_retries(self) -> Iterable[Trial]:
+    def _unqueued_retries(self) -> Iterable[RetryState]:
         """Return the messages that are neither in the backlog nor in flight."""
         return chain(self._deferred, islice(self.blocked.values(), SAVED_RETRIES_MAX))
 
 
-def _without_backoff(retry: Trial, now_s: float) -> Trial:
+def _without_backoff(retry: RetryState, now_s: float) -> RetryState:
     """Return a message's retry state for the next leader while the circuit breaker is open.
 
     The backoff grew because the consumer is down, so only a Retry-After is passed on. Letters and
@@ -797,7 +808,7 @@ def _without_backoff(retry: Trial, now_s: float) -> Trial:
     return replace(retry, due_s=max(now_s, retry.not_before_s))
 
 
-def _inherited(remembered: Remembered, now_s: float) -> list[Trial]:
+def _inherited(remembered: SavedSchedulerState, now_s: float) -> list[RetryState]:
     """Return the previous leader's retry states. After an outage, due messages go before new ones."""
     return [
         replace(trial, delivered=FROM_EARLIER_LEADER, due_s=RECALLED_S)

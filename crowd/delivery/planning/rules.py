@@ -10,15 +10,15 @@ from msgspec.structs import replace
 from crowd.config import options
 from crowd.delivery.planning.backoff import Backoff
 from crowd.delivery.planning.order import Order
-from crowd.delivery.planning.outcome import Meanings
-from crowd.model.definition import BatchBounds
+from crowd.delivery.planning.outcome import StatusOverrides
+from crowd.model.definition import BatchLimits
 from crowd.model.definition import Breaker as BreakerDefinition
 
 if TYPE_CHECKING:
     from crowd.model.definition import ConsumerDefinition
 
 
-class Rules(msgspec.Struct, frozen=True):
+class SchedulerSettings(msgspec.Struct, frozen=True):
     """Scheduler settings. `holds_dead` means that a dead letter blocks its key.
 
     `batch` is None for one request per message. A totally ordered consumer gets batches of one:
@@ -29,14 +29,14 @@ class Rules(msgspec.Struct, frozen=True):
     concurrency: int
     adaptive: bool = False
     breaker: BreakerDefinition = BreakerDefinition()
-    answers: Meanings = Meanings()
+    answers: StatusOverrides = StatusOverrides()
     order: Order = Order()
     holds_dead: bool = False
-    batch: BatchBounds | None = None
+    batch: BatchLimits | None = None
     idempotent: bool = True
 
     @classmethod
-    def from_definition(cls, definition: ConsumerDefinition) -> Rules:
+    def from_definition(cls, definition: ConsumerDefinition) -> SchedulerSettings:
         """Return a definition's settings; raise ValueError if its order is invalid."""
         order, batch = Order.from_text(definition.order), definition.batch
         if batch is not None and order.by == "all":
@@ -46,7 +46,7 @@ class Rules(msgspec.Struct, frozen=True):
             definition.concurrency,
             definition.adaptive,
             definition.breaker,
-            Meanings.of(definition),
+            StatusOverrides.of(definition),
             order,
             definition.on_dead == "hold",
             batch,

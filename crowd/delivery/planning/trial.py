@@ -16,7 +16,7 @@ from crowd.model.message import Position
 _LETTERS: Final = -(2**62)  # larger in magnitude than any letter number
 
 FROM_EARLIER_LEADER: Final = -1
-"""Sentinel for `Trial.delivered`: the last failure happened under an earlier leader."""
+"""Sentinel for `RetryState.delivered`: the last failure happened under an earlier leader."""
 
 DeathReason: TypeAlias = Literal["answer", "attempts", "age", "undeliverable", "window"]
 
@@ -43,7 +43,7 @@ class Attempt(msgspec.Struct, frozen=True, gc=False):
         return letter_number(self.position)
 
 
-class Trial(msgspec.Struct, order=True, frozen=True, gc=False):
+class RetryState(msgspec.Struct, order=True, frozen=True, gc=False):
     """A message's retry state. Instances sort by due time.
 
     - `attempts`: attempts made, of which `spared` do not count towards a limit.
@@ -66,22 +66,22 @@ class Trial(msgspec.Struct, order=True, frozen=True, gc=False):
     not_before_s: float = -math.inf
 
 
-class Flight(msgspec.Struct, frozen=True, gc=False):
+class InFlightAttempt(msgspec.Struct, frozen=True, gc=False):
     """An attempt in flight, with the message's prior retry state.
 
     `batch_members` are the other messages in the batch. `delivered` is the consumer's delivery count at the
     start. It is `urgent` if it went ahead of the breaker or the backlog for a waiting client.
     """
 
-    trial: Trial
+    trial: RetryState
     started_s: float
     probe: bool
-    batch_members: tuple[Trial, ...] = ()
+    batch_members: tuple[RetryState, ...] = ()
     delivered: int = 0
     urgent: bool = False
 
 
-class Dead(msgspec.Struct, frozen=True, gc=False):
+class PendingDeadLetter(msgspec.Struct, frozen=True, gc=False):
     """A message to be dead-lettered, with the metadata for its letter.
 
     It is not retried unless it was parked: then `reason` is ``window`` and the last response is
@@ -102,10 +102,10 @@ class Dead(msgspec.Struct, frozen=True, gc=False):
     repeatable: bool = True
 
 
-class Remembered(msgspec.Struct, frozen=True):
+class SavedSchedulerState(msgspec.Struct, frozen=True):
     """Scheduler state passed to the next leader. Times are on the local scheduler's clock."""
 
     aged_s: float
-    trials: tuple[Trial, ...]
+    trials: tuple[RetryState, ...]
     held: bool = False
     """Whether the circuit breaker was open."""

@@ -29,11 +29,11 @@ from crowd.config.destinations.amqp import EXCHANGE, QUEUE, ROUTING_KEY, broker_
 from crowd.delivery.planning.outcome import CONFIRMED, Failed
 from crowd.delivery.queues.amqp_connection import AMQPConnection
 from crowd.delivery.queues.login import AGE_S, QueueLogin
-from crowd.delivery.queues.parcel import Packing
-from crowd.delivery.queues.shipment import Shipment
-from crowd.http.client.endpoint import CONNECT_S, ReachingEndpoint, SecureEndpoint
+from crowd.delivery.queues.parcel import RecordEncoder
+from crowd.delivery.queues.shipment import PendingBatch
+from crowd.http.client.endpoint import CONNECT_S, FilteredEndpoint, SecureEndpoint
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import ReachNetworks
+from crowd.http.client.reach import EgressFilter
 from crowd.http.client.tls import ConsumerTLS, words_of
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 from crowd.sockets.words import describe_failure
@@ -44,9 +44,9 @@ if TYPE_CHECKING:
     from twisted.python.failure import Failure
 
     from crowd.delivery.planning.outcome import Answer
-    from crowd.delivery.queues.parcel import Parcel
+    from crowd.delivery.queues.parcel import QueueRecord
     from crowd.http.client.endpoint import ClientEndpoint
-    from crowd.http.client.request import Naming
+    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message
 
@@ -74,7 +74,7 @@ _FENCED: Final = Failed(FailureKind.FENCED, "this node may no longer lead")
 _FULL: Final = Failed(FailureKind.BUSY, "the queue takes no more for now")
 
 
-def properties_of(queue_record: Parcel) -> BasicProperties:
+def properties_of(queue_record: QueueRecord) -> BasicProperties:
     """Return the AMQP properties and headers of a record."""
     headers: dict[str, Any] = {}
     content_type = None
@@ -108,12 +108,12 @@ class _Channel:
     delivery tag, until it has a result. Both are empty once `is_over` is true.
     """
 
-    def __init__(self, sender: AMQPCourier, login: tuple[str, str]) -> None:
+    def __init__(self, sender: AMQPSender, login: tuple[str, str]) -> None:
         """Start connecting."""
         self._sender = sender
         self._channel: Any = None
-        self._waiting: list[Shipment[Parcel]] = []
-        self._unconfirmed: dict[int, tuple[Shipment[Parcel], int]] = {}
+        self._waiting: list[PendingBatch[QueueRecord]] = []
+        self._unconfirmed: dict[int, tuple[PendingBatch[QueueRecord], int]] = {}
         self._sent = 0
         self._returned: set[str] = set()  # ids of unroutable messages
         self._blocked = ""  # the broker's reason while it blocks the connection
@@ -143,7 +143,7 @@ class _Channel:
         """
         return not self._blocked and self._made_s <= self._sender.reactor.seconds() - AGE_S
 
-    def send(self, pending_batch: Shipment[Parcel]) -> None:
+    def send(self, pending_batch: PendingBatch[QueueRecord]) -> None:
         """Publish a batch now, or when the channel opens."""
         if self._end is not None:  # the egress filter can fail the connection immediately
             pending_batch.answer_all(self._end)
@@ -183,7 +183,7 @@ class _Channel:
 
     # --- Messages -----------------------------------------------------------------------------------
 
-    def _publish(self, pending_batch: Shipment[Parcel]) -> None:
+    def _publish(self, pending_batch: PendingBatch[QueueRecord]) -> None:
         sender = self._sender
         if not sender.may_send():  # the lease may expire during a connect or a process pause
             pending_batch.answer_all(_FENCED)
@@ -304,7 +304,7 @@ class _Channel:
         return len(pending_batch.items[number].body)
 
 
-class AMQPCourier:
+class AMQPSender:
     """A `ports.Courier` that publishes to a RabbitMQ queue or exchange."""
 
     def __init__(
@@ -326,22 +326,24 @@ class AMQPCourier:
             f"there is no queue {queue!r}" if queue
             else f"no queue is bound to exchange {exchange!r} for routing key {self.routing_key!r}",
         )  # fmt: skip
-        bounds = ReachNetworks(definition.reach)
-        self.endpoint: ClientEndpoint = ReachingEndpoint(reactor, broker.host, broker.port, bounds)
+        bounds = EgressFilter(definition.reach)
+        self.endpoint: ClientEndpoint = FilteredEndpoint(reactor, broker.host, broker.port, bounds)
         if broker.secure:
             tls = ConsumerTLS(reactor, broker.host, definition.proof)
             self.endpoint = SecureEndpoint(self.endpoint, tls)
         self._broker, self._name = broker, definition.name
-        self._encoder = Packing(definition)
+        self._encoder = RecordEncoder(definition)
         self._login = QueueLogin(definition, reactor.seconds)
         self._lines: list[_Channel] = []  # the last one gets new messages; the others drain
         self._is_closed = False
 
-    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
         """Send one message. The Deferred fires with the result and never fails."""
         return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
 
-    def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
         """Send a batch. The Deferred fires with one result per message, in order."""
         if self._is_closed:
             return succeed([_STOPPED] * len(items))
@@ -352,7 +354,7 @@ class AMQPCourier:
                 return succeed([Failed(FailureKind.UNSIGNED, str(error))] * len(items))
             self._finish()
             self._lines.append(_Channel(self, login))
-        pending_batch = Shipment([self._encoder.queue_record(*item) for item in items])
+        pending_batch = PendingBatch([self._encoder.queue_record(*item) for item in items])
         self._lines[-1].send(pending_batch)
         return pending_batch.answered
 

@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 @implementer(IReadDescriptor)
-class GuestLoop(asyncio.SelectorEventLoop):
+class ReactorDrivenLoop(asyncio.SelectorEventLoop):
     """An asyncio loop whose epoll descriptor is watched by a Twisted reactor."""
 
     def __init__(self, reactor: Any) -> None:
@@ -118,17 +118,17 @@ class GuestLoop(asyncio.SelectorEventLoop):
             self._schedule_iteration(when)
 
 
-_loops: Final[dict[int, GuestLoop]] = {}
+_loops: Final[dict[int, ReactorDrivenLoop]] = {}
 
 
-def asyncio_loop_for(reactor: Any) -> GuestLoop:
+def asyncio_loop_for(reactor: Any) -> ReactorDrivenLoop:
     """Return the reactor's asyncio loop, creating it on first use."""
     loop = _loops.get(id(reactor))
     if loop is None:
-        loop = _loops[id(reactor)] = GuestLoop(reactor)
+        loop = _loops[id(reactor)] = ReactorDrivenLoop(reactor)
     return loop
 
 
-def run(loop: GuestLoop, coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
+def run(loop: ReactorDrivenLoop, coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
     """Run a coroutine on `loop`. Cancelling the Deferred cancels the coroutine."""
     return Deferred.fromFuture(loop.create_task(coroutine))

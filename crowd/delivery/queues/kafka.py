@@ -18,12 +18,12 @@ from twisted.internet.defer import succeed
 
 from crowd.config.destinations.kafka import MECHANISM, SECURE, TOPIC, brokers_of
 from crowd.delivery.planning.outcome import Failed
-from crowd.delivery.queues.kafka_line import FENCED, STOPPED, KafkaLine, KafkaRecord
+from crowd.delivery.queues.kafka_line import FENCED, STOPPED, KafkaClient, KafkaRecord
 from crowd.delivery.queues.login import AGE_S, QueueLogin
-from crowd.delivery.queues.parcel import Packing
+from crowd.delivery.queues.parcel import RecordEncoder
 from crowd.http.client.endpoint import CONNECT_S
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import ReachNetworks
+from crowd.http.client.reach import EgressFilter
 from crowd.model.errors import SecretUnreadableError
 
 if TYPE_CHECKING:
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.planning.outcome import Answer
-    from crowd.delivery.queues.parcel import Parcel
-    from crowd.http.client.request import Naming
+    from crowd.delivery.queues.parcel import QueueRecord
+    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message
 
@@ -44,7 +44,7 @@ _RECORD_BYTES_MAX: Final = 64 << 20
 _EVENT: Final = re.compile(r"\Ace-")
 
 
-def record_of(queue_record: Parcel) -> KafkaRecord:
+def record_of(queue_record: QueueRecord) -> KafkaRecord:
     """Convert a record to a Kafka value, key and headers.
 
     Header names are lower-cased, because they are case-sensitive in Kafka. Event attributes are
@@ -85,7 +85,7 @@ def settings_of(definition: ConsumerDefinition, login: tuple[str, str] | None) -
         "topic.metadata.propagation.max.ms": 0,  # do not wait for a missing topic
         "partitioner": "murmur2_random",  # same partitions as the Java producer
         "enable.metrics.push": False,
-        "log_level": 0,  # `KafkaLine` handles the errors
+        "log_level": 0,  # `KafkaClient` handles the errors
         "security.protocol": f"SASL_{transport}" if login else transport,
         "ssl.ca.location": tls_config.authority,
         "ssl.certificate.location": tls_config.certificate,
@@ -97,7 +97,7 @@ def settings_of(definition: ConsumerDefinition, login: tuple[str, str] | None) -
     return {name: value for name, value in settings.items() if value is not None}
 
 
-def _egress_refusal(brokers: Sequence[tuple[str, int]], bounds: ReachNetworks) -> str | None:
+def _egress_refusal(brokers: Sequence[tuple[str, int]], bounds: EgressFilter) -> str | None:
     """Return why the egress filter forbids one of `brokers`, or None. Blocks on DNS lookups."""
     for host, port in brokers:
         try:
@@ -113,7 +113,7 @@ def _egress_refusal(brokers: Sequence[tuple[str, int]], bounds: ReachNetworks) -
     return None
 
 
-class KafkaCourier:
+class KafkaSender:
     """A `ports.Courier` that produces to a Kafka topic."""
 
     def __init__(
@@ -127,19 +127,23 @@ class KafkaCourier:
         self._reactor, self._may_send, self._spent = reactor, may_send, spent
         self._definition, self._topic = definition, TOPIC.of(definition) or ""
         self._egress_refusal = partial(
-            _egress_refusal, brokers_of(definition.url), ReachNetworks(definition.reach)
+            _egress_refusal, brokers_of(definition.url), EgressFilter(definition.reach)
         )
-        self._encoder = Packing(definition)
+        self._encoder = RecordEncoder(definition)
         self._login = QueueLogin(definition, reactor.seconds)
         self._known: tuple[str, str] | None = None  # the login that the clients use
-        self._lines: dict[bool, KafkaLine] = {}  # the key is whether it sends one record per batch
+        self._lines: dict[
+            bool, KafkaClient
+        ] = {}  # the key is whether it sends one record per batch
         self._is_closed = False
 
-    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
         """Send one message. The Deferred fires with the result and never fails."""
         return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
 
-    def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
         """Send a batch. The Deferred fires with one result per message, in order."""
         records = [record_of(self._encoder.queue_record(*item)) for item in items]
         return self._send(records, alone=False).addCallback(self._answered, records)
@@ -174,7 +178,7 @@ class KafkaCourier:
             client.finish()
         return answered
 
-    def _line(self, *, alone: bool) -> KafkaLine:
+    def _line(self, *, alone: bool) -> KafkaClient:
         """Return a usable client. Raises SecretUnreadableError if the login cannot be read."""
         login = self._login.current()
         if login != self._known:
@@ -188,7 +192,7 @@ class KafkaCourier:
             settings = settings_of(self._definition, login)
             if alone:
                 settings["batch.num.messages"] = 1
-            client = self._lines[alone] = KafkaLine(
+            client = self._lines[alone] = KafkaClient(
                 self._reactor,
                 self._topic,
                 settings,

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from confluent_kafka import KafkaError, KafkaException, Producer
 
 from crowd.delivery.planning.outcome import CONFIRMED, Failed
-from crowd.delivery.queues.shipment import Shipment
+from crowd.delivery.queues.shipment import PendingBatch
 from crowd.http.client.failure import FailureKind
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class KafkaRecord(NamedTuple):
     headers: list[tuple[str, str | bytes | None]]
 
 
-class KafkaLine:
+class KafkaClient:
     """A producer for one topic, which is retired after an error that affects all records."""
 
     def __init__(
@@ -95,7 +95,7 @@ class KafkaLine:
         self._reactor, self._topic, self._settings = reactor, topic, settings
         self._refusal, self._may_send, self._spent = refusal, may_send, spent
         self._producer: Producer | None = None
-        self._waiting: list[Shipment[KafkaRecord]] = []  # sent before the producer was created
+        self._waiting: list[PendingBatch[KafkaRecord]] = []  # sent before the producer was created
         self._left = 0  # records without a result
         self._end: Failed | None = None  # the failure that stopped this client
         self._is_last = False
@@ -106,7 +106,7 @@ class KafkaLine:
             FailureKind.CONNECT, f"no broker answers; {_NO_RESPONSE_HINTS[protocol]}"
         )  # the latest connection failure
         self._reports: list[
-            tuple[Shipment[KafkaRecord], int, KafkaError | None]
+            tuple[PendingBatch[KafkaRecord], int, KafkaError | None]
         ] = []  # used only by the polling thread
         self._errors: list[KafkaError] = []  # likewise
         threading.Thread(target=self._run, name="kafka", daemon=True).start()
@@ -118,7 +118,7 @@ class KafkaLine:
 
     def send(self, records: Sequence[KafkaRecord]) -> Deferred[list[Answer]]:
         """Send one or more records. The Deferred fires with one result per record."""
-        pending_batch = Shipment(records)
+        pending_batch = PendingBatch(records)
         self._left += len(records)
         if self._producer is None and self._end is None:
             self._waiting.append(pending_batch)
@@ -152,7 +152,7 @@ class KafkaLine:
         for pending_batch in waiting:
             self._write(pending_batch)
 
-    def _write(self, pending_batch: Shipment[KafkaRecord]) -> None:
+    def _write(self, pending_batch: PendingBatch[KafkaRecord]) -> None:
         end = self._end or (None if self._may_send() else FENCED)
         for number, (value, key, headers) in enumerate(pending_batch.items):
             if end is not None or self._producer is None:
@@ -166,13 +166,15 @@ class KafkaLine:
             except KafkaException as error:
                 self._answer(pending_batch, number, self._classify_error(error.args[0]))
 
-    def _answer(self, pending_batch: Shipment[KafkaRecord], number: int, answer: Answer) -> None:
+    def _answer(
+        self, pending_batch: PendingBatch[KafkaRecord], number: int, answer: Answer
+    ) -> None:
         self._left -= 1
         pending_batch.answer(number, answer)
 
     def _hear(
         self,
-        reports: list[tuple[Shipment[KafkaRecord], int, KafkaError | None]],
+        reports: list[tuple[PendingBatch[KafkaRecord], int, KafkaError | None]],
         errors: list[KafkaError],
     ) -> None:
         """Handle the delivery reports and errors of one poll."""
@@ -235,6 +237,10 @@ class KafkaLine:
         producer.close()
 
     def _on_delivery_report(
-        self, pending_batch: Shipment[KafkaRecord], number: int, error: KafkaError | None, _: Any
+        self,
+        pending_batch: PendingBatch[KafkaRecord],
+        number: int,
+        error: KafkaError | None,
+        _: Any,
     ) -> None:
         self._reports.append((pending_batch, number, error))

@@ -14,12 +14,12 @@ from crowd.delivery.forms.event import as_binary, as_structured
 from crowd.delivery.planning.order import ALL, Order
 
 if TYPE_CHECKING:
-    from crowd.http.client.request import Naming
+    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message, Position
 
 
-class Parcel(msgspec.Struct, frozen=True, gc=False):
+class QueueRecord(msgspec.Struct, frozen=True, gc=False):
     """One message, encoded for a queue or table.
 
     ``key`` is the ordering key, if any: records with the same key are delivered in order.
@@ -43,7 +43,7 @@ def as_text(value: str) -> str:
         return value
 
 
-class Packing:
+class RecordEncoder:
     """Encoder of one consumer's messages into records."""
 
     def __init__(self, definition: ConsumerDefinition) -> None:
@@ -55,7 +55,7 @@ class Packing:
             "cloudevents-structured": as_structured,
         }.get(definition.form)
 
-    def queue_record(self, message: Message, metadata: Naming) -> Parcel:
+    def queue_record(self, message: Message, metadata: DeliveryMetadata) -> QueueRecord:
         """Encode a message as a record."""
         key = ALL if self._order.by == "all" else self._order.value(message)
         passed = self._passed
@@ -68,4 +68,6 @@ class Packing:
             if name.lower() in passed
             or (self._event is not None and name.lower().startswith(b"ce-"))
         )
-        return Parcel(metadata.id, metadata.position, key, headers, message.body, metadata.replay)
+        return QueueRecord(
+            metadata.id, metadata.position, key, headers, message.body, metadata.replay
+        )

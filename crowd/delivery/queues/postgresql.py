@@ -25,11 +25,11 @@ from crowd.config.destinations.postgresql import TABLE, TLS, address
 from crowd.delivery.planning.outcome import CONFIRMED, Failed
 from crowd.delivery.queues.guest import asyncio_loop_for, run
 from crowd.delivery.queues.login import AGE_S, QueueLogin
-from crowd.delivery.queues.parcel import Packing, as_text
-from crowd.http.client.endpoint import CONNECT_S, ReachingEndpoint
+from crowd.delivery.queues.parcel import RecordEncoder, as_text
+from crowd.http.client.endpoint import CONNECT_S, FilteredEndpoint
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import ReachNetworks
-from crowd.model.definition import Proof
+from crowd.http.client.reach import EgressFilter
+from crowd.model.definition import TlsFiles
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
 from crowd.sockets.tls import describe_verify_error
 
@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.planning.outcome import Answer
-    from crowd.delivery.queues.parcel import Parcel
-    from crowd.http.client.request import Naming
+    from crowd.delivery.queues.parcel import QueueRecord
+    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message
 
@@ -200,7 +200,7 @@ class _TLSContext(ssl.SSLContext):
         return super().wrap_bio(*args, **others)
 
 
-def _tls_file_times(tls_config: Proof) -> tuple[int, ...]:
+def _tls_file_times(tls_config: TlsFiles) -> tuple[int, ...]:
     """Return the modification time of each TLS file, or 0 if it is missing."""
     named = (tls_config.authority, tls_config.certificate, tls_config.private_key)
     paths = [Path(each) for each in named if each is not None]
@@ -208,7 +208,7 @@ def _tls_file_times(tls_config: Proof) -> tuple[int, ...]:
 
 
 @lru_cache(64)  # loading the system's CAs takes OpenSSL 70 ms
-def secure(host: str, tls_config: Proof, changes: tuple[int, ...]) -> _TLSContext:
+def secure(host: str, tls_config: TlsFiles, changes: tuple[int, ...]) -> _TLSContext:
     """Return a cached TLS context for `host`. The file times `changes` invalidate the cache.
 
     Raises AttemptFailedError, naming the configuration key, if a file is unusable.
@@ -235,7 +235,7 @@ def _unusable(key: str, path: str | None, error: OSError) -> AttemptFailedError:
     return AttemptFailedError(FailureKind.TLS, f"tls.{key} {path}: {error.strerror or error}")
 
 
-def _row(queue_record: Parcel, *, as_bytes: bool) -> tuple[Any, ...]:
+def _row(queue_record: QueueRecord, *, as_bytes: bool) -> tuple[Any, ...]:
     headers: dict[str, str] = {}
     for field, octets in queue_record.headers:
         name, value = field.lower(), as_text(octets)
@@ -292,7 +292,7 @@ class _Session:
                 reason = f"column {name} of {self._table} is {found}; expected {' or '.join(sorted(fit))}"
                 raise AttemptFailedError(FailureKind.MISPLACED, reason)
 
-    async def insert(self, records: Sequence[Parcel]) -> None:
+    async def insert(self, records: Sequence[QueueRecord]) -> None:
         """Insert all records atomically, or raise."""
         try:
             await self._write(records)
@@ -312,7 +312,7 @@ class _Session:
             reason = f"column {name} of {self._table} is required and has no default; expected one, as crowd does not write it"
             raise AttemptFailedError(FailureKind.MISPLACED, reason) from None
 
-    async def _write(self, records: Sequence[Parcel]) -> None:
+    async def _write(self, records: Sequence[QueueRecord]) -> None:
         if self._is_pooled or self._insert is None:
             await self._prepare()
         rows = [_row(queue_record, as_bytes=self._types[-1] == "bytea") for queue_record in records]
@@ -333,7 +333,7 @@ class _Session:
             return
 
 
-class PostgreSQLCourier:
+class PostgreSQLSender:
     """A `ports.Courier` that inserts into one PostgreSQL table.
 
     A batch is one transaction, so all its messages have the same result.
@@ -350,13 +350,13 @@ class PostgreSQLCourier:
         self._host, self._port, self._database = address(definition.url)
         self._table = TABLE.of(definition) or ""
         self._tls_config = definition.proof
-        self._is_secure = TLS.of(definition) or definition.proof != Proof()
+        self._is_secure = TLS.of(definition) or definition.proof != TlsFiles()
         self._timeout_s = definition.timeout_us / 1e6
         self._may_send = may_send
-        self._encoder = Packing(definition)
+        self._encoder = RecordEncoder(definition)
         self._login = QueueLogin(definition, reactor.seconds)
-        bounds = ReachNetworks(definition.reach)
-        self._endpoint = ReachingEndpoint(reactor, self._host, self._port, bounds)
+        bounds = EgressFilter(definition.reach)
+        self._endpoint = FilteredEndpoint(reactor, self._host, self._port, bounds)
         self._loop = asyncio_loop_for(reactor)
         self._loop.spent = spent
         self._slots = asyncio.Semaphore(min(definition.concurrency, CONNECTIONS_MAX))
@@ -365,11 +365,13 @@ class PostgreSQLCourier:
         self._under_way: set[Deferred[Answer]] = set()
         self._is_closed = False
 
-    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
         """Insert one message. The Deferred fires with the result and never fails."""
         return self.attempt_batch(((message, metadata),)).addCallback(itemgetter(0))
 
-    def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
         """Insert a batch. The Deferred fires with the same result for each message."""
         answered = run(self._loop, self._attempt(items))
         self._under_way.add(answered)
@@ -391,7 +393,7 @@ class PostgreSQLCourier:
         for answered in [*self._under_way]:
             answered.cancel()
 
-    async def _attempt(self, items: Sequence[tuple[Message, Naming]]) -> Answer:
+    async def _attempt(self, items: Sequence[tuple[Message, DeliveryMetadata]]) -> Answer:
         session: _Session | None = None
         answer: Answer
         late = Failed(FailureKind.BUSY, "no connection came free in time")

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Shipment(Generic[T]):
+class PendingBatch(Generic[T]):
     """A batch in flight. `answered` fires once every item has a result."""
 
     __slots__ = ("_answers", "_left", "answered", "due_s", "items")

@@ -21,9 +21,9 @@ from crowd.config.destinations.sqs import SESSION_TOKEN, queue_of
 from crowd.delivery.courier import make_pool
 from crowd.delivery.planning.outcome import CONFIRMED, Failed
 from crowd.delivery.queues.aws import AccessKey
-from crowd.delivery.queues.parcel import Packing, as_text
+from crowd.delivery.queues.parcel import RecordEncoder, as_text
 from crowd.http.client.client import Client
-from crowd.http.client.delivery import Delivery
+from crowd.http.client.delivery import BufferedExchange
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.request import parse_destination
 from crowd.model.errors import AttemptFailedError, SecretUnreadableError
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 
     from crowd.config.destinations.sqs import Queue
     from crowd.delivery.planning.outcome import Answer
-    from crowd.delivery.queues.parcel import Parcel
+    from crowd.delivery.queues.parcel import QueueRecord
     from crowd.http.client.pool import Pool
-    from crowd.http.client.request import Naming
+    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.definition import ConsumerDefinition
     from crowd.model.message import Message
 
@@ -62,11 +62,11 @@ _MESSAGE_ERRORS: Final = frozenset(
 _TRY_LATER: Final = re.compile("Throttl|Internal|Unavailable|LimitExceeded")
 
 
-class _Taken(msgspec.Struct):
+class _SuccessfulEntry(msgspec.Struct):
     id: str = msgspec.field(name="Id")
 
 
-class _Refused(_Taken):
+class _FailedEntry(_SuccessfulEntry):
     code: str = msgspec.field(name="Code")
     message: str = msgspec.field(name="Message", default="")
 
@@ -74,8 +74,8 @@ class _Refused(_Taken):
 class _Result(msgspec.Struct):
     """Body of a 200 response, with a result for each message."""
 
-    taken: list[_Taken] = msgspec.field(name="Successful", default_factory=list)
-    refused: list[_Refused] = msgspec.field(name="Failed", default_factory=list)
+    taken: list[_SuccessfulEntry] = msgspec.field(name="Successful", default_factory=list)
+    refused: list[_FailedEntry] = msgspec.field(name="Failed", default_factory=list)
 
 
 class _Error(msgspec.Struct):
@@ -92,7 +92,7 @@ class Entry(msgspec.Struct, frozen=True):
     size: int
 
 
-def entry_of(queue_record: Parcel, *, is_fifo: bool, replay: str) -> Entry:
+def entry_of(queue_record: QueueRecord, *, is_fifo: bool, replay: str) -> Entry:
     """Convert a record to an SQS entry. `replay` makes a replay's deduplication id distinct."""
     attributes: dict[str, str] = {}
     for name, octets in queue_record.headers:
@@ -127,7 +127,7 @@ def entry_of(queue_record: Parcel, *, is_fifo: bool, replay: str) -> Entry:
     return Entry(fields, len(counted) + len("String") * len(attributes))
 
 
-def _group(queue_record: Parcel) -> str:
+def _group(queue_record: QueueRecord) -> str:
     """Return the FIFO message group: the ordering key or id, hashed if SQS would refuse it."""
     key = queue_record.id.encode("ascii") if queue_record.key is None else queue_record.key
     return key.decode("ascii") if _GROUP.match(key) else sha256(key).hexdigest()
@@ -162,7 +162,7 @@ def failure_of(status: int, code: str, reason: str) -> Failed:
     return Failed(kind, ": ".join(filter(None, (name, reason.partition("\n")[0].rstrip(".")))))
 
 
-class SQSCourier:
+class SQSSender:
     """A `ports.Courier` that sends to one SQS queue."""
 
     def __init__(
@@ -172,7 +172,7 @@ class SQSCourier:
         """Post to `path`, with `host` as the Host header. `wall_s` gives Unix time for signing."""
         self._pool = pool
         self._client = Client(pool)
-        self._encoder = Packing(definition)
+        self._encoder = RecordEncoder(definition)
         self._name = definition.name
         self._queue = queue
         self._host = host
@@ -180,11 +180,13 @@ class SQSCourier:
         self._key = key
         self._wall_s = wall_s
 
-    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
         """Send one message. The Deferred fires with the result and never fails."""
         return self.attempt_batch([(message, metadata)]).addCallback(lambda answers: answers[0])
 
-    def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
         """Send a batch in as many requests as needed, and fire with one result per message."""
         entries = [
             entry_of(
@@ -205,7 +207,9 @@ class SQSCourier:
             "Entries": [{"Id": str(n), **entry.fields} for n, entry in enumerate(entries)],
         })  # fmt: skip
         try:
-            response = await self._client.ask(Delivery(self._head(body), body, ANSWER_BYTES_MAX))
+            response = await self._client.ask(
+                BufferedExchange(self._head(body), body, ANSWER_BYTES_MAX)
+            )
         except SecretUnreadableError as error:
             return [Failed(FailureKind.UNSIGNED, str(error))] * len(entries)
         except AttemptFailedError as error:
@@ -264,11 +268,11 @@ def make_sender(
     may_send: Callable[[], bool],
     spent: Callable[[float], None],
     wall_s: Callable[[], float] = time.time,
-) -> SQSCourier:
+) -> SQSSender:
     """Return an SQS sender. See `crowd.delivery.couriers.courier_to` for the arguments."""
     queue = queue_of(definition)
     destination = parse_destination(queue.endpoint, None)
     pool = make_pool(reactor, destination, definition, may_send, spent)
     key = AccessKey(definition, SESSION_TOKEN.of(definition), reactor.seconds)
     host, path = destination.authority.decode("ascii"), destination.prefix.decode("ascii") + "/"
-    return SQSCourier(pool, definition, queue, host, path, key, wall_s)
+    return SQSSender(pool, definition, queue, host, path, key, wall_s)

@@ -14,19 +14,21 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from crowd.delivery.planning.outcome import Answer
-    from crowd.http.client.request import Naming
+    from crowd.http.client.request import DeliveryMetadata
     from crowd.model.message import Message
 
 
-class VoidCourier:
+class VoidSender:
     """A `ports.Courier` that reports every message as delivered without sending it."""
 
-    def attempt(self, message: Message, metadata: Naming) -> Deferred[Answer]:
+    def attempt(self, message: Message, metadata: DeliveryMetadata) -> Deferred[Answer]:
         """Report the message as delivered."""
         del message, metadata
         return succeed(CONFIRMED)
 
-    def attempt_batch(self, items: Sequence[tuple[Message, Naming]]) -> Deferred[list[Answer]]:
+    def attempt_batch(
+        self, items: Sequence[tuple[Message, DeliveryMetadata]]
+    ) -> Deferred[list[Answer]]:
         """Report every message as delivered."""
         return succeed([CONFIRMED] * len(items))
 

@@ -10,7 +10,7 @@ change what it forwards, so this module turns them off through treq's public par
 The request's bytes travel as its body, in an `Exchange`, and the pool writes them unchanged. They
 cannot travel as treq's other arguments: treq upper-cases the method and adds ``Accept-Encoding``,
 and Twisted's ``Headers`` loses the order and case of header names. treq decodes gzip only if
-``response.headers`` has a ``Content-Encoding``, which it never has here (see `BareAnswer`).
+``response.headers`` has a ``Content-Encoding``, which it never has here (see `BaseResponse`).
 
 See docs/internals/decisions/0007-treq-over-own-agent.md.
 """

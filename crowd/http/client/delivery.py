@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.python.failure import Failure
 from twisted.web.client import ResponseDone
 
-from crowd.http.client.exchange import BareAnswer, Exchange
+from crowd.http.client.exchange import BaseResponse, Exchange
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.odd_head import mended
 from crowd.http.client.request import CONNECTION_CLOSE
@@ -40,7 +40,7 @@ _RETRY_AFTER: Final = b"retry-after"
 _KEPT_HEADERS: Final = frozenset({_RETRY_AFTER, b"date", b"location"})
 
 
-class KeptAnswer(BareAnswer):
+class BufferedResponse(BaseResponse):
     """A buffered response, whose body may be truncated.
 
     `headers` is populated only for a non-2xx status or with Retry-After. `fields` has all headers
@@ -70,8 +70,8 @@ class KeptAnswer(BareAnswer):
         protocol.connectionLost(failure)
 
 
-class Delivery(Exchange):
-    """One request to a consumer; fires with a `KeptAnswer`.
+class BufferedExchange(Exchange):
+    """One request to a consumer; fires with a `BufferedResponse`.
 
     Up to `body_max` bytes of the body are kept. With 0, only the start of a non-2xx body is kept.
     `awaited` means that a client is waiting for the whole response. If `body_max` is set without
@@ -184,9 +184,9 @@ class Delivery(Exchange):
         is_enough = connection.status >= 300 or self.awaited or not self.body_max
         return connection.head_complete and is_enough
 
-    def _answer(self, connection: ClientConnection) -> KeptAnswer:
+    def _answer(self, connection: ClientConnection) -> BufferedResponse:
         """Return the response received so far, and release its slot."""
         if self.slots is not None:
             self.slots.release(connection)
         body, self._body = b"".join(self._body or ()), None
-        return KeptAnswer(connection, body, whole=connection.whole and not self._is_truncated)
+        return BufferedResponse(connection, body, whole=connection.whole and not self._is_truncated)

@@ -1,7 +1,7 @@
 # ruff: noqa: N802 - Twisted's names
 """The upstream side of a pass-through request: both bodies stream, independently of each other.
 
-Extends `Read` with a streamed request body, ``Expect: 100-continue`` (RFC 9110, 10.1.1), responses that
+Extends `StreamingExchange` with a streamed request body, ``Expect: 100-continue`` (RFC 9110, 10.1.1), responses that
 arrive before the request body has ended (RFC 9112, 9.5) and WebSocket tunnels (RFC 6455, 4).
 
 Invariants: the request is written to at most one connection. The upstream sees the end of the request body
@@ -13,11 +13,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Protocol
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.read import Read
+from crowd.http.client.read import StreamingExchange
 
 if TYPE_CHECKING:
     from crowd.http.client.connection import ClientConnection
-    from crowd.http.client.read import StreamedAnswer
+    from crowd.http.client.read import StreamedResponse
     from crowd.model.errors import AttemptFailedError
 
 REUSE_WITHIN_S: Final = 1.0
@@ -65,7 +65,7 @@ def hop_headers(source: BodySource | None, *, upgrades: bool) -> list[bytes]:
     return [framing, b"Expect: 100-continue"] if source.expects_continue else [framing]
 
 
-class DuplexExchange(Read):
+class DuplexExchange(StreamingExchange):
     """One pass-through request. `source` is its streamed body or, if it `upgrades`, the client's frames."""
 
     is_duplex = True
@@ -189,7 +189,7 @@ class DuplexExchange(Read):
         else:
             super().broke(connection, error)
 
-    def _complete(self, connection: ClientConnection, answer: StreamedAnswer) -> None:
+    def _complete(self, connection: ClientConnection, answer: StreamedResponse) -> None:
         source = self._source
         if source is None or self.upgrades:
             self._detach()

@@ -22,7 +22,7 @@ from twisted.internet.interfaces import (
 from zope.interface import implementer
 
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import ReachNetworks, parse_ip
+from crowd.http.client.reach import EgressFilter, parse_ip
 from crowd.http.client.tls import ConsumerTLS
 from crowd.model.errors import AttemptFailedError
 from crowd.sockets.descriptors import are_short
@@ -85,7 +85,7 @@ class _Lookup:
 
 
 @implementer(IReactorPluggableNameResolver, IHostnameResolver, IHostResolution)
-class _LookedUp:
+class _PinnedResolverReactor:
     """A reactor proxy whose resolver returns a fixed list of permitted addresses."""
 
     def __init__(self, reactor: Any, host: str, addresses: list[Any]) -> None:
@@ -113,14 +113,14 @@ class _LookedUp:
         """Do nothing: the resolution is already complete."""
 
 
-class ReachingEndpoint:
+class FilteredEndpoint:
     """A `ClientEndpoint` that connects only to a host's permitted addresses.
 
     Concurrent connection attempts share one lookup, so a slow name server occupies only one of the
     reactor's threads.
     """
 
-    def __init__(self, reactor: Any, host: str, port: int, bounds: ReachNetworks) -> None:
+    def __init__(self, reactor: Any, host: str, port: int, bounds: EgressFilter) -> None:
         """Accept an IP address or a host name; raise ValueError if `host` is neither."""
         self._reactor = reactor
         self._host = host
@@ -182,7 +182,7 @@ class ReachingEndpoint:
         return allowed[:ADDRESSES_MAX]
 
     def _connect(self, addresses: list[Any], factory: Any) -> Deferred[Any]:
-        looked_up = _LookedUp(self._reactor, self._host, addresses)
+        looked_up = _PinnedResolverReactor(self._reactor, self._host, addresses)
         # Pass an address, because Twisted rejects names with an underscore.
         host = addresses[0].host
         endpoint: Any = HostnameEndpoint(looked_up, host, self._port, timeout=CONNECT_S)
@@ -212,8 +212,8 @@ def make_endpoint(
 ) -> ClientEndpoint:
     """Return a consumer's endpoint; raise ValueError for an invalid host or network."""
     host = destination.host
-    bounds = ReachNetworks(definition.reach)
-    plain = ReachingEndpoint(reactor, host, destination.port, bounds)
+    bounds = EgressFilter(definition.reach)
+    plain = FilteredEndpoint(reactor, host, destination.port, bounds)
     if destination.scheme != "https":
         return plain
     return SecureEndpoint(plain, ConsumerTLS(reactor, host, definition.proof))

@@ -1,6 +1,6 @@
 """Base classes for a request-response exchange and its response.
 
-`Delivery` buffers the response and `Read` streams it. Both use the same pool and connections.
+`BufferedExchange` buffers the response and `StreamingExchange` streams it. Both use the same pool and connections.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @implementer(IResponse)
-class BareAnswer:
+class BaseResponse:
     """The part of ``IResponse`` that buffered and streamed responses share.
 
     `headers` must never contain Content-Encoding, or treq would decode a gzip body. Subclasses keep

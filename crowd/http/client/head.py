@@ -96,7 +96,7 @@ def read_head(
     return b"\r\n".join(lines)
 
 
-class AnswerHead(msgspec.Struct, frozen=True):
+class ProxiedResponseHead(msgspec.Struct, frozen=True):
     """A response head ready for forwarding, without hop-by-hop headers.
 
     `phrase` is empty if it was missing or invalid. `fields` includes any Content-Length, whose
@@ -119,7 +119,7 @@ class AnswerHead(msgspec.Struct, frozen=True):
 
 def response_head(
     status: int, phrase: bytes, version: str, headers: list[Field], *, is_head_request: bool
-) -> AnswerHead:
+) -> ProxiedResponseHead:
     """Return a response head for forwarding; `is_head_request` means the request was HEAD.
 
     Raises AttemptFailedError for a version other than 1.x, an oversized head, or a transfer coding
@@ -162,7 +162,7 @@ def response_head(
         fields[via] = (name, b"%b, %b" % (value, hop) if value else hop)
     if not _PHRASE.match(phrase):
         phrase = b""
-    return AnswerHead(status, phrase, fields, length, bodiless, dated)
+    return ProxiedResponseHead(status, phrase, fields, length, bodiless, dated)
 
 
 def _connection_options(lowered: list[Field]) -> frozenset[bytes]:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from twisted.python.failure import Failure
 
-    from crowd.http.client.delivery import KeptAnswer
+    from crowd.http.client.delivery import BufferedResponse
     from crowd.http.client.endpoint import ClientEndpoint
     from crowd.model.clock import Clock, Timer
 
@@ -115,7 +115,7 @@ class Pool:
         self._connecting: dict[Exchange, Deferred[Any]] = {}
         self._waiting: deque[Exchange] = deque()
         self._unsent: list[tuple[ClientConnection, Exchange]] = []  # for the reactor's next turn
-        self.usual: dict[bytes, KeptAnswer] = {}
+        self.usual: dict[bytes, BufferedResponse] = {}
         """Cache of the last complete plain 2xx response, keyed by its raw bytes."""
         self._sweeping: Timer | None = None
         self._closed = False

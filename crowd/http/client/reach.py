@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from ipaddress import IPv4Network
 
-    from crowd.model.definition import Reach
+    from crowd.model.definition import EgressRules
 
     Network: TypeAlias = IPv4Network | IPv6Network
 
@@ -42,10 +42,10 @@ def parse_ip(host: str) -> Address | None:
         return None
 
 
-class ReachNetworks:
+class EgressFilter:
     """A consumer's parsed allow and deny lists."""
 
-    def __init__(self, reach: Reach) -> None:
+    def __init__(self, reach: EgressRules) -> None:
         """Parse the networks of `reach`; raise ValueError if one is invalid."""
         self._allow = tuple(map(ip_network, reach.allow))
         self._deny = tuple(map(ip_network, reach.deny))

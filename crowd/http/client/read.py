@@ -2,7 +2,7 @@
 """Exchange that streams its response: first the head, then the body in chunks.
 
 At most one transport read is buffered, because the connection is paused until
-`StreamedAnswer.deliverBody` and whenever the receiver pauses it.
+`StreamedResponse.deliverBody` and whenever the receiver pauses it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from twisted.web.client import ResponseDone
 from zope.interface import implementer
 
 from crowd.http.client.connection import CODED
-from crowd.http.client.exchange import BareAnswer, Exchange
+from crowd.http.client.exchange import BaseResponse, Exchange
 from crowd.http.client.failure import FailureKind
 from crowd.http.client.head import HEAD_BYTES_MAX, response_head
 from crowd.model.errors import AttemptFailedError
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.http.client.connection import ClientConnection
-    from crowd.http.client.head import AnswerHead
+    from crowd.http.client.head import ProxiedResponseHead
 
 SENT_BYTES_MAX: Final = 64 << 10
 """A larger request closes its connection: the response may arrive before it is fully sent, and the
@@ -38,7 +38,7 @@ def _already_closed(_: ClientConnection) -> None:
 
 
 @implementer(IPushProducer)
-class StreamedAnswer(BareAnswer):
+class StreamedResponse(BaseResponse):
     """A streamed response, which also acts as the transport of the body's protocol.
 
     The protocol's ``connectionLost`` gets ResponseDone for a complete body, and otherwise the
@@ -46,7 +46,7 @@ class StreamedAnswer(BareAnswer):
     """
 
     def __init__(
-        self, head: AnswerHead, connection: ClientConnection,
+        self, head: ProxiedResponseHead, connection: ClientConnection,
         abandon: Callable[[ClientConnection], None],
     ) -> None:  # fmt: skip
         """Wrap a response; `abandon` closes the connection if the rest of the body is not wanted."""
@@ -116,11 +116,11 @@ class StreamedAnswer(BareAnswer):
     loseConnection = stopProducing  # noqa: N815
 
 
-class Read(Exchange):
-    """One request to an upstream; fires with a `StreamedAnswer` once the head is complete."""
+class StreamingExchange(Exchange):
+    """One request to an upstream; fires with a `StreamedResponse` once the head is complete."""
 
     late = "nothing"
-    _answer: StreamedAnswer | None = None
+    _answer: StreamedResponse | None = None
     _bodiless = 0  # bytes since the last body chunk
 
     def __init__(self, head: bytes, body: bytes, login: object = None) -> None:
@@ -164,7 +164,7 @@ class Read(Exchange):
         except AttemptFailedError as error:
             connection.cut(FailureKind(error.kind), error.words)
             return
-        answer = self._answer = StreamedAnswer(head, connection, self._abandon)
+        answer = self._answer = StreamedResponse(head, connection, self._abandon)
         self.body = b""  # the request is not sent again
         if not (connection.whole or connection.flaw):
             connection.pause()
@@ -177,7 +177,7 @@ class Read(Exchange):
         if self._bodiless > HEAD_BYTES_MAX and not connection.flaw:
             connection.flaw = f"no more of the body, and no end, within {HEAD_BYTES_MAX} bytes"
 
-    def _forward_body(self, connection: ClientConnection, answer: StreamedAnswer) -> None:
+    def _forward_body(self, connection: ClientConnection, answer: StreamedResponse) -> None:
         """Forward pending body chunks, and the end of the body if reached."""
         if connection.pieces:
             chunks, connection.pieces = connection.pieces, []
@@ -191,7 +191,7 @@ class Read(Exchange):
         elif connection.flaw:
             connection.cut(FailureKind.MALFORMED, connection.flaw)
 
-    def _complete(self, connection: ClientConnection, answer: StreamedAnswer) -> None:
+    def _complete(self, connection: ClientConnection, answer: StreamedResponse) -> None:
         """End the exchange: the whole response has been received."""
         connection.release()
         answer.ended(None)

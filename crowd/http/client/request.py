@@ -65,7 +65,7 @@ class HTTPAddress(msgspec.Struct, frozen=True):
     keeps_host: bool = False
 
 
-class Naming(msgspec.Struct, frozen=True, gc=False):
+class DeliveryMetadata(msgspec.Struct, frozen=True, gc=False):
     """Metadata for one delivery attempt. `id` is the same on every attempt (I4).
 
     `replay` marks a redelivery requested by an operator. `awaited` means that a producer is
@@ -127,7 +127,7 @@ def target_at(destination: HTTPAddress, target: bytes) -> bytes:
     return destination.prefix + destination.path + query[1] + query[2]
 
 
-def request_head(message: Message, destination: HTTPAddress, metadata: Naming) -> bytes:
+def request_head(message: Message, destination: HTTPAddress, metadata: DeliveryMetadata) -> bytes:
     """Return the serialized request head for one attempt, including the blank line.
 
     The message's headers keep their positions, and added headers follow them.

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from OpenSSL.crypto import X509
 
     from crowd.model.clock import Clock
-    from crowd.model.definition import Proof
+    from crowd.model.definition import TlsFiles
 
 RELOAD_CHECK_S: Final = 60.0
 """Interval between checks for changed files; renewals come hours before expiry. While the files are
@@ -62,7 +62,7 @@ class _TLSFactory(TLSMemoryBIOFactory):
 
 
 @implementer(IOpenSSLClientConnectionCreator)
-class _Demanding:
+class _VerifyingConnectionCreator:
     """Creates TLS connections that verify the server's identity against one host."""
 
     def __init__(self, host: str, options: Any) -> None:
@@ -118,7 +118,7 @@ class ConsumerTLS:
     a network file system. Loading the system CAs takes a few milliseconds on the first connection.
     """
 
-    def __init__(self, clock: Clock, host: str, proof: Proof) -> None:
+    def __init__(self, clock: Clock, host: str, proof: TlsFiles) -> None:
         """Raise ValueError if `host` is not a valid identity. Files are read on first use."""
         _identity(host)
         self._clock = clock
@@ -170,7 +170,7 @@ class ConsumerTLS:
         except ValueError as error:
             path = self._paths["tls.certificate"]
             raise _unusable(f"tls.certificate {path}: {error}") from None
-        self._options = _Demanding(self._host, options)
+        self._options = _VerifyingConnectionCreator(self._host, options)
 
     def _read(self, key: str, reading: Callable[[bytes], Any]) -> Any:
         """Return a file's parsed contents, or None if no path is configured."""

@@ -148,7 +148,7 @@ def _reports_tls(rest: bytes) -> bool:
     return False
 
 
-class Balancers(Factory):
+class ProxyProtocolFactory(Factory):
     """Factory wrapper that accepts only `networks`, and requires a PROXY protocol header.
 
     `header_s` is the timeout for the header. `refused` is called for each refused connection.
@@ -168,13 +168,13 @@ class Balancers(Factory):
         self.pending = 0
         self._networks = [ipaddress.ip_network(network) for network in networks]
 
-    def buildProtocol(self, addr: IAddress | None) -> _Announced | None:
+    def buildProtocol(self, addr: IAddress | None) -> _ProxyHeaderProtocol | None:
         """Return a protocol that reads the header, or None to refuse the connection."""
         is_known = self._is_balancer(getattr(addr, "host", None))
         if self.pending >= PENDING_MAX or are_short() or not is_known:
             self.refused()
             return None
-        return _Announced(self)
+        return _ProxyHeaderProtocol(self)
 
     def _is_balancer(self, host: str | None) -> bool:
         if host is None:
@@ -185,12 +185,12 @@ class Balancers(Factory):
 
 
 @implementer(IHalfCloseableProtocol)
-class _Announced(TwistedProtocol):
+class _ProxyHeaderProtocol(TwistedProtocol):
     """Protocol that reads the PROXY header and passes all later bytes to an inner protocol."""
 
     transport: Any
 
-    def __init__(self, balancers: Balancers) -> None:
+    def __init__(self, balancers: ProxyProtocolFactory) -> None:
         self._proxy_factory = balancers
         self._head = b""
         self._inner: Any = None
@@ -221,7 +221,7 @@ class _Announced(TwistedProtocol):
     def _begin(self, header: ProxyHeader, rest: bytes) -> None:
         self._settle()
         self._head = b""
-        told = _Told(self.transport, header)
+        told = _ProxiedTransport(self.transport, header)
         inner = self._proxy_factory.factory.buildProtocol(told.getPeer())
         if inner is None:
             self.transport.abortConnection()
@@ -262,7 +262,7 @@ class _Announced(TwistedProtocol):
             self._inner.connectionLost(reason)
 
 
-class _Told:
+class _ProxiedTransport:
     """Transport proxy that reports the addresses from the PROXY header."""
 
     def __init__(self, transport: Any, header: ProxyHeader) -> None:

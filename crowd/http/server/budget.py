@@ -6,7 +6,7 @@ is free. Beyond that it reserves its whole remainder at once, waiting in FIFO or
 body that has its reservation can always finish.
 
 Partial bodies could fill the budget and deadlock. To prevent that, one body at a time may exceed
-the limit; the next may do so once that request has its response. `Standstill` detects bodies that
+the limit; the next may do so once that request has its response. `StalledBodyDetector` detects bodies that
 hold budget without making progress. This module does no I/O.
 """
 
@@ -28,7 +28,7 @@ arrive in time.
 """
 
 
-class RoomWaiter(Protocol):
+class BudgetWaiter(Protocol):
     """A connection that is waiting for a budget reservation."""
 
     def admitted(self) -> None:
@@ -50,7 +50,7 @@ class Budget:
         """The one holder that may exceed the limit: a waiter while its body arrives, then its
         request.
         """
-        self.waiting: dict[RoomWaiter, int] = {}
+        self.waiting: dict[BudgetWaiter, int] = {}
         """Bytes requested by each waiter, in arrival order."""
 
     @property
@@ -71,7 +71,7 @@ class Budget:
                 self.ahead = None
             self._admit()
 
-    def ask(self, waiter: RoomWaiter, amount: int) -> bool:
+    def ask(self, waiter: BudgetWaiter, amount: int) -> bool:
         """Reserve `amount` bytes and return True, or queue `waiter` and return False.
 
         `waiter.admitted()` is called once a queued reservation is granted.
@@ -86,11 +86,11 @@ class Budget:
         if self.ahead is holder:
             self.ahead = successor
 
-    def forget(self, waiter: RoomWaiter) -> None:
+    def forget(self, waiter: BudgetWaiter) -> None:
         """Remove `waiter` from the queue, if it is there."""
         self.waiting.pop(waiter, None)
 
-    def _fits(self, waiter: RoomWaiter, amount: int) -> bool:
+    def _fits(self, waiter: BudgetWaiter, amount: int) -> bool:
         if self.used + amount > self.bytes_max:
             if self.ahead is not None:
                 return False
@@ -107,7 +107,7 @@ class Budget:
             waiter.admitted()
 
 
-class Standstill(Generic[Body]):
+class StalledBodyDetector(Generic[Body]):
     """Detector of bodies that barely progress while other requests wait for budget.
 
     It counts checks instead of seconds. If the process is paused, nothing is read for a long time,

@@ -37,7 +37,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from crowd.http.server import problems
-from crowd.http.server.fields import Fields
+from crowd.http.server.fields import ClassifiedHeaders
 from crowd.http.server.limits import SLICE_BYTES
 from crowd.http.server.proxies import plain
 from crowd.http.server.request import Request
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
     from crowd.http.server.fields import Field
     from crowd.http.server.reply import Reply
-    from crowd.http.server.shared import Shared
+    from crowd.http.server.shared import ServerState
 
 _INF: Final = float("inf")
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -85,7 +85,7 @@ class Channel(TwistedProtocol):
     log = Logger()
     transport: Any
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: ServerState) -> None:
         self._shared = shared
         self._limits = shared.limits
         self._budget = shared.budget
@@ -230,7 +230,13 @@ class Channel(TwistedProtocol):
     # --- Request parser callbacks -----------------------------------------------------------------
 
     def head(
-        self, body_bytes: int, method: bytes, target: bytes, fields: Fields, *, expects: bool
+        self,
+        body_bytes: int,
+        method: bytes,
+        target: bytes,
+        fields: ClassifiedHeaders,
+        *,
+        expects: bool,
     ) -> Reply | None:
         """Run admission checks on a request head; return a rejection, or None to read the body."""
         at_head = self._shared.at_head
@@ -244,7 +250,7 @@ class Channel(TwistedProtocol):
         return None
 
     def request(
-        self, method: bytes, target: bytes, headers: list[Field], fields: Fields,
+        self, method: bytes, target: bytes, headers: list[Field], fields: ClassifiedHeaders,
         body: bytes, alive: bool,  # noqa: FBT001 - positional for speed
     ) -> None:  # fmt: skip
         """Charge a complete request to the budget, queue it and dispatch it."""
@@ -275,7 +281,7 @@ class Channel(TwistedProtocol):
             return
         self._budget.forget(self)
         asked = self._request_parser.asked
-        request = Request(self, asked[0], b"", [], Fields([]), b"", 0, False)
+        request = Request(self, asked[0], b"", [], ClassifiedHeaders([]), b"", 0, False)
         self._transfer_budget(request)
         self._expecting = None
         self._unparsed.clear()
@@ -288,7 +294,7 @@ class Channel(TwistedProtocol):
     # --- Streamed request bodies (`upload.Upload`) ----------------------------------------------------
 
     def _stream_body(
-        self, method: bytes, target: bytes, headers: list[Field], fields: Fields,
+        self, method: bytes, target: bytes, headers: list[Field], fields: ClassifiedHeaders,
         *, alive: bool, expects: bool,
     ) -> Upload | None:  # fmt: skip
         """Dispatch a request before its body, if its handler takes the body as a stream."""
@@ -538,7 +544,7 @@ class Channel(TwistedProtocol):
         self._pause |= why
 
     def turn(self) -> None:
-        """Flush ready responses, and resume reading if possible. Scheduled by `Shared.soon`."""
+        """Flush ready responses, and resume reading if possible. Scheduled by `ServerState.soon`."""
         if self._lost:
             return
         self._flush()

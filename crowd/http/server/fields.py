@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 Field = tuple[bytes, bytes]
 
 
-class FieldKind(enum.Enum):
+class HeaderKind(enum.Enum):
     """How the server treats a header, by its name."""
 
     PLAIN = 0
@@ -49,38 +49,38 @@ class FieldKind(enum.Enum):
 
 # Looking up an enum member takes three times as long as looking up a module global.
 _PLAIN, _DROPPED, _HOST, _LENGTH = (
-    FieldKind.PLAIN,
-    FieldKind.DROPPED,
-    FieldKind.HOST,
-    FieldKind.LENGTH,
+    HeaderKind.PLAIN,
+    HeaderKind.DROPPED,
+    HeaderKind.HOST,
+    HeaderKind.LENGTH,
 )
-_ENCODINGS, _IDEMPOTENCY, _CLAIM = FieldKind.ENCODINGS, FieldKind.IDEMPOTENCY, FieldKind.CLAIM
+_ENCODINGS, _IDEMPOTENCY, _CLAIM = HeaderKind.ENCODINGS, HeaderKind.IDEMPOTENCY, HeaderKind.CLAIM
 
 _KINDS: Final = {
-    b"host": FieldKind.HOST,
-    b"content-length": FieldKind.LENGTH,
-    b"accept-encoding": FieldKind.ENCODINGS,
-    b"connection": FieldKind.CONNECTION,
-    b"transfer-encoding": FieldKind.TRANSFER,
-    b"expect": FieldKind.EXPECT,
-    b"upgrade": FieldKind.UPGRADE,
-    b"idempotency-key": FieldKind.IDEMPOTENCY,
-    b"prefer": FieldKind.PREFER,
-    b"via": FieldKind.VIA,
-    b"content-type": FieldKind.TYPE,
-    b"ce-specversion": FieldKind.EVENT,
-    b"if-match": FieldKind.CONDITION,
-    b"if-none-match": FieldKind.CONDITION,
-    b"if-unmodified-since": FieldKind.CONDITION,
+    b"host": HeaderKind.HOST,
+    b"content-length": HeaderKind.LENGTH,
+    b"accept-encoding": HeaderKind.ENCODINGS,
+    b"connection": HeaderKind.CONNECTION,
+    b"transfer-encoding": HeaderKind.TRANSFER,
+    b"expect": HeaderKind.EXPECT,
+    b"upgrade": HeaderKind.UPGRADE,
+    b"idempotency-key": HeaderKind.IDEMPOTENCY,
+    b"prefer": HeaderKind.PREFER,
+    b"via": HeaderKind.VIA,
+    b"content-type": HeaderKind.TYPE,
+    b"ce-specversion": HeaderKind.EVENT,
+    b"if-match": HeaderKind.CONDITION,
+    b"if-none-match": HeaderKind.CONDITION,
+    b"if-unmodified-since": HeaderKind.CONDITION,
     # llhttp treats this header as keep-alive in any HTTP version, so the request parser must check
     # it.
-    b"proxy-connection": FieldKind.PROXY,
-    b"keep-alive": FieldKind.DROPPED,
-    b"te": FieldKind.DROPPED,
+    b"proxy-connection": HeaderKind.PROXY,
+    b"keep-alive": HeaderKind.DROPPED,
+    b"te": HeaderKind.DROPPED,
     # Trailers are discarded, so the header that announces them would be wrong.
-    b"trailer": FieldKind.DROPPED,
+    b"trailer": HeaderKind.DROPPED,
     # RFC 9110 section 11.7.2: it applies only to the next proxy, which is crowd.
-    b"proxy-authorization": FieldKind.DROPPED,
+    b"proxy-authorization": HeaderKind.DROPPED,
 }
 
 # Many consumers read Crowd_Position or Crowd.Position as Crowd-Position: CGI (RFC 3875, section
@@ -117,25 +117,25 @@ _HOST_ERROR: Final = (
 
 
 @lru_cache(maxsize=2048)  # Producers repeat a few names; the limit covers those that do not.
-def kind_of(name: bytes) -> FieldKind:
+def kind_of(name: bytes) -> HeaderKind:
     """Classify a header by its name, ignoring case."""
     lowered = name.lower()
     if _CROWD_PREFIX.match(lowered):
-        return FieldKind.DROPPED
+        return HeaderKind.DROPPED
     if _FRAMING.match(lowered):
-        return FieldKind.TWIN
+        return HeaderKind.TWIN
     if _CLAIMS.match(lowered):
-        return FieldKind.CLAIM
+        return HeaderKind.CLAIM
     if _FORWARDING_TWIN.match(lowered):
-        return FieldKind.DROPPED
-    return _KINDS.get(lowered, FieldKind.PLAIN)
+        return HeaderKind.DROPPED
+    return _KINDS.get(lowered, HeaderKind.PLAIN)
 
 
 PACKED_BYTES_MAX: Final = 2048
 """Larger encoded headers are not cached, because every idle connection would retain them."""
 
 
-class Fields(msgspec.Struct, gc=False):
+class ClassifiedHeaders(msgspec.Struct, gc=False):
     """The classified headers of a request.
 
     Consecutive requests on a connection share one instance while their headers are equal.
@@ -175,7 +175,7 @@ class Fields(msgspec.Struct, gc=False):
     key_index: int = -1
     found: dict[object, Any] = {}
     """Cached result of an admission check on these headers, keyed by the check. It has at most one
-    entry (see `crowd.producers.door.asked.Asked`).
+    entry (see `crowd.producers.door.asked.AdmissionRequest`).
     """
     _packed_of: list[Field] | None = None
     _packed: bytes = b""
@@ -209,10 +209,10 @@ class Fields(msgspec.Struct, gc=False):
         return b"".join((ahead, pack_value(field[1]), behind))
 
 
-def classify_headers(headers: Iterable[Field]) -> Fields:
+def classify_headers(headers: Iterable[Field]) -> ClassifiedHeaders:
     """Classify `headers`. Raises ValueError if Content-Length is not a number."""
     kept: list[Field] = []
-    fields = Fields(kept)
+    fields = ClassifiedHeaders(kept)
     kinds = kind_of
     for field in headers:
         kind = kinds(field[0])
@@ -250,7 +250,9 @@ def without_claims(headers: Iterable[Field]) -> list[Field]:
     return [field for field in headers if kind_of(field[0]) is not _CLAIM]
 
 
-def classify_next(last: Fields, before: list[Field], headers: list[Field]) -> Fields:
+def classify_next(
+    last: ClassifiedHeaders, before: list[Field], headers: list[Field]
+) -> ClassifiedHeaders:
     """Classify `headers`, reusing the result `last` for the previous request's headers `before`.
 
     A producer that uses idempotency keys repeats the same headers except for the key's value, which
@@ -264,7 +266,7 @@ def classify_next(last: Fields, before: list[Field], headers: list[Field]) -> Fi
     return with_key(last, headers[place])
 
 
-def with_key(last: Fields, field: Field) -> Fields:
+def with_key(last: ClassifiedHeaders, field: Field) -> ClassifiedHeaders:
     """Return a copy of `last` with its Idempotency-Key header replaced by `field`."""
     kept = last.kept.copy()
     kept[last.key_index] = field
@@ -280,17 +282,17 @@ def _differs_at_most(before: list[Field], headers: list[Field], place: int) -> b
     return headers == expected
 
 
-def _note(fields: Fields, kind: FieldKind, value: bytes) -> bool:
+def _note(fields: ClassifiedHeaders, kind: HeaderKind, value: bytes) -> bool:
     """Record a header in `fields`; return whether it is forwarded."""
-    if kind is FieldKind.TYPE:
+    if kind is HeaderKind.TYPE:
         fields.event |= value.lower().startswith(EVENT)
-    elif kind is FieldKind.EVENT:
+    elif kind is HeaderKind.EVENT:
         fields.event = True
-    elif kind is FieldKind.PREFER:
+    elif kind is HeaderKind.PREFER:
         fields.prefers = True
-    elif kind is FieldKind.VIA:
+    elif kind is HeaderKind.VIA:
         fields.passes += len(_OWN_VIA.findall(value))
-    elif kind is FieldKind.CONDITION:
+    elif kind is HeaderKind.CONDITION:
         fields.conditional = True
     elif kind is _CLAIM:
         fields.claims = True
@@ -301,16 +303,16 @@ def _note(fields: Fields, kind: FieldKind, value: bytes) -> bool:
     return True
 
 
-def _record_framing(fields: Fields, kind: FieldKind, value: bytes) -> None:
-    if kind is FieldKind.CONNECTION:
+def _record_framing(fields: ClassifiedHeaders, kind: HeaderKind, value: bytes) -> None:
+    if kind is HeaderKind.CONNECTION:
         fields.connection = _joined(fields.connection, value)
-    elif kind is FieldKind.TRANSFER:
+    elif kind is HeaderKind.TRANSFER:
         fields.transfer = _joined(fields.transfer, value)
-    elif kind is FieldKind.EXPECT:
+    elif kind is HeaderKind.EXPECT:
         fields.expect = _joined(fields.expect, value)
-    elif kind is FieldKind.TWIN:
+    elif kind is HeaderKind.TWIN:
         fields.flaw = "found a field that some servers take for Content-Length or Transfer-Encoding"
-    elif kind is FieldKind.UPGRADE:
+    elif kind is HeaderKind.UPGRADE:
         fields.upgrade = True
 
 
@@ -318,7 +320,7 @@ def _joined(before: bytes | None, value: bytes) -> bytes:
     return value if before is None else b"%s, %s" % (before, value)
 
 
-def _drop_connection_options(fields: Fields, connection: bytes) -> None:
+def _drop_connection_options(fields: ClassifiedHeaders, connection: bytes) -> None:
     named = {token.strip().lower() for token in connection.split(b",")} - _PROTECTED_OPTIONS
     if named:
         fields.kept = [field for field in fields.kept if field[0].lower() not in named]

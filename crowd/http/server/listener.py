@@ -22,7 +22,7 @@ from twisted.logger import Logger
 from twisted.web.http import datetimeToString
 from zope.interface import implementer
 
-from crowd.http.server.budget import Budget, Standstill
+from crowd.http.server.budget import Budget, StalledBodyDetector
 from crowd.http.server.channel import Channel
 from crowd.http.server.connection_limit import ConnectionLimit
 from crowd.sockets.descriptors import Descriptors, are_short, limit
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from crowd.http.server.limits import WebLimits
     from crowd.http.server.reply import Reply
-    from crowd.http.server.shared import Answering, Shown
+    from crowd.http.server.shared import RequestRouter, Shown
     from crowd.model.clock import Clock
 
 ACCEPT_QUEUED_S: Final = 0.05
@@ -51,8 +51,8 @@ SWEEP_S: Final = 0.5
 
 
 @implementer(IProtocolNegotiationFactory)
-class Producers(Factory):
-    """Factory of producer connections. Implements `crowd.http.server.shared.Shared`."""
+class ProducerFactory(Factory):
+    """Factory of producer connections. Implements `crowd.http.server.shared.ServerState`."""
 
     noisy = False
     log = Logger()
@@ -60,7 +60,7 @@ class Producers(Factory):
     def __init__(
         self,
         clock: Clock,
-        router: Answering,
+        router: RequestRouter,
         limits: WebLimits,
         wall_s: Callable[[], float],
     ) -> None:
@@ -78,7 +78,7 @@ class Producers(Factory):
         self.connection_limit = ConnectionLimit(limits.connections_max)
         self.on_connection_limit: Callable[[], None] = lambda: None
         """Called when `connection_limit` pauses or resumes accepting."""
-        self._stall_detector: Standstill[tuple[Channel, float]] = Standstill()
+        self._stall_detector: StalledBodyDetector[tuple[Channel, float]] = StalledBodyDetector()
         self._swept_s = clock.seconds()
         self._clock = clock
         self._wall_s = wall_s
@@ -90,7 +90,7 @@ class Producers(Factory):
         self._sweep.clock = cast("Any", clock)
         self._update_time()
 
-    def use(self, router: Answering) -> None:
+    def use(self, router: RequestRouter) -> None:
         """Send new requests to `router`. Requests in flight are not affected."""
         self._router = router
         self.handle = router.handle
@@ -176,7 +176,7 @@ class Producers(Factory):
         """The number of open connections."""
         return len(self._open)
 
-    # --- Services for channels (`Shared`) ---------------------------------------------------------
+    # --- Services for channels (`ServerState`) ---------------------------------------------------------
 
     def refusal(self, method: bytes, target: bytes, host: bytes) -> Reply | None:
         """Return the rejection that can be determined before the body is read, if any."""
@@ -259,7 +259,7 @@ class ProducerListener(Service):
 
     def __init__(
         self, clock: Clock, endpoints: Sequence[Any],
-        producers: Producers, *, drain_s: float,
+        producers: ProducerFactory, *, drain_s: float,
     ) -> None:  # fmt: skip
         self.producers = producers
         self.listening: Deferred[list[Any]] = Deferred()

@@ -42,7 +42,7 @@ _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"|[^",;]+|[",;]')
 _FOR = re.compile(r"[ \t]*for[ \t]*=[ \t]*(\S*)", re.IGNORECASE)
 
 
-class Proxies:
+class TrustedProxies:
     """The trusted proxy networks, and the header in which they report the client's address."""
 
     def __init__(self, networks: Sequence[str], field: str) -> None:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from crowd.http.server.channel import Channel
-    from crowd.http.server.fields import Field, Fields
+    from crowd.http.server.fields import ClassifiedHeaders, Field
     from crowd.http.server.reply import Reply
     from crowd.http.server.stream import Stream
 
@@ -43,7 +43,7 @@ class Request:
         method: bytes,
         uri: bytes,
         raw_headers: list[Field],
-        fields: Fields,
+        fields: ClassifiedHeaders,
         body: bytes,
         held: int,
         keep_alive: bool,  # noqa: FBT001 - positional for speed: the only caller is the hot path

@@ -64,7 +64,7 @@ from crowd.http.server.target import from_absolute, is_target
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.http.server.fields import Field, Fields
+    from crowd.http.server.fields import ClassifiedHeaders, Field
     from crowd.http.server.limits import WebLimits
     from crowd.http.server.reply import Reply
     from crowd.http.server.upload import Upload
@@ -101,7 +101,13 @@ class Receiver(Protocol):
     """Parser callbacks, invoked only from `RequestParser.feed` and `RequestParser.refuse`."""
 
     def head(
-        self, body_bytes: int, method: bytes, target: bytes, fields: Fields, *, expects: bool
+        self,
+        body_bytes: int,
+        method: bytes,
+        target: bytes,
+        fields: ClassifiedHeaders,
+        *,
+        expects: bool,
     ) -> Reply | None:
         """Handle a request head; return a response to reject it without reading the body.
 
@@ -110,7 +116,7 @@ class Receiver(Protocol):
         """
 
     def request(
-        self, method: bytes, target: bytes, headers: list[Field], fields: Fields,
+        self, method: bytes, target: bytes, headers: list[Field], fields: ClassifiedHeaders,
         body: bytes, alive: bool,  # noqa: FBT001 - positional for speed
     ) -> None:  # fmt: skip
         """Handle a complete request. `alive` is true if another request may follow."""
@@ -123,7 +129,7 @@ class _StopError(Exception):
     """Raised in a callback to stop llhttp. The reason is already stored in the request parser."""
 
 
-class _Nobody:
+class _NullReceiver:
     """No-op receiver of a closed parser."""
 
     def head(self, *_: object, **__: object) -> None:
@@ -136,7 +142,7 @@ class _Nobody:
         pass
 
 
-_NULL_RECEIVER: Final = _Nobody()
+_NULL_RECEIVER: Final = _NullReceiver()
 _NO_HEADERS: Final = classify_headers(())
 
 
@@ -510,7 +516,7 @@ class RequestParser:
         self._known = b""
         return True
 
-    def _bytes_to_collect(self, fields: Fields) -> int:
+    def _bytes_to_collect(self, fields: ClassifiedHeaders) -> int:
         """Return the largest size that a collected body can have; refuse one that is over the limit."""
         bytes_max = self._limits.body_bytes_max
         length = bytes_max if fields.transfer is not None else fields.length or 0
@@ -542,7 +548,7 @@ class RequestParser:
                 "the target names no path; expected one that begins with a slash",
             )
 
-    def _check_unusual(self, method: bytes, fields: Fields) -> bool:
+    def _check_unusual(self, method: bytes, fields: ClassifiedHeaders) -> bool:
         """Reject invalid heads that llhttp accepts; return whether 100 (Continue) is expected."""
         if fields.flaw:
             self._stop(problems.BAD_REQUEST, fields.flaw)
@@ -650,7 +656,7 @@ class RequestParser:
             self._parser = _parser(self)
             return
         self._upgrading = False
-        self._parser = _parser(_AfterHead(self))
+        self._parser = _parser(_SkipFirstHead(self))
         if self._fields.transfer is not None:
             framing = b"Transfer-Encoding: chunked"
         else:
@@ -673,7 +679,7 @@ def _too_large(bytes_max: int) -> Reply:
     return problems.problem_reply(problems.HEAD_TOO_LARGE, f"over {bytes_max} bytes")
 
 
-class _AfterHead:
+class _SkipFirstHead:
     """llhttp callbacks that skip the first, synthetic head and forward everything after it."""
 
     def __init__(self, request_parser: RequestParser) -> None:

@@ -22,7 +22,7 @@ error response; returns the response to send and extra headers.
 """
 
 
-class Answering(Protocol):
+class RequestRouter(Protocol):
     """The request router, as seen by the HTTP server."""
 
     at_head: Callable[..., Reply | None] | None
@@ -39,7 +39,7 @@ class Answering(Protocol):
         """Return the rejection that can be determined before the body is read, if any."""
 
 
-class Shared(Answering, Protocol):
+class ServerState(RequestRouter, Protocol):
     """State shared by all connections. Times are reactor seconds, updated every 0.5 s."""
 
     limits: WebLimits

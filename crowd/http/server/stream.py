@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.http.client.head import AnswerHead
+    from crowd.http.client.head import ProxiedResponseHead
     from crowd.http.server.fields import Field
     from crowd.http.server.reply import Reply
     from crowd.http.server.request import Request
@@ -96,7 +96,7 @@ class Stream:
         if self._channel.is_first(self._request):
             self.turn()
 
-    def begin(self, head: AnswerHead) -> None:
+    def begin(self, head: ProxiedResponseHead) -> None:
         """Send the response head once all earlier responses have been sent."""
         if self.phase is not Phase.ASKED:
             return

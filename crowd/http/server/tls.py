@@ -19,7 +19,7 @@ from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 
 from crowd.model.errors import ConfigurationError
 from crowd.sockets.tls import (
-    NewestContext,
+    ReloadableContext,
     key_matches,
     make_options,
     read_certificates,
@@ -97,7 +97,7 @@ class ProducerTLS:
 
     def accepting(self, factory: Any, clock: Clock) -> Any:
         """Wrap `factory` in server-side TLS."""
-        newest: Any = NewestContext(
+        newest: Any = ReloadableContext(
             lambda: self._context
         )  # mypy cannot see the zope interfaces that it implements
         return _Factory(newest, False, factory, cast("Any", clock))

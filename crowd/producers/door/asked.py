@@ -19,7 +19,7 @@ def _no_certificate() -> None:
     return None
 
 
-class Asked(msgspec.Struct, frozen=True, gc=False):
+class AdmissionRequest(msgspec.Struct, frozen=True, gc=False):
     """A request as seen by the admission checks.
 
     - `headers`: the end-to-end headers, in their original order.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from crowd.producers.door.asked import Asked, KnownProducer, Reason, Refused
+from crowd.producers.door.asked import AdmissionRequest, KnownProducer, Reason, Refused
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -21,13 +21,13 @@ _MISSING = Refused(
 _UNKNOWN = Refused(Reason.CERTIFICATE, "the certificate is not one of this route's")
 
 
-class Certificates:
+class CertificateAuthenticator:
     """Authenticator that maps certificate names to the producers of one route."""
 
     def __init__(self, policies: Iterable[CertificatePolicy]) -> None:
         self._producers = {name: policy.name for policy in policies for name in policy.names}
 
-    def known(self, request: Asked) -> KnownProducer | Refused:
+    def known(self, request: AdmissionRequest) -> KnownProducer | Refused:
         """Identify the producer by the connection's client certificate, or reject the request."""
         names = request.certificate()
         if names is None:

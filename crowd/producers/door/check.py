@@ -13,9 +13,9 @@ import msgspec
 
 from crowd.config.policy import ContentPolicy  # noqa: TC001 - msgspec needs it at runtime
 from crowd.model.cloudevent import EVENT
-from crowd.producers.door.asked import Asked, Field, Reason, Refused
-from crowd.producers.door.content import Content, decoded
-from crowd.producers.door.elements import MANY, Elements, Many
+from crowd.producers.door.asked import AdmissionRequest, Field, Reason, Refused
+from crowd.producers.door.content import ContentValidator, decoded
+from crowd.producers.door.elements import MANY, BulkSplitter, Elements
 from crowd.producers.door.event import event_identities
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ _BODY_HEADERS: Final = frozenset({
 })  # fmt: skip
 
 
-class BodyQuestions(msgspec.Struct, frozen=True):
+class BodyCheckSettings(msgspec.Struct, frozen=True):
     """The settings of a route that determine how its bodies are checked."""
 
     content: ContentPolicy | None
@@ -50,13 +50,13 @@ class CheckedBody(msgspec.Struct, frozen=True, gc=False):
     events: Sequence[tuple[bytes, bytes]] = ()
 
 
-def wanted(policy: Policy) -> BodyQuestions:
+def wanted(policy: Policy) -> BodyCheckSettings:
     """Extract the body check settings from a route's policy."""
     by_event = policy.idempotency == "event"
-    return BodyQuestions(policy.content, policy.many, by_event, policy.decoded_bytes_max)
+    return BodyCheckSettings(policy.content, policy.many, by_event, policy.decoded_bytes_max)
 
 
-def body_headers(request: Asked) -> list[Field]:
+def body_headers(request: AdmissionRequest) -> list[Field]:
     """Return the request headers that a body check reads."""
     return [field for field in request.headers if field[0].lower() in _BODY_HEADERS]
 
@@ -64,12 +64,12 @@ def body_headers(request: Asked) -> list[Field]:
 class Check:
     """Compiled body check. The constructor raises ValueError for an invalid schema."""
 
-    def __init__(self, wanted: BodyQuestions) -> None:
+    def __init__(self, wanted: BodyCheckSettings) -> None:
         self.wanted = wanted
-        self.content = Content(wanted.content) if wanted.content else None
-        self._splitter = Many(wanted.decoded_bytes_max) if wanted.many else None
+        self.content = ContentValidator(wanted.content) if wanted.content else None
+        self._splitter = BulkSplitter(wanted.decoded_bytes_max) if wanted.many else None
 
-    def is_small(self, request: Asked) -> bool:
+    def is_small(self, request: AdmissionRequest) -> bool:
         """Return whether checking this body is certain to be cheap enough for the reactor."""
         wanted = self.wanted
         reads_all = wanted.content is not None and wanted.content.json
@@ -82,7 +82,7 @@ class Check:
         body = decoded(request, SMALL_BYTES)
         return not (isinstance(body, Refused) and body.reason is Reason.BODY)
 
-    def look(self, request: Asked) -> CheckedBody | Refused:
+    def look(self, request: AdmissionRequest) -> CheckedBody | Refused:
         """Split and validate the request's body; return the result or a rejection."""
         elements = None if self._splitter is None else self._splitter.elements(request)
         if isinstance(elements, Refused):

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import msgspec
 
     from crowd.config.policy import ContentPolicy
-    from crowd.producers.door.asked import Asked, Field
+    from crowd.producers.door.asked import AdmissionRequest, Field
 
 _BOM: Final = b"\xef\xbb\xbf"
 """UTF-8 byte order mark, which some programs put before JSON. Parsers may ignore it (RFC 8259
@@ -30,7 +30,7 @@ _QUOTED_MAX: Final = 80
 """Maximum length of client input that an error response quotes."""
 
 
-class Content:
+class ContentValidator:
     """Content validator of one route. The constructor raises ValueError for an invalid schema."""
 
     def __init__(self, policy: ContentPolicy) -> None:
@@ -55,11 +55,11 @@ class Content:
             return Refused(Reason.HEAD, f"over {policy.head_bytes_max} bytes on this route")
         return None
 
-    def check_request_type(self, request: Asked) -> Refused | None:
+    def check_request_type(self, request: AdmissionRequest) -> Refused | None:
         """Check the Content-Type of a complete request. A DELETE without a body is exempt."""
         return None if _is_empty_delete(request) else self.type(request)
 
-    def body(self, request: Asked) -> Refused | None:
+    def body(self, request: AdmissionRequest) -> Refused | None:
         """Validate the body of a single-message request; return a rejection or None."""
         return (
             None
@@ -86,7 +86,7 @@ class Content:
                 return Refused(refused.reason, detail, facts=(*facts, *refused.facts))
         return None
 
-    def type(self, request: Asked) -> Refused | None:
+    def type(self, request: AdmissionRequest) -> Refused | None:
         """Check the Content-Type against the allowed types; return a rejection or None."""
         if not self._types:
             return None
@@ -99,7 +99,7 @@ class Content:
         detail = f"found Content-Type {found}; expected {' or '.join(self._policy.types)}"
         return Refused(Reason.TYPE, detail, self._accepted)
 
-    def _check_json(self, request: Asked) -> Refused | None:
+    def _check_json(self, request: AdmissionRequest) -> Refused | None:
         policy = self._policy
         body = decoded(request, policy.decoded_bytes_max)
         if isinstance(body, Refused):
@@ -120,12 +120,12 @@ class Content:
         return Refused(Reason.SCHEMA, detail, facts=facts)
 
 
-def _is_empty_delete(request: Asked) -> bool:
+def _is_empty_delete(request: AdmissionRequest) -> bool:
     """Return whether the request is a DELETE without a body, which has no content to validate."""
     return not request.body and request.method == b"DELETE"
 
 
-def decoded(request: Asked, bytes_max: int) -> bytes | Refused:
+def decoded(request: AdmissionRequest, bytes_max: int) -> bytes | Refused:
     """Return the body, decompressed and without a byte order mark, or a rejection.
 
     `bytes_max` limits the decompressed size. It does not apply to an uncompressed body.

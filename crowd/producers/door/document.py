@@ -33,7 +33,7 @@ class NotJsonError(Exception):
         self.offset = offset
 
 
-class _TwiceError(Exception):
+class _DuplicateKeyError(Exception):
     """An object has a duplicate key."""
 
 
@@ -50,7 +50,7 @@ def read_json(body: bytes, *, depth: int, unique: bool) -> Any:
         raise not_utf8(body) from None
     except msgspec.MsgspecError as error:
         raise malformed(str(error), body) from None
-    except _TwiceError as error:
+    except _DuplicateKeyError as error:
         raise NotJsonError(f"an object has the name {_quote(str(error))} twice") from None
     except ValueError as error:
         # msgspec currently accepts nothing that the standard library rejects. If it ever does,
@@ -142,7 +142,7 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         seen: set[str] = set()
         for name, _ in pairs:
             if name in seen:
-                raise _TwiceError(name)
+                raise _DuplicateKeyError(name)
             seen.add(name)
     return value
 

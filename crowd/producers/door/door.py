@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from crowd.producers.door.asked import Admitted, Asked, KnownProducer, Reason, Refused
-from crowd.producers.door.certificates import Certificates
+from crowd.producers.door.asked import AdmissionRequest, Admitted, KnownProducer, Reason, Refused
+from crowd.producers.door.certificates import CertificateAuthenticator
 from crowd.producers.door.check import Check, wanted
 from crowd.producers.door.keys import ProducerKeys
-from crowd.producers.door.origins import Origins
+from crowd.producers.door.origins import CorsChecker
 from crowd.producers.door.rate import ProducerRate, client_key
-from crowd.producers.door.signatures import Signatures
+from crowd.producers.door.signatures import SignatureAuthenticator
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -41,14 +41,14 @@ _NO_STATUS_AUTH: Final = Refused(
 )
 
 
-class Proofs(Protocol):
+class ProducerAuthenticator(Protocol):
     """One authentication method: API keys, client certificates or signatures."""
 
-    def known(self, request: Asked) -> KnownProducer | Refused:
+    def known(self, request: AdmissionRequest) -> KnownProducer | Refused:
         """Return the authenticated producer, or a rejection."""
 
 
-class Door:
+class RouteAdmission:
     """The admission checks of one route.
 
     A request with a body of at most `early_check_bytes` needs no check before its body has arrived.
@@ -59,7 +59,7 @@ class Door:
         """Build the checks of `policy`. `secrets` is required if the policy verifies signatures."""
         self._any = policy.require == "any"
         self._keys = ProducerKeys(policy.keys, policy.key_from) if policy.keys else None
-        self._cors = Origins(policy.cors, policy.methods) if policy.cors else None
+        self._cors = CorsChecker(policy.cors, policy.methods) if policy.cors else None
         self.check = Check(wanted(policy))
         self._content = self.check.content
         self._rate = ProducerRate(policy.rate) if policy.rate else None
@@ -68,10 +68,12 @@ class Door:
         signatures = None
         if policy.signature is not None:
             assert secrets is not None, "signatures are verified with secrets"
-            signatures = Signatures(policy.signature, secrets)
-        certificates = Certificates(policy.certificates) if policy.certificates else None
+            signatures = SignatureAuthenticator(policy.signature, secrets)
+        certificates = (
+            CertificateAuthenticator(policy.certificates) if policy.certificates else None
+        )
         methods = (self._keys, certificates, signatures)
-        self._proofs: list[Proofs] = [each for each in methods if each is not None]
+        self._proofs: list[ProducerAuthenticator] = [each for each in methods if each is not None]
         # Signatures cover a body, so they cannot authenticate a status query, which has none.
         self._query_authenticators = [each for each in self._proofs if each is not signatures]
         others = (self._cors, self._content, self._rate, certificates, signatures)
@@ -79,12 +81,12 @@ class Door:
         looks_on = of_body or any(each is not None for each in others)
         self._only_keys = None if looks_on else self._keys
 
-    def admit(self, request: Asked) -> Verdict:
+    def admit(self, request: AdmissionRequest) -> Verdict:
         """Run all checks on a complete request."""
         known = self.enter(request)
         return known if isinstance(known, Refused) else passed(known, self.check.look(request))
 
-    def enter(self, request: Asked) -> Verdict:
+    def enter(self, request: AdmissionRequest) -> Verdict:
         """Run all checks on a complete request, except for the body check in `check`."""
         early = self._limit_by_address(request)
         if early is not None:
@@ -104,14 +106,14 @@ class Door:
     def admit_cached(self, headers: list[Field], found: dict[object, Any]) -> Admitted | None:
         """Admit a request from the connection's cached API key lookup, if no other check applies.
 
-        `headers` and `found` are as in `Asked`. Returns None if the full checks must run.
+        `headers` and `found` are as in `AdmissionRequest`. Returns None if the full checks must run.
         """
         if self._only_keys is None:
             return None
         known = self._only_keys.remembered(headers, found)
         return None if known is None else Admitted(known.name, known.headers)
 
-    def admit_status_query(self, request: Asked) -> Verdict:
+    def admit_status_query(self, request: AdmissionRequest) -> Verdict:
         """Check a request that queries the status of a message on this route.
 
         The credentials and rate limit are the same as for posting. A route that authenticates only
@@ -149,7 +151,9 @@ class Door:
         """Return the CORS headers for an error response to a request with `headers`."""
         return () if self._cors is None else self._cors.shown(headers)
 
-    def at_head(self, request: Asked, body_bytes: int | None, *, waits: bool) -> Refused | None:
+    def at_head(
+        self, request: AdmissionRequest, body_bytes: int | None, *, waits: bool
+    ) -> Refused | None:
         """Return a rejection that the request head alone justifies, or None.
 
         `body_bytes` is the declared body size, if known. `waits` is true if the client awaits 100
@@ -162,7 +166,7 @@ class Door:
                 return self._limit_by_address(request) or refused
         return None if content is None else content.head(request.headers, body_bytes or 0)
 
-    def _check_head(self, request: Asked, body_bytes: int | None) -> Refused | None:
+    def _check_head(self, request: AdmissionRequest, body_bytes: int | None) -> Refused | None:
         page = self._check_origin(request)
         if isinstance(page, Refused):
             return page
@@ -175,26 +179,28 @@ class Door:
             return None
         return self._content.type(request)
 
-    def _limit_by_address(self, request: Asked) -> Refused | None:
+    def _limit_by_address(self, request: AdmissionRequest) -> Refused | None:
         """Apply the per-address rate limit. It precedes authentication, so guesses count too."""
         if self._rate is None or not self._rate.by_address:
             return None
         return self._rate.take(client_key(request.client), request.now_s)
 
-    def _limit_by_producer(self, request: Asked, name: str) -> Refused | None:
+    def _limit_by_producer(self, request: AdmissionRequest, name: str) -> Refused | None:
         """Apply the per-producer rate limit, after authentication."""
         if self._rate is None or self._rate.by_address:
             return None
         return self._rate.take(name, request.now_s)
 
-    def _check_origin(self, request: Asked) -> tuple[Field, ...] | Refused:
+    def _check_origin(self, request: AdmissionRequest) -> tuple[Field, ...] | Refused:
         return (
             ()
             if self._cors is None
             else self._cors.look(request.headers, over_tls=request.over_tls)
         )
 
-    def _authenticate(self, request: Asked, methods: Sequence[Proofs]) -> KnownProducer | Refused:
+    def _authenticate(
+        self, request: AdmissionRequest, methods: Sequence[ProducerAuthenticator]
+    ) -> KnownProducer | Refused:
         """Authenticate by all or any of `methods`. The first that succeeds names the producer."""
         if self._any:
             return self._authenticate_any(request, methods)
@@ -208,7 +214,7 @@ class Door:
         return found or KnownProducer("", request.headers)
 
     def _authenticate_any(
-        self, request: Asked, methods: Sequence[Proofs]
+        self, request: AdmissionRequest, methods: Sequence[ProducerAuthenticator]
     ) -> KnownProducer | Refused:
         refusals: list[Refused] = []
         for each in methods:
@@ -225,7 +231,7 @@ class Door:
 
 
 def passed(known: Admitted, found: CheckedBody | Refused) -> Verdict:
-    """Combine the verdict of `Door.enter` with the result of the body check."""
+    """Combine the verdict of `RouteAdmission.enter` with the result of the body check."""
     if isinstance(found, Refused):
         return found
     return Admitted(known.credential, known.headers, known.answer, found.elements, found.events)

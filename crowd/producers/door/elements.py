@@ -25,7 +25,7 @@ from crowd.producers.door.document import NotJsonError, malformed, not_utf8, too
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.producers.door.asked import Asked
+    from crowd.producers.door.asked import AdmissionRequest
 
 ELEMENTS_MAX: Final = 4_096
 """Maximum messages per request. They go into one log entry, so this limits the work per entry
@@ -51,7 +51,7 @@ _elements_of: Final = msgspec.json.Decoder(list[Raw]).decode
 _value_at: Final = JSONDecoder(parse_int=str, parse_float=str, strict=False).raw_decode
 
 
-class NotElementsError(NotJsonError):
+class MalformedBulkError(NotJsonError):
     """Invalid JSON in a bulk body. `index` is the 0-based element, or None if outside of any."""
 
     def __init__(self, words: str, offset: int | None, index: int | None) -> None:
@@ -59,7 +59,7 @@ class NotElementsError(NotJsonError):
         self.index = index
 
 
-class TooManyError(Exception):
+class TooManyElementsError(Exception):
     """The body has more than `ELEMENTS_MAX` elements."""
 
 
@@ -70,14 +70,14 @@ class Elements(msgspec.Struct, frozen=True, gc=False):
     content_type: bytes
 
 
-class Many:
+class BulkSplitter:
     """Detector and splitter of bulk requests for one route."""
 
     def __init__(self, bytes_max: int) -> None:
         """Limit decompressed bodies to `bytes_max`."""
         self._bytes_max = bytes_max
 
-    def elements(self, request: Asked) -> Elements | Refused | None:
+    def elements(self, request: AdmissionRequest) -> Elements | Refused | None:
         """Return the request's elements, a rejection, or None if it is a single message.
 
         Unless it is a CloudEvents batch, a request with a ``ce-specversion`` header is a single
@@ -107,10 +107,10 @@ def _split(media: bytes, body: bytes) -> Sequence[Raw] | Refused:
         return Refused(Reason.MALFORMED, detail)
     try:
         bodies = split_lines(body) if media in _NDJSON_TYPES else split_array(body)
-    except TooManyError:
+    except TooManyElementsError:
         detail = f"over {ELEMENTS_MAX} messages; split them over several requests"
         return Refused(Reason.BODY, detail)
-    except NotElementsError as error:
+    except MalformedBulkError as error:
         facts = () if error.index is None else (("index", error.index),)
         return malformed_refusal(error, body, facts)
     return bodies or Refused(Reason.MALFORMED, "found no message; expected one at least")
@@ -125,7 +125,7 @@ def split_lines(body: bytes) -> Sequence[Raw]:
     # Split instead of counting, because `bytes.count` scans byte by byte.
     lines = body.split(b"\n", ELEMENTS_MAX) if body else []
     if len(lines) > ELEMENTS_MAX:
-        raise TooManyError
+        raise TooManyElementsError
     try:
         values = _values_of(body)
     except (RecursionError, UnicodeDecodeError, msgspec.MsgspecError):
@@ -156,13 +156,13 @@ def _parse_line(line: bytes, at: int, index: int) -> Raw:
         values = _values_of(line)
         line.decode("utf-8")
     except RecursionError:
-        raise NotElementsError(too_deep(_DEPTH_WORDS), at, index) from None
+        raise MalformedBulkError(too_deep(_DEPTH_WORDS), at, index) from None
     except UnicodeDecodeError:
         raise _locate_error(not_utf8(line), at, index) from None
     except msgspec.MsgspecError as error:
         raise _locate_error(malformed(str(error), line), at, index) from None
     if len(values) != 1:
-        raise NotElementsError("a line has more than one value", at, index)
+        raise MalformedBulkError("a line has more than one value", at, index)
     return values[0]
 
 
@@ -177,7 +177,7 @@ def split_array(body: bytes) -> Sequence[Raw]:
             body.decode("utf-8")
     except RecursionError:
         index = _index_at(body, len(body))
-        raise NotElementsError(too_deep(_DEPTH_WORDS), None, index) from None
+        raise MalformedBulkError(too_deep(_DEPTH_WORDS), None, index) from None
     except UnicodeDecodeError:
         error = not_utf8(body)
         raise _locate_error(error, 0, _index_at(body, error.offset or 0)) from None
@@ -186,13 +186,13 @@ def split_array(body: bytes) -> Sequence[Raw]:
         index = _index_at(body, len(body) if error.offset is None else error.offset)
         raise _locate_error(error, 0, index) from None
     if len(values) > ELEMENTS_MAX:
-        raise TooManyError
+        raise TooManyElementsError
     return values
 
 
-def _locate_error(error: NotJsonError, at: int, index: int | None) -> NotElementsError:
+def _locate_error(error: NotJsonError, at: int, index: int | None) -> MalformedBulkError:
     offset = None if error.offset is None else at + error.offset
-    return NotElementsError(error.words, offset, index)
+    return MalformedBulkError(error.words, offset, index)
 
 
 def _index_at(body: bytes, offset: int) -> int | None:
@@ -219,7 +219,7 @@ def _index_at(body: bytes, offset: int) -> int | None:
             # element.
             return None if sign == "]" and _skip_spaces(text, end + 1) < len(text) else index
         at = end + 1
-    raise TooManyError
+    raise TooManyElementsError
 
 
 def _skip_spaces(text: str, at: int) -> int:

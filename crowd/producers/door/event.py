@@ -20,7 +20,7 @@ from crowd.producers.door.content import decoded
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.producers.door.asked import Asked
+    from crowd.producers.door.asked import AdmissionRequest
     from crowd.producers.door.elements import Elements
 
 _Text = Annotated[str, msgspec.Meta(min_length=1, max_length=4_096)]
@@ -29,18 +29,18 @@ EventName = tuple[bytes, bytes]
 """An event's source and id."""
 
 
-class _Named(msgspec.Struct, gc=False):
+class _EventIdentity(msgspec.Struct, gc=False):
     """The identifying attributes of a structured-mode event."""
 
     source: _Text
     id: _Text
 
 
-_decode_identity: Final = msgspec.json.Decoder(_Named).decode
+_decode_identity: Final = msgspec.json.Decoder(_EventIdentity).decode
 
 
 def event_identities(
-    request: Asked, elements: Elements | None, bytes_max: int
+    request: AdmissionRequest, elements: Elements | None, bytes_max: int
 ) -> Sequence[EventName] | Refused:
     """Return the source and id of each message in the request; empty if it has no events.
 
@@ -79,7 +79,7 @@ def _structured_identity(body: bytes | msgspec.Raw) -> EventName | str:
         return f"this is no event with a source and an id: {str(error) or 'nested too deep'}"
 
 
-def _binary_identity(request: Asked) -> Sequence[EventName] | Refused:
+def _binary_identity(request: AdmissionRequest) -> Sequence[EventName] | Refused:
     name = []
     for field in (b"ce-source", b"ce-id"):
         values = request.values(field)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from crowd.config.policy import KeyPolicy
-    from crowd.producers.door.asked import Asked, Field
+    from crowd.producers.door.asked import AdmissionRequest, Field
 
 _AUTHORIZATION: Final = b"authorization"
 _IDEMPOTENCY: Final = b"idempotency-key"
@@ -49,13 +49,13 @@ class ProducerKeys:
             Reason.UNKNOWN_CREDENTIAL, "the key is not one of this route's", _challenge(places)
         )
 
-    def known(self, request: Asked) -> KnownProducer | Refused:
+    def known(self, request: AdmissionRequest) -> KnownProducer | Refused:
         """Identify the producer by its API key, and remove the key from the forwarded headers."""
         headers, found = request.headers, request.found
         return self.remembered(headers, found) or self._verify(headers, found)
 
     def remembered(self, headers: list[Field], found: dict[object, Any]) -> KnownProducer | None:
-        """Return the producer from the connection's cache `found` (see `Asked`), or None."""
+        """Return the producer from the connection's cache `found` (see `AdmissionRequest`), or None."""
         remembered = found.get(self)
         if remembered is None:
             return None

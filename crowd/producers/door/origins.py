@@ -35,7 +35,7 @@ _VARY_PREFLIGHT: Final = (
 )
 
 
-class Origins:
+class CorsChecker:
     """Origin check and CORS response headers for one route, which accepts `methods`."""
 
     def __init__(self, policy: CorsPolicy, methods: Sequence[str]) -> None:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from crowd.config.policy import SignaturePolicy, SignatureScheme
-    from crowd.producers.door.asked import Asked
+    from crowd.producers.door.asked import AdmissionRequest
 
 PUBLIC: Final = b"whpk_"
 """Prefix of a Standard Webhooks public key. Shared secrets start with ``whsec_``."""
@@ -110,7 +110,7 @@ def parser(form: str) -> Callable[[Secret], Verifier]:
     return _standard if form in {"standard", "svix"} else _shared
 
 
-class Signatures:
+class SignatureAuthenticator:
     """Authenticator for the webhook signatures of one route."""
 
     def __init__(self, policy: SignaturePolicy, secrets: Secrets) -> None:
@@ -143,7 +143,7 @@ class Signatures:
     def _refused(detail: str, *, absent: bool = False) -> Refused:
         return Refused(Reason.SIGNATURE, detail, absent=absent)
 
-    def known(self, request: Asked) -> KnownProducer | Refused:
+    def known(self, request: AdmissionRequest) -> KnownProducer | Refused:
         """Verify the signature. Its headers are forwarded, so the consumer can verify it too."""
         presented = self._extract(request)
         if isinstance(presented, Refused):
@@ -163,7 +163,7 @@ class Signatures:
             return self._expired
         return KnownProducer(self._name, request.headers)
 
-    def _extract(self, request: Asked) -> tuple[list[bytes], bytes, bytes] | Refused:
+    def _extract(self, request: AdmissionRequest) -> tuple[list[bytes], bytes, bytes] | Refused:
         """Extract the signatures, and the timestamp and id if the scheme has them."""
         values = request.values(self._header)
         if not values:
@@ -178,7 +178,9 @@ class Signatures:
             return self._no_id
         return (given, stamps[0] if stamps else b"", ids[0]) if given else self._mismatch
 
-    def _parse_header(self, request: Asked, value: bytes) -> tuple[list[bytes], list[bytes] | None]:
+    def _parse_header(
+        self, request: AdmissionRequest, value: bytes
+    ) -> tuple[list[bytes], list[bytes] | None]:
         """Return the signatures in `value`, and the timestamps (None if the scheme has none)."""
         if self._form.list == "pairs":
             prefix = self._form.prefix.encode("ascii")

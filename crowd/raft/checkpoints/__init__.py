@@ -8,17 +8,17 @@ See docs/internals/checkpoint-format.md for the format and the crash states, and
 docs/internals/decisions/0008-checkpoints.md for the rationale.
 """
 
-from crowd.raft.checkpoints.incoming import Incoming
+from crowd.raft.checkpoints.incoming import CheckpointReceiver
 from crowd.raft.checkpoints.opening import PIECE_BYTES, open_store
 from crowd.raft.checkpoints.shape import CapturePoint, Checkpoint
-from crowd.raft.checkpoints.store import CheckpointStore, Loaded
+from crowd.raft.checkpoints.store import CheckpointContents, CheckpointStore
 
 __all__ = [
     "PIECE_BYTES",
     "CapturePoint",
     "Checkpoint",
+    "CheckpointContents",
+    "CheckpointReceiver",
     "CheckpointStore",
-    "Incoming",
-    "Loaded",
     "open_store",
 ]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 import msgspec
 
 from crowd.model.errors import StorageFailedError
-from crowd.raft.journal.watch import Watch
+from crowd.raft.journal.watch import StallDetector
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class _Ended(msgspec.Struct, Generic[T], frozen=True):
+class _JobResult(msgspec.Struct, Generic[T], frozen=True):
     value: T
 
 
@@ -37,7 +37,7 @@ def sync(file: File) -> None:
         raise StorageFailedError(f"fsync: {error}") from error
 
 
-class Background:
+class BackgroundRunner:
     """A job runner that treats any exception in a job as fatal.
 
     `fail` is called once, in the reactor. Once ``closed`` is set, as it is after a failure, no job
@@ -46,17 +46,17 @@ class Background:
 
     def __init__(self, writer: Writer, fail: Callable[[FatalError], None], *, work: str) -> None:
         """Wrap `writer`. `work` names the blocked activity in log messages about a stalled disk."""
-        self.disk = self._writer = Watch(writer, work, self._end)
+        self.disk = self._writer = StallDetector(writer, work, self._end)
         self._fail = fail
         self.closed = False
 
     def do(self, what: str, job: Callable[[], T], done: Callable[[T], None]) -> None:
         """Run `job` in the thread, then call `done` in the reactor with its result."""
 
-        def wrapped() -> _Ended[T]:
-            return _Ended(job())  # distinguishes a returned exception from a raised one
+        def wrapped() -> _JobResult[T]:
+            return _JobResult(job())  # distinguishes a returned exception from a raised one
 
-        def report(result: _Ended[T] | BaseException) -> None:
+        def report(result: _JobResult[T] | BaseException) -> None:
             if self.closed:
                 return
             if isinstance(result, BaseException):
@@ -80,17 +80,17 @@ class Background:
 
     def run(
         self, what: str, steps: Generator[None, None, T], done: Callable[[T | None], None]
-    ) -> Work[T]:
+    ) -> BackgroundTask[T]:
         """Run a generator, one step per job, then call `done` with its return value."""
-        return Work(self, what, steps, done)
+        return BackgroundTask(self, what, steps, done)
 
 
-class Work(Generic[T]):
+class BackgroundTask(Generic[T]):
     """A running multi-step task. `done` is called once, with the result or None if stopped."""
 
     def __init__(
         self,
-        background: Background,
+        background: BackgroundRunner,
         what: str,
         steps: Generator[None, None, T],
         done: Callable[[T | None], None],
@@ -106,14 +106,14 @@ class Work(Generic[T]):
     def _submit_step(self) -> None:
         self._background.do(self._what, self._step, self._on_step_done)
 
-    def _step(self) -> _Ended[T] | None:
+    def _step(self) -> _JobResult[T] | None:
         try:
             next(self._steps)
         except StopIteration as end:
-            return _Ended(end.value)
+            return _JobResult(end.value)
         return None
 
-    def _on_step_done(self, ended: _Ended[T] | None) -> None:
+    def _on_step_done(self, ended: _JobResult[T] | None) -> None:
         if ended is not None:
             self._done(ended.value)
         elif self._stopped:

@@ -21,7 +21,7 @@ from crowd.raft.journal.spare import NO_SPACE
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable
 
-    from crowd.raft.checkpoints.shape import Encoding
+    from crowd.raft.checkpoints.shape import CheckpointEncoder
     from crowd.raft.journal.ports import File, FileSystem
 
 CHECKPOINT: Final = ".checkpoint"
@@ -34,7 +34,7 @@ SYNC_EVERY_CHUNKS: Final = 16
 """Sync every 4 MiB, because one large sync at the end would delay the journal's next batch."""
 
 
-class Files:
+class CheckpointFiles:
     """Operations on the checkpoint files of one directory. Methods may raise OSError."""
 
     def __init__(
@@ -87,7 +87,9 @@ class Files:
         verifier.end()
         return verifier
 
-    def write(self, path: str, encoding: Encoding) -> Generator[None, None, NoSpaceError | None]:
+    def write(
+        self, path: str, encoding: CheckpointEncoder
+    ) -> Generator[None, None, NoSpaceError | None]:
         """Write and sync a checkpoint at a temporary path, yielding after each chunk.
 
         If the disk is full, deletes the file and returns NoSpaceError.
@@ -152,7 +154,7 @@ class Files:
 
 
 def verified(
-    files: Files, file: File, path: str, digest: bytes, total: int
+    files: CheckpointFiles, file: File, path: str, digest: bytes, total: int
 ) -> Generator[None, None, Checkpoint | MalformedError]:
     """Read back a received file and check it against the announced digest and size.
 

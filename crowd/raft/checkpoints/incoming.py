@@ -18,8 +18,8 @@ from crowd.raft.journal.spare import NO_SPACE
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
-    from crowd.raft.checkpoints.background import Background, Work
-    from crowd.raft.checkpoints.files import Files
+    from crowd.raft.checkpoints.background import BackgroundRunner, BackgroundTask
+    from crowd.raft.checkpoints.files import CheckpointFiles
     from crowd.raft.journal.ports import File
 
 PENDING_CHUNKS_MAX: Final = 4
@@ -30,7 +30,7 @@ TOTAL_BYTES_MAX: Final = 4 << 30
 Received = Checkpoint | MalformedError | NoSpaceError
 
 
-class Incoming:
+class CheckpointReceiver:
     """A checkpoint being received. Created by `CheckpointStore.receive`; reactor thread only.
 
     ``offset`` is the number of bytes accepted, and thus the offset of the next chunk. ``written``
@@ -39,8 +39,8 @@ class Incoming:
 
     def __init__(
         self,
-        files: Files,
-        background: Background,
+        files: CheckpointFiles,
+        background: BackgroundRunner,
         digest: bytes,
         total_bytes: int,
         on_received: Callable[[Checkpoint], None],
@@ -56,7 +56,7 @@ class Incoming:
         self._files, self._background, self._on_received = files, background, on_received
         self._pending = 0
         self._cancelled = False
-        self._work: Work[Received] | None = None
+        self._work: BackgroundTask[Received] | None = None
         # The remaining attributes belong to the background thread.
         self._path = files.new_temp_path()
         self._file: File | None = None

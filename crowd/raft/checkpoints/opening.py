@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from crowd.model.errors import StorageFailedError
-from crowd.raft.checkpoints.files import FLOOR, NAME, PART, RECEIVED, Files
+from crowd.raft.checkpoints.files import FLOOR, NAME, PART, RECEIVED, CheckpointFiles
 from crowd.raft.checkpoints.shape import (
     CLUSTER_BYTES,
     DIGEST_BYTES,
@@ -20,7 +20,7 @@ from crowd.raft.checkpoints.shape import (
     decode_header,
 )
 from crowd.raft.checkpoints.store import CheckpointStore, FoundCheckpoints
-from crowd.raft.journal.sectors import MendableFileSystem
+from crowd.raft.journal.sectors import RepairableFileSystem
 
 if TYPE_CHECKING:
     from crowd.raft.journal.ports import FileSystem, Writer
@@ -47,8 +47,8 @@ def open_store(
     on an I/O error.
     """
     assert len(cluster) < CLUSTER_BYTES, "a cluster's name is a DNS label"
-    filesystem = MendableFileSystem(filesystem)
-    files = Files(filesystem, directory, cluster, chunk_bytes)
+    filesystem = RepairableFileSystem(filesystem)
+    files = CheckpointFiles(filesystem, directory, cluster, chunk_bytes)
     try:
         found = _find(files)
         # A killed process may have left unsynced names. Make them durable before relying on them.
@@ -58,7 +58,7 @@ def open_store(
     return CheckpointStore(files, background, found)
 
 
-def _find(files: Files) -> FoundCheckpoints:
+def _find(files: CheckpointFiles) -> FoundCheckpoints:
     found = FoundCheckpoints([], None, None, [], [])
     kept: dict[int, Checkpoint] = {}
     received: list[Checkpoint] = []
@@ -92,7 +92,7 @@ def _find(files: Files) -> FoundCheckpoints:
     return found
 
 
-def _read(files: Files, name: str, index: int) -> Checkpoint | str:
+def _read(files: CheckpointFiles, name: str, index: int) -> Checkpoint | str:
     """Return a checkpoint file's metadata, or an error message with the location."""
     path = f"{files.directory}/{name}"
     file = files.filesystem.open(path)

@@ -109,7 +109,7 @@ def decode_header(data: bytes) -> CheckpointHeader | str:
     return CheckpointHeader(CapturePoint(index, term, last_position, time_us), sections, size, name)
 
 
-class Encoding:
+class CheckpointEncoder:
     """Streaming encoder that yields a checkpoint in chunks, copying at most two at a time.
 
     Iterate only once. ``size_bytes`` is available immediately, and ``digest`` after the last chunk.
@@ -170,7 +170,7 @@ class Encoding:
             yield _CRC.pack(crc)
 
 
-class _Next(enum.Enum):
+class _VerifierState(enum.Enum):
     """The part of the file that the verifier expects next."""
 
     HEADER = enum.auto()
@@ -182,10 +182,10 @@ class _Next(enum.Enum):
 
 
 _FIXED_BYTES: Final = {
-    _Next.HEADER: HEADER_BYTES,
-    _Next.LENGTH: _LENGTH.size,
-    _Next.CRC: _CRC.size,
-    _Next.DIGEST: DIGEST_BYTES,
+    _VerifierState.HEADER: HEADER_BYTES,
+    _VerifierState.LENGTH: _LENGTH.size,
+    _VerifierState.CRC: _CRC.size,
+    _VerifierState.DIGEST: DIGEST_BYTES,
 }
 
 
@@ -198,7 +198,7 @@ class CheckpointVerifier:
 
     def __init__(self, path: str, cluster: str, *, keep: bool = False) -> None:
         self._path, self._cluster, self._keep = path, cluster, keep
-        self._next = _Next.HEADER
+        self._next = _VerifierState.HEADER
         self._small = bytearray()
         self._offset = 0
         self._sha = hashlib.sha256()
@@ -217,9 +217,9 @@ class CheckpointVerifier:
         """
         view = memoryview(data)
         while view:
-            if self._next is _Next.NOTHING:
+            if self._next is _VerifierState.NOTHING:
                 raise self._damage_error("bytes after the end", self._offset)
-            if self._next is _Next.BODY:
+            if self._next is _VerifierState.BODY:
                 part = view[: self._body_bytes_left]
                 self._feed_body(bytes(part))
             else:
@@ -230,7 +230,7 @@ class CheckpointVerifier:
     def end(self) -> Checkpoint:
         """Return the verified checkpoint's metadata. Raises DamagedError if it is truncated."""
         header = self._header
-        if self._next is not _Next.NOTHING or header is None:
+        if self._next is not _VerifierState.NOTHING or header is None:
             raise self._damage_error("a checkpoint that is cut short", self._offset)
         head = header.head
         return Checkpoint(
@@ -245,7 +245,7 @@ class CheckpointVerifier:
         self._offset += len(part)
         self._body_bytes_left -= len(part)
         if not self._body_bytes_left:
-            self._next = _Next.CRC
+            self._next = _VerifierState.CRC
 
     def _feed_fixed(self, part: memoryview) -> None:
         self._small += part
@@ -254,14 +254,14 @@ class CheckpointVerifier:
             return
         data = bytes(self._small)
         self._small.clear()
-        if self._next is not _Next.DIGEST:
+        if self._next is not _VerifierState.DIGEST:
             self._sha.update(data)
         start = self._offset - len(data)
-        if self._next is _Next.HEADER:
+        if self._next is _VerifierState.HEADER:
             self._parse_header(data)
-        elif self._next is _Next.LENGTH:
+        elif self._next is _VerifierState.LENGTH:
             self._parse_length(data, start)
-        elif self._next is _Next.CRC:
+        elif self._next is _VerifierState.CRC:
             if _CRC.unpack(data)[0] != self._crc:
                 raise self._damage_error("a section does not match its checksum", start)
             self._end_body()
@@ -269,7 +269,7 @@ class CheckpointVerifier:
             self._digest = data
             if data != self._sha.digest():
                 raise self._damage_error("a checkpoint does not match its SHA-256", start)
-            self._next = _Next.NOTHING
+            self._next = _VerifierState.NOTHING
 
     def _parse_header(self, data: bytes) -> None:
         header = decode_header(data)
@@ -281,7 +281,7 @@ class CheckpointVerifier:
             )
         self._header = header
         self._bodies_left = header.sections + 1
-        self._next = _Next.LENGTH
+        self._next = _VerifierState.LENGTH
 
     def _parse_length(self, data: bytes, start: int) -> None:
         assert self._header is not None
@@ -293,7 +293,7 @@ class CheckpointVerifier:
             # Check before buffering, so that a corrupt length cannot consume memory.
             raise self._damage_error("a section is longer than its checkpoint", start)
         self._crc = crc32c(0, data)
-        self._next = _Next.BODY if self._body_bytes_left else _Next.CRC
+        self._next = _VerifierState.BODY if self._body_bytes_left else _VerifierState.CRC
 
     def _end_body(self) -> None:
         assert self._header is not None
@@ -301,7 +301,7 @@ class CheckpointVerifier:
             self.bodies.append(b"".join(self._parts))
             self._parts.clear()
         self._bodies_left -= 1
-        self._next = _Next.LENGTH if self._bodies_left else _Next.DIGEST
+        self._next = _VerifierState.LENGTH if self._bodies_left else _VerifierState.DIGEST
         if not self._bodies_left and self._offset != self._header.size_bytes - DIGEST_BYTES:
             raise self._damage_error("a checkpoint is longer than its sections", self._offset)
 

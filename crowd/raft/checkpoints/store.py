@@ -24,12 +24,12 @@ import msgspec
 from twisted.logger import Logger
 
 from crowd.model.errors import DamagedError, NoSpaceError, StorageFailedError
-from crowd.raft.checkpoints.background import Background
-from crowd.raft.checkpoints.files import CHECKPOINT, FLOOR, RECEIVED, Files
-from crowd.raft.checkpoints.incoming import Incoming
+from crowd.raft.checkpoints.background import BackgroundRunner
+from crowd.raft.checkpoints.files import CHECKPOINT, FLOOR, RECEIVED, CheckpointFiles
+from crowd.raft.checkpoints.incoming import CheckpointReceiver
 from crowd.raft.checkpoints.policy import next_base, superfluous
-from crowd.raft.checkpoints.shape import CapturePoint, Checkpoint, Encoding
-from crowd.raft.checkpoints.taking import Taking
+from crowd.raft.checkpoints.shape import CapturePoint, Checkpoint, CheckpointEncoder
+from crowd.raft.checkpoints.taking import CheckpointWriter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Sequence
@@ -42,7 +42,7 @@ READ_BYTES_MAX: Final = 256 << 10
 """Maximum size of a blocking read in the reactor: one transfer chunk (``crowd.raft.wire``)."""
 
 
-class Loaded(msgspec.Struct, frozen=True):
+class CheckpointContents(msgspec.Struct, frozen=True):
     """A checkpoint's contents: the log entry at its index, and the ledger's sections."""
 
     entry: Entry
@@ -72,9 +72,9 @@ class CheckpointStore:
 
     _log = Logger()
 
-    def __init__(self, files: Files, writer: Writer, found: FoundCheckpoints) -> None:
+    def __init__(self, files: CheckpointFiles, writer: Writer, found: FoundCheckpoints) -> None:
         self._files = files
-        self._background = Background(writer, self._fail, work="a checkpoint")
+        self._background = BackgroundRunner(writer, self._fail, work="a checkpoint")
         self.disk = self._background.disk
         self._kept = found.kept
         self.floor = found.floor
@@ -83,8 +83,8 @@ class CheckpointStore:
         self._to_delete = found.condemned
         self._released = -1
         self._next_base: Checkpoint | None = None  # promotion to base is in flight
-        self._writing: Taking | None = None
-        self._incoming: Incoming | None = None
+        self._writing: CheckpointWriter | None = None
+        self._incoming: CheckpointReceiver | None = None
         self._pins: Counter[bytes] = Counter()
         self._readers: dict[bytes, File] = {}
         self._scrubbing = False
@@ -116,7 +116,7 @@ class CheckpointStore:
         """Whether a checkpoint is being written. Only one is written at a time."""
         return self._writing is not None
 
-    def load(self, checkpoint: Checkpoint) -> Loaded:
+    def load(self, checkpoint: Checkpoint) -> CheckpointContents:
         """Read, verify and return a checkpoint's contents. Blocks for about 2 ms per MiB.
 
         If the checkpoint is corrupt, it is dropped from the store and DamagedError is raised with
@@ -140,7 +140,7 @@ class CheckpointStore:
                 f"could not read the checkpoint at {checkpoint.index}: {error}"
             ) from error
         command, *sections = verifier.bodies
-        return Loaded((command, checkpoint.index, checkpoint.term), tuple(sections))
+        return CheckpointContents((command, checkpoint.index, checkpoint.term), tuple(sections))
 
     # --- Writing ------------------------------------------------------------------------------
 
@@ -166,8 +166,10 @@ class CheckpointStore:
         assert entry[1:] == (head.index, head.term), "the entry at the checkpoint's index"
         assert self.newest is None or head.index > self.newest.index
         files = self._files
-        encoding = Encoding(head, files.cluster, entry[0], sections, chunk_bytes=files.chunk_bytes)
-        self._writing = Taking(
+        encoding = CheckpointEncoder(
+            head, files.cluster, entry[0], sections, chunk_bytes=files.chunk_bytes
+        )
+        self._writing = CheckpointWriter(
             files,
             self._background,
             head,
@@ -275,12 +277,14 @@ class CheckpointStore:
 
     # --- Receiving ----------------------------------------------------------------------------
 
-    def receive(self, digest: bytes, total_bytes: int) -> Incoming:
+    def receive(self, digest: bytes, total_bytes: int) -> CheckpointReceiver:
         """Start receiving a checkpoint, cancelling any transfer in progress.
 
         Raises MalformedError if `total_bytes` is not a valid checkpoint size.
         """
-        incoming = Incoming(self._files, self._background, digest, total_bytes, self._on_received)
+        incoming = CheckpointReceiver(
+            self._files, self._background, digest, total_bytes, self._on_received
+        )
         if self._incoming is not None:
             self._incoming.cancel()
         self._incoming = incoming

@@ -17,20 +17,20 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.model.errors import NoSpaceError
-    from crowd.raft.checkpoints.background import Background
-    from crowd.raft.checkpoints.files import Files
-    from crowd.raft.checkpoints.shape import CapturePoint, Encoding
+    from crowd.raft.checkpoints.background import BackgroundRunner
+    from crowd.raft.checkpoints.files import CheckpointFiles
+    from crowd.raft.checkpoints.shape import CapturePoint, CheckpointEncoder
 
 
-class Taking:
+class CheckpointWriter:
     """A checkpoint being written. `done` is called once, unless the write is abandoned."""
 
     def __init__(
         self,
-        files: Files,
-        background: Background,
+        files: CheckpointFiles,
+        background: BackgroundRunner,
         head: CapturePoint,
-        encoding: Encoding,
+        encoding: CheckpointEncoder,
         *,
         durable: Callable[[], bool],
         done: Callable[[Checkpoint | NoSpaceError], None],

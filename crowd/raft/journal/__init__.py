@@ -16,13 +16,13 @@ from crowd.raft.journal.describe import describe
 from crowd.raft.journal.filesystem import DiskFileSystem
 from crowd.raft.journal.journal import Journal
 from crowd.raft.journal.opening import open_journal
-from crowd.raft.journal.scrub import Flaw
+from crowd.raft.journal.scrub import CorruptRange
 from crowd.raft.journal.upkeep import ScrubResult
 from crowd.raft.journal.writer import ThreadWriter
 
 __all__ = [
+    "CorruptRange",
     "DiskFileSystem",
-    "Flaw",
     "Journal",
     "ScrubResult",
     "ThreadWriter",

@@ -21,22 +21,22 @@ from crowd.raft.journal.memory import FILE_NAME as MEMORY
 from crowd.raft.journal.memory import create_metadata
 from crowd.raft.journal.shape import (
     SEGMENT_HEADER_BYTES,
-    Cut,
+    LogTruncation,
     RecordKind,
     SegmentHeader,
     encode_batch,
     encode_segment_header,
 )
-from crowd.raft.journal.spare import BULK_BYTES, NEW_SUFFIX, NO_SPACE, Spare
+from crowd.raft.journal.spare import BULK_BYTES, NEW_SUFFIX, NO_SPACE, PreallocatedSegment
 
 if TYPE_CHECKING:
     from array import array
     from collections.abc import Callable
 
-    from crowd.raft.journal.memory import MemoryFile
+    from crowd.raft.journal.memory import MetadataFile
     from crowd.raft.journal.ports import File
     from crowd.raft.journal.rewrite import Rewrite
-    from crowd.raft.journal.sectors import MendableFileSystem
+    from crowd.raft.journal.sectors import RepairableFileSystem
     from crowd.raft.journal.shape import Entry
 
 SUFFIX: Final = ".segment"
@@ -50,26 +50,26 @@ class Batch(msgspec.Struct, frozen=True):
     A batch with neither is a confirmation: it proves that the previous batch was durable.
     """
 
-    cut: Cut | None
+    cut: LogTruncation | None
     entries: list[Entry]
     commit_index: int
 
 
-class Begun(msgspec.Struct, frozen=True):
+class NewSegment(msgspec.Struct, frozen=True):
     """The file name and header of a newly created segment."""
 
     name: str
     header: SegmentHeader
 
 
-class Appended(msgspec.Struct, frozen=True):
+class AppendedBatch(msgspec.Struct, frozen=True):
     """The location of a durable batch: its byte range, and each record's offset within it.
 
     ``begun`` lists the segments created since the previous result; the batch is in the newest
     segment. ``prepare`` requests a call to `Appender.prepare` once nothing more urgent is waiting.
     """
 
-    begun: tuple[Begun, ...]
+    begun: tuple[NewSegment, ...]
     start: int
     end: int
     offsets: array[int]
@@ -100,9 +100,9 @@ class Appender:
 
     def __init__(
         self,
-        filesystem: MendableFileSystem,
+        filesystem: RepairableFileSystem,
         directory: str,
-        metadata_file: MemoryFile,
+        metadata_file: MetadataFile,
         tail: Tail,
         file: File | None,
         *,
@@ -121,12 +121,12 @@ class Appender:
         self._segment_bytes = segment_bytes
         self._seconds = seconds
         self._random_bytes = draw
-        self._new_segments: list[Begun] = []
+        self._new_segments: list[NewSegment] = []
         self._is_truncated = False  # a failed write was rolled back, and the rollback is not synced
-        self._preallocated = Spare(filesystem, directory)
+        self._preallocated = PreallocatedSegment(filesystem, directory)
         self.failed = False
 
-    def append(self, batch: Batch) -> Appended:
+    def append(self, batch: Batch) -> AppendedBatch:
         """Write a batch and sync it.
 
         Raises NoSpaceError if the disk is full; nothing has changed and the call may be retried.
@@ -270,7 +270,7 @@ class Appender:
             self._file.close()
         self._metadata_file.close()
 
-    def _append(self, batch: Batch, began_s: float) -> Appended:
+    def _append(self, batch: Batch, began_s: float) -> AppendedBatch:
         tail = self._tail
         cut = batch.cut
         if cut is not None and cut.kind is RecordKind.CUT and cut.index >= tail.next_index - 1:
@@ -310,13 +310,13 @@ class Appender:
             and len(data) < BULK_BYTES
             and self._preallocated.is_wanted(self._segment_bytes)
         )
-        return Appended(begun, start, tail.used_bytes, offsets, took_s, prepare)
+        return AppendedBatch(begun, start, tail.used_bytes, offsets, took_s, prepare)
 
     @property
     def _is_zeroing(self) -> bool:
         return self._tail.used_bytes > self._segment_bytes // 2
 
-    def _encode(self, batch: Batch, cut: Cut | None) -> tuple[bytes, array[int]]:
+    def _encode(self, batch: Batch, cut: LogTruncation | None) -> tuple[bytes, array[int]]:
         tail = self._tail
         return encode_batch(tail.salt, tail.batch, batch.commit_index, cut, batch.entries)
 
@@ -349,7 +349,7 @@ class Appender:
             self._file.close()
         self._file = file
         tail.number, tail.salt, tail.used_bytes = number, salt, SEGMENT_HEADER_BYTES
-        self._new_segments.append(Begun(segment_name(number), header))
+        self._new_segments.append(NewSegment(segment_name(number), header))
 
     def _make_file(self, path: str, size_bytes: int, header: bytes) -> File:
         try:
@@ -374,7 +374,7 @@ class Appender:
         return StorageFailedError(f"{self._directory}: could not {what}: {error}")
 
 
-def index_after_truncation(cut: Cut | None, next_index: int) -> int:
+def index_after_truncation(cut: LogTruncation | None, next_index: int) -> int:
     """Return the index of the next entry after applying an optional truncation or reset."""
     if cut is None:
         return next_index

@@ -14,12 +14,12 @@ from crowd.raft.journal.memory import BOOTSTRAP_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from crowd.raft.journal.memory import Memory
+    from crowd.raft.journal.memory import JournalMetadata
 
     Change = Callable[[dict[str, object], Callable[[], object]], None]
 
 
-class Ballot:
+class HardState:
     """A node's hard state. ``stored`` is the (term, vote) that both slots on disk hold.
 
     `change(fields, callback)` must persist fields of the metadata file and then invoke the
@@ -27,7 +27,9 @@ class Ballot:
     completed write.
     """
 
-    def __init__(self, metadata: Memory, change: Change, stored_anew: Callable[[], object]) -> None:
+    def __init__(
+        self, metadata: JournalMetadata, change: Change, stored_anew: Callable[[], object]
+    ) -> None:
         self.term, self.vote = self.stored = (metadata.term, metadata.vote)
         self.founding = metadata.founding
         self._change = change

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from crowd.model.errors import DamagedError, StorageFailedError
 from crowd.raft.journal.filesystem import DiskFileSystem
-from crowd.raft.journal.memory import FILE_NAME, Memory, read_slots
+from crowd.raft.journal.memory import FILE_NAME, JournalMetadata, read_slots
 from crowd.raft.journal.recovery import batches, list_segments, recover
-from crowd.raft.journal.scrub import Scrubbed, Scrubber, ScrubTarget
-from crowd.raft.journal.sectors import MendableFileSystem
+from crowd.raft.journal.scrub import Scrubber, ScrubFindings, ScrubTarget
+from crowd.raft.journal.sectors import RepairableFileSystem
 from crowd.raft.journal.shape import SEGMENT_HEADER_BYTES, RecordKind, decode_segment_header
 from crowd.raft.journal.sidecar import load_index, open_index, read_head
 
@@ -31,7 +31,7 @@ def describe(directory: str, filesystem: FileSystem | None = None) -> Iterator[s
     The last line begins with "good" or "damaged". Raises StorageFailedError if a file cannot be
     read.
     """
-    filesystem = MendableFileSystem(filesystem or DiskFileSystem())
+    filesystem = RepairableFileSystem(filesystem or DiskFileSystem())
     try:
         metadata = _describe_metadata(filesystem, directory)
         yield f"journal {metadata.journal_id.hex()} of node {metadata.node} of cluster {metadata.cluster}"
@@ -48,7 +48,7 @@ def describe(directory: str, filesystem: FileSystem | None = None) -> Iterator[s
         raise StorageFailedError(f"{directory}: could not read the journal: {error}") from error
 
 
-def _describe_metadata(filesystem: FileSystem, directory: str) -> Memory:
+def _describe_metadata(filesystem: FileSystem, directory: str) -> JournalMetadata:
     path = f"{directory}/{FILE_NAME}"
     file = filesystem.open(path)
     try:
@@ -110,7 +110,7 @@ def _describe_corruptions(
     if summary is None:
         return  # the final status line reports the first corruption
     scrubber = Scrubber(filesystem, directory)
-    result = Scrubbed()
+    result = ScrubFindings()
     try:
         while not result.finished:
             result = scrubber.step(ScrubTarget(name, header, summary))
@@ -142,7 +142,7 @@ def _describe_batch(batch: FoundBatch) -> str:
     )
 
 
-def _state(filesystem: FileSystem, directory: str, metadata: Memory) -> Iterator[str]:
+def _state(filesystem: FileSystem, directory: str, metadata: JournalMetadata) -> Iterator[str]:
     found = recover(filesystem, directory, metadata)
     last_index = found.tail.next_index - 1
     if found.torn_bytes:

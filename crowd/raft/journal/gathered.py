@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from crowd.raft.journal.appender import Batch
-from crowd.raft.journal.shape import Cut, RecordKind
+from crowd.raft.journal.shape import LogTruncation, RecordKind
 
 if TYPE_CHECKING:
     from crowd.raft.journal.shape import Entry
@@ -18,7 +18,7 @@ BATCH_BYTES_MAX: Final = 8 << 20
 """Maximum command bytes in a batch of several entries: tens of milliseconds of disk time."""
 
 
-class Gathered:
+class JournalWriteBuffer:
     """An optional pending truncation, followed by pending entries.
 
     ``size_bytes`` is the total size of the entries' commands.
@@ -27,7 +27,7 @@ class Gathered:
     __slots__ = ("cut", "entries", "size_bytes")
 
     def __init__(self) -> None:
-        self.cut: Cut | None = None
+        self.cut: LogTruncation | None = None
         self.entries: list[Entry] = []
         self.size_bytes = 0
 
@@ -40,7 +40,7 @@ class Gathered:
         if self.entries or (self.cut is not None and self.cut.kind is RecordKind.RESET):
             return  # all truncated entries were still in the buffer
         if self.cut is None or last_kept < self.cut.index:
-            self.cut = Cut(RecordKind.CUT, last_kept)
+            self.cut = LogTruncation(RecordKind.CUT, last_kept)
 
     def clear(self) -> None:
         """Drop all buffered entries and any pending truncation."""
@@ -49,7 +49,7 @@ class Gathered:
     def reset_to(self, next_index: int) -> None:
         """Queue a reset of the log to `next_index`, to be written with that entry (defect D5)."""
         assert not self.entries
-        self.cut = Cut(RecordKind.RESET, next_index)
+        self.cut = LogTruncation(RecordKind.RESET, next_index)
 
     def take(self, commit_index: int) -> Batch:
         """Remove and return the next batch: at least one entry, and up to `BATCH_BYTES_MAX`."""

@@ -11,37 +11,37 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from crowd.model.errors import DamagedEntryError
-from crowd.model.timings import Timings
+from crowd.model.timings import LatencyHistogram
 from crowd.raft.journal.places import Segment
-from crowd.raft.journal.recent import Recent
+from crowd.raft.journal.recent import LogTailCache
 from crowd.raft.journal.shape import SEGMENT_HEADER_BYTES, RecordKind
-from crowd.raft.journal.summary import Summary
+from crowd.raft.journal.summary import SegmentSummary
 
 if TYPE_CHECKING:
-    from crowd.raft.journal.appender import Appended, Batch
-    from crowd.raft.journal.places import Places
-    from crowd.raft.journal.reader import Reader, Stretch
+    from crowd.raft.journal.appender import AppendedBatch, Batch
+    from crowd.raft.journal.places import SegmentTable
+    from crowd.raft.journal.reader import EntryExtent, Reader
     from crowd.raft.journal.shape import Entry
 
 
-class Counters(msgspec.Struct):
+class JournalCounters(msgspec.Struct):
     """Write metrics since startup. Write times include the fdatasync."""
 
     batches: int = 0
     entries: int = 0
     written_bytes: int = 0
     write_s: float = 0.0
-    writes: Timings = msgspec.field(default_factory=Timings)
+    writes: LatencyHistogram = msgspec.field(default_factory=LatencyHistogram)
 
 
-class Holdings:
+class EntryStore:
     """Entries by index. `recent` caches the tail of the log; older entries are read from disk."""
 
-    def __init__(self, places: Places, reader: Reader, cache_bytes: int) -> None:
+    def __init__(self, places: SegmentTable, reader: Reader, cache_bytes: int) -> None:
         self._places = places
         self._reader = reader
-        self.recent = Recent(cache_bytes)
-        self.counters = Counters()
+        self.recent = LogTailCache(cache_bytes)
+        self.counters = JournalCounters()
         self._replacement: Entry | None = None  # being overwritten, so not safe to read from disk
 
     @property
@@ -103,16 +103,18 @@ class Holdings:
                 found.append(recent[place])
         return found
 
-    def stretch(self, index: int, last_index: int, bytes_max: int) -> Stretch:
+    def stretch(self, index: int, last_index: int, bytes_max: int) -> EntryExtent:
         """Return the location of consecutive entries on disk. See `Reader.stretch`."""
         return self._reader.stretch(index, last_index, bytes_max)
 
-    def take(self, batch: Batch, appended: Appended) -> None:
+    def take(self, batch: Batch, appended: AppendedBatch) -> None:
         """Record a durable batch: its new segments, truncation and entries, in that order."""
         segment_table = self._places
         for begun in appended.begun:
             segment_table.add_segment(
-                Segment(begun.header, begun.name, Summary(begun.header, SEGMENT_HEADER_BYTES))
+                Segment(
+                    begun.header, begun.name, SegmentSummary(begun.header, SEGMENT_HEADER_BYTES)
+                )
             )
         if batch.cut is not None:
             if batch.cut.kind is RecordKind.RESET:

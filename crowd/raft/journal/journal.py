@@ -24,25 +24,25 @@ from typing import TYPE_CHECKING, Final, overload
 from twisted.logger import Logger
 
 from crowd.model.errors import FatalError, NoSpaceError, StorageFailedError
-from crowd.raft.journal.appender import Appended, Batch
-from crowd.raft.journal.ballot import Ballot
-from crowd.raft.journal.gathered import Gathered
-from crowd.raft.journal.holdings import Holdings
-from crowd.raft.journal.offsets import Offsets
+from crowd.raft.journal.appender import AppendedBatch, Batch
+from crowd.raft.journal.ballot import HardState
+from crowd.raft.journal.gathered import JournalWriteBuffer
+from crowd.raft.journal.holdings import EntryStore
+from crowd.raft.journal.offsets import OffsetCache
 from crowd.raft.journal.reader import Reader
 from crowd.raft.journal.recent import ENTRY_OVERHEAD_BYTES
 from crowd.raft.journal.shape import COMMAND_BYTES_MAX
-from crowd.raft.journal.upkeep import Upkeep
+from crowd.raft.journal.upkeep import SegmentMaintenance
 from crowd.raft.journal.view import EntryView
-from crowd.raft.journal.watch import Watch
+from crowd.raft.journal.watch import StallDetector
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.raft.journal.appender import Appender
-    from crowd.raft.journal.memory import Memory
+    from crowd.raft.journal.memory import JournalMetadata
     from crowd.raft.journal.ports import FileSystem, Lock, Writer
-    from crowd.raft.journal.reader import Stretch
+    from crowd.raft.journal.reader import EntryExtent
     from crowd.raft.journal.recovery import RecoveredJournal
     from crowd.raft.journal.shape import Entry
     from crowd.raft.journal.upkeep import ScrubResult
@@ -75,7 +75,7 @@ class Journal:
     def __init__(  # noqa: PLR0913  constructed only by open_journal
         self,
         found: RecoveredJournal,
-        metadata: Memory,
+        metadata: JournalMetadata,
         appender: Appender,
         writer: Writer,
         background: Writer,
@@ -85,13 +85,15 @@ class Journal:
         *,
         cache_bytes: int,
     ) -> None:
-        self.disk = writer = Watch(writer, "the log", self._fail)
-        self._background = background = Watch(background, "the upkeep of the log", self._fail)
+        self.disk = writer = StallDetector(writer, "the log", self._fail)
+        self._background = background = StallDetector(
+            background, "the upkeep of the log", self._fail
+        )
         self._appender, self._writer, self._lock = appender, writer, lock
-        offsets = Offsets(filesystem, directory)
+        offsets = OffsetCache(filesystem, directory)
         reader = Reader(filesystem, directory, found.places, offsets)
-        self._entry_store = Holdings(found.places, reader, cache_bytes)
-        self._maintenance = Upkeep(
+        self._entry_store = EntryStore(found.places, reader, cache_bytes)
+        self._maintenance = SegmentMaintenance(
             filesystem, directory, found.places, offsets, reader, appender, writer, background,
             self._fail,
         )  # fmt: skip
@@ -105,7 +107,7 @@ class Journal:
         self.last_term = found.terms.last
         self._first: Entry | None = None
         self._last: Entry | None = None
-        self._write_buffer = Gathered()  # changes not yet submitted to the writer
+        self._write_buffer = JournalWriteBuffer()  # changes not yet submitted to the writer
         self._cleared = False
         self._scheduled = False
         # The batch being written, and the highest index that survived truncations during that
@@ -117,7 +119,7 @@ class Journal:
         self._confirmed = found.confirmed
         self._preallocating = self._checking_files = False
         self._renewed = 0
-        self._hard_state = Ballot(metadata, self._update_metadata, self._on_metadata_updated)
+        self._hard_state = HardState(metadata, self._update_metadata, self._on_metadata_updated)
         self.vote_pending = False
         self.full = False
         self.on_durable: Callable[[], None] = _ignore
@@ -200,7 +202,7 @@ class Journal:
             raise IndexError(f"no entry {from_index} in {self.first_index}..{self.last_index}")
         return self._entry_store.entries(from_index, self.last_index, bytes_max)
 
-    def stretch(self, index: int, last_index: int, bytes_max: int) -> Stretch:
+    def stretch(self, index: int, last_index: int, bytes_max: int) -> EntryExtent:
         """Return the file location of durable entries from `index`, for another process to read.
 
         The range covers at least one entry, and at most `bytes_max` beyond it. No entries are read.
@@ -489,7 +491,7 @@ class Journal:
         self._in_flight, self._flight_limit = batch, _NO_LIMIT
         self._writer.submit(partial(self._appender.append, batch), partial(self._appended, batch))
 
-    def _appended(self, batch: Batch, result: Appended | BaseException) -> None:
+    def _appended(self, batch: Batch, result: AppendedBatch | BaseException) -> None:
         self._in_flight = None
         if self._closed:
             return

@@ -31,7 +31,7 @@ _FORMAT: Final = 1
 _HEADER: Final = struct.Struct("<8sIIQI")  # magic, checksum of what follows, format, sequence, size
 
 
-class Memory(msgspec.Struct, frozen=True, array_like=True):
+class JournalMetadata(msgspec.Struct, frozen=True, array_like=True):
     """The contents of the metadata file, always written as a whole.
 
     ``first_segment`` and ``last_segment`` give the segments that must exist, so that a missing one
@@ -49,7 +49,7 @@ class Memory(msgspec.Struct, frozen=True, array_like=True):
     founding: bytes = b""
 
 
-def _encode(metadata: Memory, sequence: int) -> bytes:
+def _encode(metadata: JournalMetadata, sequence: int) -> bytes:
     body = pack(msgspec.structs.astuple(metadata))
     rest = struct.pack("<IQI", _FORMAT, sequence, len(body)) + body
     data = _MAGIC + struct.pack("<I", crc32c(rest)) + rest
@@ -57,7 +57,7 @@ def _encode(metadata: Memory, sequence: int) -> bytes:
     return data.ljust(SLOT_BYTES, b"\0")
 
 
-def _decode(slot: bytes) -> tuple[int, Memory] | None:
+def _decode(slot: bytes) -> tuple[int, JournalMetadata] | None:
     if len(slot) < _HEADER.size:
         return None
     magic, stored, version, sequence, size = _HEADER.unpack_from(slot)
@@ -67,21 +67,23 @@ def _decode(slot: bytes) -> tuple[int, Memory] | None:
     if crc32c(slot[12:end]) != stored or slot[end:].strip(b"\0"):
         return None
     try:
-        return sequence, Memory(*unpack(slot[_HEADER.size : end]))
+        return sequence, JournalMetadata(*unpack(slot[_HEADER.size : end]))
     except (MalformedError, TypeError):
         return None
 
 
-class MemoryFile:
+class MetadataFile:
     """The open metadata file. Not thread-safe: only the writer thread uses it."""
 
-    def __init__(self, file: File, metadata: Memory, sequence: int, newest_slot: int) -> None:
+    def __init__(
+        self, file: File, metadata: JournalMetadata, sequence: int, newest_slot: int
+    ) -> None:
         self._file = file
         self._sequence = sequence
         self._newest_slot = newest_slot
         self.memory = metadata
 
-    def write(self, metadata: Memory) -> None:
+    def write(self, metadata: JournalMetadata) -> None:
         """Persist `metadata`. On OSError, either the old or the new value is durable."""
         self._sequence += 1
         data = _encode(metadata, self._sequence)
@@ -100,7 +102,9 @@ class MemoryFile:
         self._file.close()
 
 
-def create_metadata(filesystem: FileSystem, directory: str, metadata: Memory) -> MemoryFile:
+def create_metadata(
+    filesystem: FileSystem, directory: str, metadata: JournalMetadata
+) -> MetadataFile:
     """Durably create the metadata file with both slots written. Raises OSError."""
     path = f"{directory}/{FILE_NAME}"
     file = filesystem.open(f"{path}.new", create=True)
@@ -110,15 +114,15 @@ def create_metadata(filesystem: FileSystem, directory: str, metadata: Memory) ->
     filesystem.rename(f"{path}.new", path)
     # Make the name durable before anything depends on this journal's ID.
     filesystem.sync_directory(directory)
-    return MemoryFile(file, metadata, 1, 0)
+    return MetadataFile(file, metadata, 1, 0)
 
 
-def read_slots(file: File) -> list[tuple[int, Memory] | None]:
+def read_slots(file: File) -> list[tuple[int, JournalMetadata] | None]:
     """Return the sequence number and contents of each slot, or None for a corrupt slot."""
     return [_decode(file.read(SLOT_BYTES, slot * SLOT_BYTES)) for slot in (0, 1)]
 
 
-def open_metadata(filesystem: FileSystem, directory: str) -> tuple[MemoryFile, bool]:
+def open_metadata(filesystem: FileSystem, directory: str) -> tuple[MetadataFile, bool]:
     """Open the metadata file; also return whether a corrupt or stale slot was rewritten.
 
     Raises FileNotFoundError if the file is missing, DamagedError if both slots are corrupt, and
@@ -136,7 +140,7 @@ def open_metadata(filesystem: FileSystem, directory: str) -> tuple[MemoryFile, b
         file.close()
         raise DamagedError("neither copy of term and vote is whole", place=f"{path}, offset 0")
     sequence, metadata, newest = max(good, key=lambda found: found[0])
-    opened = MemoryFile(file, metadata, sequence, newest)
+    opened = MetadataFile(file, metadata, sequence, newest)
     repaired = slots[0] != slots[1]
     if repaired:
         opened.write(metadata)

@@ -25,7 +25,7 @@ LOADED_MAX: Final = 8
 """Matches the reader's open file limit. At 190,000 entries per segment, this is 6 MB in total."""
 
 
-class Offsets:
+class OffsetCache:
     """Provides each segment's record offsets, from memory or from its index file."""
 
     _log = Logger()

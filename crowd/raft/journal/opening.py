@@ -17,13 +17,19 @@ from crowd.model.errors import DamagedError, DirectoryError, StorageFailedError
 from crowd.raft.journal import redo
 from crowd.raft.journal.appender import SUFFIX, Appender, Batch, segment_name
 from crowd.raft.journal.journal import Journal
-from crowd.raft.journal.memory import FILE_NAME, Memory, MemoryFile, create_metadata, open_metadata
+from crowd.raft.journal.memory import (
+    FILE_NAME,
+    JournalMetadata,
+    MetadataFile,
+    create_metadata,
+    open_metadata,
+)
 from crowd.raft.journal.places import Segment
 from crowd.raft.journal.recovery import RecoveredJournal, recover
-from crowd.raft.journal.sectors import MendableFileSystem
+from crowd.raft.journal.sectors import RepairableFileSystem
 from crowd.raft.journal.shape import SEGMENT_HEADER_BYTES, SegmentHeader, encode_segment_header
 from crowd.raft.journal.spare import NO_SPACE
-from crowd.raft.journal.summary import Summary
+from crowd.raft.journal.summary import SegmentSummary
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -70,7 +76,7 @@ def open_journal(  # noqa: PLR0913  keyword-only dependencies and sizes
     DamagedError, with the file, offset and index, for any corruption other than a torn last batch;
     the log is then left unchanged. Raises StorageFailedError on an I/O error.
     """
-    filesystem = MendableFileSystem(filesystem)
+    filesystem = RepairableFileSystem(filesystem)
     try:
         filesystem.make_directory(directory)
         lock = filesystem.lock(f"{directory}/{LOCK_NAME}")
@@ -120,12 +126,12 @@ def _open_metadata(
     cluster: str,
     node: str,
     random_bytes: Callable[[int], bytes],
-) -> MemoryFile:
+) -> MetadataFile:
     try:
         metadata_file, repaired = open_metadata(filesystem, directory)
     except FileNotFoundError:
         return _new_metadata(
-            filesystem, directory, Memory(random_bytes(JOURNAL_ID_BYTES), cluster, node)
+            filesystem, directory, JournalMetadata(random_bytes(JOURNAL_ID_BYTES), cluster, node)
         )
     if repaired:
         _log.warn("{directory}: one copy of term and vote was bad; mended", directory=directory)
@@ -139,7 +145,9 @@ def _open_metadata(
     return metadata_file
 
 
-def _new_metadata(filesystem: FileSystem, directory: str, metadata: Memory) -> MemoryFile:
+def _new_metadata(
+    filesystem: FileSystem, directory: str, metadata: JournalMetadata
+) -> MetadataFile:
     """Create the metadata file of a new journal. It must exist before any segment does."""
     if any(name.endswith(SUFFIX) for name in filesystem.names(directory)):
         raise DamagedError(
@@ -149,7 +157,7 @@ def _new_metadata(filesystem: FileSystem, directory: str, metadata: Memory) -> M
 
 
 def _clean_up_after_crash(
-    filesystem: MendableFileSystem, directory: str, found: RecoveredJournal
+    filesystem: RepairableFileSystem, directory: str, found: RecoveredJournal
 ) -> File | None:
     """Clean up after a crash, and return the last segment's file, ready for appending."""
     for name in found.stray:
@@ -186,7 +194,7 @@ def _clean_up_after_crash(
     return file
 
 
-def _repair_header(filesystem: MendableFileSystem, directory: str, header: SegmentHeader) -> None:
+def _repair_header(filesystem: RepairableFileSystem, directory: str, header: SegmentHeader) -> None:
     """Durably restore a segment's header from the copy in its index file.
 
     An unreadable block is skipped, because its entries must first be fetched from a peer.
@@ -211,7 +219,7 @@ def _write_first_entry(found: RecoveredJournal, appender: Appender) -> None:
     appended = appender.append(Batch(None, [FIRST_ENTRY], 1))
     for begun in appended.begun:
         segment_table.add_segment(
-            Segment(begun.header, begun.name, Summary(begun.header, SEGMENT_HEADER_BYTES))
+            Segment(begun.header, begun.name, SegmentSummary(begun.header, SEGMENT_HEADER_BYTES))
         )
     summary = segment_table.segments[-1].summary
     assert summary is not None

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from crowd.raft.journal.shape import SegmentHeader
-    from crowd.raft.journal.summary import Summary
+    from crowd.raft.journal.summary import SegmentSummary
 
 
 class Segment:
@@ -26,7 +26,7 @@ class Segment:
 
     __slots__ = ("base", "count", "header", "name", "number", "salt", "summary", "used_bytes")
 
-    def __init__(self, header: SegmentHeader, name: str, summary: Summary | None) -> None:
+    def __init__(self, header: SegmentHeader, name: str, summary: SegmentSummary | None) -> None:
         self.header = header
         self.number = header.number
         self.name = name
@@ -42,7 +42,7 @@ class Segment:
         return self.base + self.count - 1
 
 
-class Places:
+class SegmentTable:
     """All segments, oldest first. Each segment's base follows the previous one's last index."""
 
     def __init__(self) -> None:

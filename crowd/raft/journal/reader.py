@@ -19,8 +19,8 @@ from crowd.raft.journal.shape import RECORD_HEADER_BYTES, decode_entry, record_b
 if TYPE_CHECKING:
     from array import array
 
-    from crowd.raft.journal.offsets import Offsets
-    from crowd.raft.journal.places import Places, Segment
+    from crowd.raft.journal.offsets import OffsetCache
+    from crowd.raft.journal.places import Segment, SegmentTable
     from crowd.raft.journal.ports import File, FileSystem
     from crowd.raft.journal.shape import Entry
 
@@ -28,7 +28,7 @@ _OPEN_FILES_MAX: Final = 8
 """Enough for a lagging follower and a few consumers, each reading a different segment."""
 
 
-class Stretch(msgspec.Struct, frozen=True, array_like=True):
+class EntryExtent(msgspec.Struct, frozen=True, array_like=True):
     """The location of consecutive entries in a segment file, for another process to read.
 
     ``starts`` holds the record offsets as the bytes of an ``array("I")``. The last record ends at
@@ -47,7 +47,7 @@ class Reader:
     """Reads entries from segment files. Reactor thread only."""
 
     def __init__(
-        self, filesystem: FileSystem, directory: str, places: Places, offsets: Offsets
+        self, filesystem: FileSystem, directory: str, places: SegmentTable, offsets: OffsetCache
     ) -> None:
         self._filesystem = filesystem
         self._directory = directory
@@ -89,7 +89,7 @@ class Reader:
             )
         return found
 
-    def stretch(self, index: int, last_index: int, bytes_max: int) -> Stretch:
+    def stretch(self, index: int, last_index: int, bytes_max: int) -> EntryExtent:
         """Locate consecutive entries of one segment from `index` onwards, without reading them.
 
         The range stops at `last_index`, or after `bytes_max` beyond the first entry. Raises the
@@ -101,7 +101,7 @@ class Reader:
         stop = max(
             place + 1, bisect_right(offsets, offsets[place] + bytes_max, place + 1, stop) - 1
         )
-        return Stretch(
+        return EntryExtent(
             f"{self._directory}/{segment.name}", segment.salt, index,
             offsets[place:stop].tobytes(), self._end(segment, offsets, stop - 1),
         )  # fmt: skip

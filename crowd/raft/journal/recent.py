@@ -15,7 +15,7 @@ ENTRY_OVERHEAD_BYTES: Final = 200
 """Memory per entry besides its command: a tuple, a bytes object, two integers and a list slot."""
 
 
-class Recent:
+class LogTailCache:
     """The tail of the log in a list, for cheap appends and constant-time lookup by index."""
 
     __slots__ = ("_bytes_max", "entries", "size_bytes")

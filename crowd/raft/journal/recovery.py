@@ -23,13 +23,13 @@ import msgspec
 
 from crowd.model.errors import DamagedError
 from crowd.raft.journal.appender import SUFFIX, Tail, index_after_truncation, segment_name
-from crowd.raft.journal.places import Places, Segment, Terms
+from crowd.raft.journal.places import Segment, SegmentTable, Terms
 from crowd.raft.journal.shape import (
     BATCH_HEADER_BYTES,
     BATCH_MAGIC,
     SEGMENT_HEADER_BYTES,
     BatchHeader,
-    Cut,
+    LogTruncation,
     RecordKind,
     SegmentHeader,
     check_record,
@@ -44,12 +44,12 @@ from crowd.raft.journal.sidecar import (
     read_head,
 )
 from crowd.raft.journal.spare import NEW_SUFFIX
-from crowd.raft.journal.summary import Summary
+from crowd.raft.journal.summary import SegmentSummary
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from crowd.raft.journal.memory import Memory
+    from crowd.raft.journal.memory import JournalMetadata
     from crowd.raft.journal.ports import File, FileSystem
 
 _CHUNK_BYTES: Final = 1 << 20
@@ -67,7 +67,7 @@ class RecoveredJournal(msgspec.Struct):
     back. ``last_start`` is the offset of the last segment's last batch.
     """
 
-    places: Places
+    places: SegmentTable
     terms: Terms
     tail: Tail
     commit_index: int = 0
@@ -89,7 +89,7 @@ class FoundBatch(msgspec.Struct, frozen=True):
 
 
 def recover(
-    filesystem: FileSystem, directory: str, metadata: Memory, checkpoint_index: int = 0
+    filesystem: FileSystem, directory: str, metadata: JournalMetadata, checkpoint_index: int = 0
 ) -> RecoveredJournal:
     """Read and verify the segments, and return the recovered state.
 
@@ -99,9 +99,9 @@ def recover(
     Raises DamagedError, with the file, offset and index, and OSError.
     """
     names, stray = list_segments(filesystem, directory, metadata)
-    found = RecoveredJournal(Places(), Terms(), Tail(0, 0, 0, 1, 1), stray=stray)
+    found = RecoveredJournal(SegmentTable(), Terms(), Tail(0, 0, 0, 1, 1), stray=stray)
     for number, name in enumerate(names, metadata.first_segment):
-        reading = _Reading(
+        reading = _SegmentRecovery(
             filesystem, directory, metadata, found, number, is_last=name == names[-1]
         )
         file = filesystem.open(reading.path)
@@ -120,7 +120,7 @@ def recover(
 
 
 def list_segments(
-    filesystem: FileSystem, directory: str, metadata: Memory
+    filesystem: FileSystem, directory: str, metadata: JournalMetadata
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the names of the log's segments, and of stray files left by a crash.
 
@@ -146,14 +146,14 @@ def list_segments(
     return tuple(segment_name(number) for number in expected), tuple(stray)
 
 
-class _Reading:
+class _SegmentRecovery:
     """Recovers one segment and merges it into the state recovered from earlier segments."""
 
     def __init__(
         self,
         filesystem: FileSystem,
         directory: str,
-        metadata: Memory,
+        metadata: JournalMetadata,
         found: RecoveredJournal,
         number: int,
         *,
@@ -177,14 +177,14 @@ class _Reading:
             self._found.confirmed = False
             self._apply(head, None)
             return
-        scan = Scan(self.path, header)
+        scan = SegmentScan(self.path, header)
         self._found.torn_bytes = scan.read(file, is_last=self.is_last)
         self._found.confirmed, self._found.last_start = scan.confirmed, scan.last_start
         summary = scan.summary
         kept = None if head is not None and self._is_indexed(summary) else summary
         self._apply(summary, kept)
 
-    def _head(self) -> Summary | None:
+    def _head(self) -> SegmentSummary | None:
         file = open_index(self._filesystem, self._directory, self._number)
         if file is None:
             return None
@@ -193,12 +193,12 @@ class _Reading:
         finally:
             file.close()
 
-    def _is_indexed(self, summary: Summary) -> bool:
+    def _is_indexed(self, summary: SegmentSummary) -> bool:
         """Return whether the segment's index file matches the summary from the scan."""
         found = load_index(self._filesystem, self._directory, summary.header)
         return found is not None and encode_index(found) == encode_index(summary)
 
-    def _header(self, file: File, head: Summary | None) -> SegmentHeader:
+    def _header(self, file: File, head: SegmentSummary | None) -> SegmentHeader:
         header = decode_segment_header(file.read(SEGMENT_HEADER_BYTES, 0))
         if isinstance(header, str):
             # The index file has a copy of the header, with its own checksum.
@@ -218,7 +218,7 @@ class _Reading:
             )
         return header
 
-    def _apply(self, summary: Summary, kept: Summary | None) -> None:
+    def _apply(self, summary: SegmentSummary, kept: SegmentSummary | None) -> None:
         """Add a segment's entries, and apply its truncations to earlier segments."""
         found, tail, header = self._found, self._found.tail, summary.header
         segment_table, terms = found.places, found.terms
@@ -244,7 +244,7 @@ class _Reading:
         return DamagedError(what, place=place)
 
 
-class Scan:
+class SegmentScan:
     """Verifies a segment's batches and builds its ``summary``.
 
     ``confirmed`` is true if the last batch is empty, which proves that the previous one was
@@ -254,7 +254,7 @@ class Scan:
     def __init__(self, path: str, header: SegmentHeader) -> None:
         self._path = path
         self._offset = SEGMENT_HEADER_BYTES
-        self.summary = Summary(header, SEGMENT_HEADER_BYTES)
+        self.summary = SegmentSummary(header, SEGMENT_HEADER_BYTES)
         self.confirmed = False
         self.last_start = 0
 
@@ -283,7 +283,7 @@ class Scan:
                 kind == RecordKind.CUT and index > summary.last_index
             ):
                 raise self._damage_error(f"a record of kind {kind} is misplaced")
-            cut = Cut(RecordKind(kind), index)
+            cut = LogTruncation(RecordKind(kind), index)
             records = records[1:]
         offsets = array("I")
         next_index, last_term = (
@@ -313,10 +313,10 @@ class Scan:
         return DamagedError(what, place=place)
 
 
-def scan_segment(filesystem: FileSystem, directory: str, header: SegmentHeader) -> Summary:
+def scan_segment(filesystem: FileSystem, directory: str, header: SegmentHeader) -> SegmentSummary:
     """Scan a sealed segment and return its summary. Raises DamagedError and OSError."""
     path = f"{directory}/{segment_name(header.number)}"
-    scan = Scan(path, header)
+    scan = SegmentScan(path, header)
     file = filesystem.open(path)
     try:
         scan.read(file, is_last=False)

@@ -19,7 +19,7 @@ from google_crc32c import extend as crc32c
 from crowd.raft.journal.spare import NEW_SUFFIX, NO_SPACE
 
 if TYPE_CHECKING:
-    from crowd.raft.journal.sectors import MendableFileSystem
+    from crowd.raft.journal.sectors import RepairableFileSystem
 
 FILE_NAME: Final = "redo"
 _MAGIC: Final = b"\x89crowdR\n"
@@ -28,7 +28,7 @@ _CRC_END: Final = 12
 
 
 def note(
-    filesystem: MendableFileSystem, directory: str, name: str, start: int, data: bytes
+    filesystem: RepairableFileSystem, directory: str, name: str, start: int, data: bytes
 ) -> bool:
     """Durably record that `data` is about to be written at offset `start` of segment `name`.
 
@@ -53,12 +53,12 @@ def note(
     return True
 
 
-def forget(filesystem: MendableFileSystem, directory: str) -> None:
+def forget(filesystem: RepairableFileSystem, directory: str) -> None:
     """Delete the redo file once the overwrite is durable."""
     filesystem.remove(f"{directory}/{FILE_NAME}")
 
 
-def finish(filesystem: MendableFileSystem, directory: str) -> str | None:
+def finish(filesystem: RepairableFileSystem, directory: str) -> str | None:
     """Replay and delete any redo file; return the name of the segment written, or None.
 
     Raises OSError.
@@ -81,7 +81,7 @@ def finish(filesystem: MendableFileSystem, directory: str) -> str | None:
     return done
 
 
-def _write(filesystem: MendableFileSystem, path: str, data: bytes, start: int) -> None:
+def _write(filesystem: RepairableFileSystem, path: str, data: bytes, start: int) -> None:
     file = filesystem.open(path)
     try:
         file.write(data, start)

@@ -30,7 +30,7 @@ from crowd.raft.journal.shape import (
 from crowd.raft.journal.spare import NO_SPACE
 
 if TYPE_CHECKING:
-    from crowd.raft.journal.sectors import MendableFile, MendableFileSystem
+    from crowd.raft.journal.sectors import RepairableFile, RepairableFileSystem
 
 
 class Rewrite(msgspec.Struct, frozen=True):
@@ -55,7 +55,7 @@ class Rewrite(msgspec.Struct, frozen=True):
     is_copied: bool = False
     uses_redo: bool = False
 
-    def do(self, filesystem: MendableFileSystem, directory: str) -> bool:
+    def do(self, filesystem: RepairableFileSystem, directory: str) -> bool:
         """Durably write the data if it fits; return whether it reads back. Raises OSError."""
         try:
             file = filesystem.open(f"{directory}/{self.name}")
@@ -76,7 +76,7 @@ class Rewrite(msgspec.Struct, frozen=True):
         finally:
             file.close()
 
-    def _fits(self, file: MendableFile) -> bool:
+    def _fits(self, file: RepairableFile) -> bool:
         end = self.start + len(self.data)
         gap_bytes = self.next_start - end
         if gap_bytes in (0, BATCH_HEADER_BYTES, BATCH_HEADER_BYTES + RECORD_HEADER_BYTES):
@@ -89,7 +89,7 @@ class Rewrite(msgspec.Struct, frozen=True):
         size_bytes = min(record_bytes(head[:RECORD_HEADER_BYTES]), gap_bytes)
         return check_record(file.read(size_bytes, end), self.salt, 0) is not None
 
-    def _write(self, file: MendableFile) -> bool:
+    def _write(self, file: RepairableFile) -> bool:
         file.uncache()  # the page cache may hide corruption on disk
         if file.read(len(self.data), self.start) == self.data:
             return True

@@ -17,7 +17,7 @@ import msgspec
 
 from crowd.model.errors import DamagedError
 from crowd.raft.journal.appender import segment_name
-from crowd.raft.journal.recovery import Scan, list_segments
+from crowd.raft.journal.recovery import SegmentScan, list_segments
 from crowd.raft.journal.shape import (
     BATCH_HEADER_BYTES,
     RECORD_HEADER_BYTES,
@@ -36,7 +36,7 @@ from crowd.raft.journal.spare import NEW_SUFFIX
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from crowd.raft.journal.memory import Memory
+    from crowd.raft.journal.memory import JournalMetadata
     from crowd.raft.journal.ports import FileSystem
     from crowd.raft.journal.shape import Entry
 
@@ -46,7 +46,7 @@ _RECORD: Final = re.compile(rb".{13}\0{3}.{4}\0{4}[\1-\3]", re.DOTALL)
 """Matches a possible record header: an index below 2^40, a term below 2^32 and a valid kind."""
 
 
-class Salvaged(msgspec.Struct, frozen=True):
+class SalvagedSegment(msgspec.Struct, frozen=True):
     """A segment's salvaged entries, with `LOST` placeholders for the missing ones.
 
     ``end_batch`` is the number of the next segment's first batch.
@@ -59,8 +59,8 @@ class Salvaged(msgspec.Struct, frozen=True):
 
 
 def read_log(
-    filesystem: FileSystem, directory: str, metadata: Memory, last_index: int
-) -> Iterator[Salvaged]:
+    filesystem: FileSystem, directory: str, metadata: JournalMetadata, last_index: int
+) -> Iterator[SalvagedSegment]:
     """Salvage and yield each segment in order. The log is known to have reached `last_index`.
 
     Raises DamagedError if a segment is missing, if both copies of its header are corrupt, or if the
@@ -70,7 +70,7 @@ def read_log(
     headers = [_header(filesystem, directory, int(name[:16])) for name in names]
     for name, header, following in zip_longest(names, headers, headers[1:]):
         path, is_last, is_damaged = f"{directory}/{name}", following is None, False
-        scan = Scan(path, header)
+        scan = SegmentScan(path, header)
         with closing(filesystem.open(path)) as file:
             data = file.read(file.size(), 0)
             try:
@@ -83,7 +83,7 @@ def read_log(
         first_index = entries[0][1] if entries else header.next_index
         if is_last and has_more:  # an unknown number of trailing entries is lost
             entries.append((LOST, first_index + len(entries), 0))
-        yield Salvaged(
+        yield SalvagedSegment(
             msgspec.structs.replace(header, next_index=first_index),
             header.first_batch + 2 if is_last else following.first_batch,
             entries,
@@ -138,7 +138,10 @@ def _entries(
 
 
 def rewrite(
-    filesystem: FileSystem, directory: str, segment: Salvaged, keep: Callable[[str, bytes], None]
+    filesystem: FileSystem,
+    directory: str,
+    segment: SalvagedSegment,
+    keep: Callable[[str, bytes], None],
 ) -> None:
     """Atomically replace a segment's file with one that holds its entries in a single batch.
 

@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 
     from crowd.raft.journal.ports import File, FileSystem
     from crowd.raft.journal.shape import SegmentHeader
-    from crowd.raft.journal.summary import Summary
+    from crowd.raft.journal.summary import SegmentSummary
 
 PIECE_BYTES: Final = 512 << 10
 """Size of one read. Verifying it takes about 4 ms, competing with the reactor for the GIL."""
 
 
-class Flaw(msgspec.Struct, frozen=True):
+class CorruptRange(msgspec.Struct, frozen=True):
     """A corrupt location and the entries stored there, `first_index` to `last_index`.
 
     The range is empty (``last_index == first_index - 1``) if no live entry is known to be affected.
@@ -60,14 +60,14 @@ class ScrubTarget(msgspec.Struct, frozen=True):
 
     name: str
     header: SegmentHeader
-    summary: Summary | None
+    summary: SegmentSummary | None
 
 
-class Scrubbed(msgspec.Struct):
+class ScrubFindings(msgspec.Struct):
     """The findings for one chunk. ``finished`` is true for a segment's last chunk."""
 
     read_bytes: int = 0
-    flaws: list[Flaw] = []
+    flaws: list[CorruptRange] = []
     rewrites: list[Rewrite] = []
     finished: bool = False
     index_repaired: bool = False
@@ -79,14 +79,14 @@ class Scrubber:
     def __init__(self, filesystem: FileSystem, directory: str) -> None:
         self._filesystem = filesystem
         self._directory = directory
-        self._cursor: _Walk | None = None
+        self._cursor: _ScrubCursor | None = None
 
-    def step(self, target: ScrubTarget) -> Scrubbed:
+    def step(self, target: ScrubTarget) -> ScrubFindings:
         """Verify the next chunk of `target`, from the start if it is a new target.
 
         A segment that no longer exists is reported as finished and intact. Raises OSError.
         """
-        result = Scrubbed()
+        result = ScrubFindings()
         cursor = self._cursor
         if cursor is None or cursor.header != target.header:
             self.close()
@@ -114,7 +114,7 @@ class Scrubber:
             self._cursor.file.close()
             self._cursor = None
 
-    def _begin(self, target: ScrubTarget, result: Scrubbed) -> _Walk | None:
+    def _begin(self, target: ScrubTarget, result: ScrubFindings) -> _ScrubCursor | None:
         path = f"{self._directory}/{target.name}"
         summary = target.summary
         file = self._filesystem.open(path)
@@ -129,9 +129,9 @@ class Scrubber:
         if summary is None:
             file.close()
             return None
-        return _Walk(file, path, target.name, summary)
+        return _ScrubCursor(file, path, target.name, summary)
 
-    def _index(self, target: ScrubTarget, result: Scrubbed) -> Summary | None:
+    def _index(self, target: ScrubTarget, result: ScrubFindings) -> SegmentSummary | None:
         """Load the summary from the index file, rebuilding the file if it is invalid."""
         summary = load_index(self._filesystem, self._directory, target.header, uncached=True)
         if summary is not None:
@@ -145,17 +145,17 @@ class Scrubber:
         except DamagedError as error:
             # The segment and its index file are both corrupt, so the affected entries are unknown.
             first = target.header.next_index
-            result.flaws.append(Flaw(error.place, first, first - 1))
+            result.flaws.append(CorruptRange(error.place, first, first - 1))
         return summary
 
 
-class _Walk:
+class _ScrubCursor:
     """The scrubber's cursor within one segment.
 
     ``_body_end`` is None after a corrupt batch header. That batch ends at the next header found.
     """
 
-    def __init__(self, file: File, path: str, name: str, summary: Summary) -> None:
+    def __init__(self, file: File, path: str, name: str, summary: SegmentSummary) -> None:
         assert summary.offsets is not None
         self.file = file
         self.header = summary.header
@@ -175,7 +175,7 @@ class _Walk:
         self._clean = True
         self._checked_header = False
 
-    def step(self, result: Scrubbed) -> None:
+    def step(self, result: ScrubFindings) -> None:
         """Verify the next chunk and add the findings to `result`."""
         used_bytes = self._summary.used_bytes
         if not self._checked_header:
@@ -199,13 +199,13 @@ class _Walk:
         # Pad a truncated file with zeros, which never decode as a record or header.
         return self.file.read(size_bytes, start).ljust(size_bytes, b"\0")
 
-    def _check_segment_header(self, result: Scrubbed) -> None:
+    def _check_segment_header(self, result: ScrubFindings) -> None:
         self._checked_header = True
         data = encode_segment_header(self.header)
         if self.file.read(len(data), 0) != data:
             result.rewrites.append(self._rewrite(0, data))
 
-    def _verify_next(self, data: bytes, base: int, result: Scrubbed) -> int:
+    def _verify_next(self, data: bytes, base: int, result: ScrubFindings) -> int:
         """Verify the next header or record. Return the number of bytes missing from `data`, or 0."""
         at = self._at
         here = at - base
@@ -234,7 +234,7 @@ class _Walk:
             return header.number >= self._batch  # tolerate gaps after multiple corruptions
         return header.number == self._batch
 
-    def _verify_record(self, data: bytes, base: int, result: Scrubbed) -> int:
+    def _verify_record(self, data: bytes, base: int, result: ScrubFindings) -> int:
         at = self._at
         here = at - base
         place = bisect_left(self._offsets, at)
@@ -262,7 +262,7 @@ class _Walk:
         self._clean = False
         index = self._summary.base + place
         last = index if known else index - 1
-        result.flaws.append(Flaw(self._describe_offset(at), index, last))
+        result.flaws.append(CorruptRange(self._describe_offset(at), index, last))
         self._at = self._resume_offset(data, base, limit)
         return 0
 
@@ -303,7 +303,7 @@ class _Walk:
         data = encode_batch_header(self._salt, header)
         self._guessed.append(self._rewrite(self._bad_start, data))
 
-    def _end_bad_batches(self, end: int, next_batch: int, result: Scrubbed) -> None:
+    def _end_bad_batches(self, end: int, next_batch: int, result: ScrubFindings) -> None:
         """Queue the reconstructed headers for writing if their numbers lead up to `next_batch`."""
         if self._body_end is not None:
             return
@@ -312,7 +312,9 @@ class _Walk:
             result.rewrites += self._guessed
         else:
             first = self._summary.base
-            result.flaws.append(Flaw(self._describe_offset(self._bad_start), first, first - 1))
+            result.flaws.append(
+                CorruptRange(self._describe_offset(self._bad_start), first, first - 1)
+            )
         self._guessed = []
 
     def _rewrite(self, start: int, data: bytes) -> Rewrite:

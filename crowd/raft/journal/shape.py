@@ -58,7 +58,7 @@ class RecordKind(enum.IntEnum):
     """Discards all entries. The next entry has this index."""
 
 
-class Cut(msgspec.Struct, frozen=True, gc=False):
+class LogTruncation(msgspec.Struct, frozen=True, gc=False):
     """A truncation or reset of the log, which can only be the first record of a batch."""
 
     kind: RecordKind
@@ -113,7 +113,7 @@ def decode_segment_header(data: bytes) -> SegmentHeader | str:
 
 
 def encode_batch(
-    salt: int, number: int, commit_index: int, cut: Cut | None, entries: Sequence[Entry]
+    salt: int, number: int, commit_index: int, cut: LogTruncation | None, entries: Sequence[Entry]
 ) -> tuple[bytes, array[int]]:
     """Encode a batch, and return it with the offset of each entry's record.
 

@@ -20,7 +20,7 @@ from google_crc32c import extend as crc32c
 from crowd.model.errors import NoSpaceError
 from crowd.raft.journal.shape import SegmentHeader
 from crowd.raft.journal.spare import NEW_SUFFIX, NO_SPACE
-from crowd.raft.journal.summary import Summary
+from crowd.raft.journal.summary import SegmentSummary
 
 if TYPE_CHECKING:
     from crowd.raft.journal.ports import File, FileSystem
@@ -42,7 +42,7 @@ def index_name(number: int) -> str:
     return f"{number:016d}{INDEX_SUFFIX}"
 
 
-def encode_index(summary: Summary) -> bytes:
+def encode_index(summary: SegmentSummary) -> bytes:
     """Encode a summary as an index file. Takes about 0.2 ms for 190,000 entries."""
     assert summary.offsets is not None
     assert len(summary.offsets) == summary.count
@@ -56,13 +56,13 @@ def encode_index(summary: Summary) -> bytes:
     return _PREFIX.pack(_MAGIC, crc32c(0, rest)) + rest + offsets
 
 
-def read_head(file: File) -> Summary | None:
+def read_head(file: File) -> SegmentSummary | None:
     """Read an index file's summary without the offsets. Return None if it is invalid."""
     found = _read_head(file)
     return found[0] if found is not None else None
 
 
-def read_index(file: File) -> Summary | None:
+def read_index(file: File) -> SegmentSummary | None:
     """Read an index file's summary with the offsets. Return None if it is invalid."""
     found = _read_head(file)
     if found is None:
@@ -87,7 +87,7 @@ def open_index(filesystem: FileSystem, directory: str, number: int) -> File | No
 
 def load_index(
     filesystem: FileSystem, directory: str, header: SegmentHeader, *, uncached: bool = False
-) -> Summary | None:
+) -> SegmentSummary | None:
     """Load a segment's full summary from its index file.
 
     Returns None if the file is missing, is corrupt or belongs to another segment. `uncached`
@@ -105,7 +105,7 @@ def load_index(
     return summary if summary is not None and summary.header == header else None
 
 
-def write_index(filesystem: FileSystem, directory: str, summary: Summary) -> None:
+def write_index(filesystem: FileSystem, directory: str, summary: SegmentSummary) -> None:
     """Write a segment's index file, replacing any existing one.
 
     Raises NoSpaceError, with nothing changed, if the disk is full, and OSError otherwise.
@@ -140,7 +140,7 @@ def remove_if_exists(filesystem: FileSystem, path: str) -> None:
         filesystem.remove(path)
 
 
-def _read_head(file: File) -> tuple[Summary, int, int] | None:
+def _read_head(file: File) -> tuple[SegmentSummary, int, int] | None:
     """Return the summary, where the offsets start, and their checksum."""
     data = file.read(HEAD_BYTES, 0)
     if len(data) < HEAD_BYTES:
@@ -157,7 +157,9 @@ def _read_head(file: File) -> tuple[Summary, int, int] | None:
     data += file.read(start - HEAD_BYTES, HEAD_BYTES)
     if crc32c(0, data[_PREFIX.size :]) != stored or version != _FORMAT:
         return None
-    summary = Summary(SegmentHeader(salt, number, first_batch, next_index, journal_id), used_bytes)
+    summary = SegmentSummary(
+        SegmentHeader(salt, number, first_batch, next_index, journal_id), used_bytes
+    )
     summary.end_batch, summary.base, summary.commit_index = end_batch, base, commit_index
     summary.reset, summary.count, summary.offsets = bool(reset), count, None
     for place in range(HEAD_BYTES, start, _RUN.size):

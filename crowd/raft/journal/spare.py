@@ -29,7 +29,7 @@ BULK_BYTES: Final = 256 << 10
 """After a batch of at least this size, zero-filling costs more than it saves."""
 
 
-class Spare:
+class PreallocatedSegment:
     """The next segment's preallocated file, which has a temporary name until it is used.
 
     Methods raise OSError. Running out of space deletes the file, unless its space was already

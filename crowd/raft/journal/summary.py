@@ -17,10 +17,10 @@ from crowd.raft.journal.shape import RecordKind
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from crowd.raft.journal.shape import Cut, SegmentHeader
+    from crowd.raft.journal.shape import LogTruncation, SegmentHeader
 
 
-class Summary:
+class SegmentSummary:
     """The net effect of a segment's batches before batch `end_batch` and offset `used_bytes`.
 
     The segment truncates earlier segments from index `base`, or entirely if `reset` is set. It then
@@ -54,7 +54,7 @@ class Summary:
         start: int,
         end: int,
         commit_index: int,
-        cut: Cut | None,
+        cut: LogTruncation | None,
         offsets: Sequence[int],
         terms: Sequence[tuple[object, int, int]],
     ) -> None:
@@ -73,7 +73,7 @@ class Summary:
         self.used_bytes = end
         self.commit_index = max(self.commit_index, commit_index)
 
-    def _truncate(self, cut: Cut) -> None:
+    def _truncate(self, cut: LogTruncation) -> None:
         assert self.offsets is not None
         next_index = cut.index if cut.kind is RecordKind.RESET else cut.index + 1
         if cut.kind is RecordKind.RESET:

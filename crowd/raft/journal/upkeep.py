@@ -14,7 +14,7 @@ from twisted.logger import Logger
 
 from crowd.model.errors import DamagedError, NoSpaceError
 from crowd.raft.journal.rewrite import Rewrite
-from crowd.raft.journal.scrub import Flaw, Scrubbed, Scrubber, ScrubTarget
+from crowd.raft.journal.scrub import CorruptRange, Scrubber, ScrubFindings, ScrubTarget
 from crowd.raft.journal.shape import encode_record
 from crowd.raft.journal.sidecar import index_name, remove_if_exists, write_index
 
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from crowd.raft.journal.appender import Appender
-    from crowd.raft.journal.offsets import Offsets
-    from crowd.raft.journal.places import Places, Segment
+    from crowd.raft.journal.offsets import OffsetCache
+    from crowd.raft.journal.places import Segment, SegmentTable
     from crowd.raft.journal.ports import FileSystem, Writer
     from crowd.raft.journal.reader import Reader
     from crowd.raft.journal.shape import Entry
@@ -33,10 +33,10 @@ class ScrubResult(msgspec.Struct, frozen=True):
     """The result of scrubbing one chunk. ``flaws`` lists corruption not repairable locally."""
 
     read_bytes: int
-    flaws: tuple[Flaw, ...]
+    flaws: tuple[CorruptRange, ...]
 
 
-class UpkeepCounters(msgspec.Struct):
+class MaintenanceCounters(msgspec.Struct):
     """Maintenance metrics since startup. A pass covers every sealed segment once.
 
     ``mended`` counts repaired entries, headers and index files.
@@ -48,7 +48,7 @@ class UpkeepCounters(msgspec.Struct):
     mended: int = 0
 
 
-class Upkeep:
+class SegmentMaintenance:
     """Schedules maintenance jobs and passes fatal errors to `fail`. Reactor thread only."""
 
     _log = Logger()
@@ -57,8 +57,8 @@ class Upkeep:
         self,
         filesystem: FileSystem,
         directory: str,
-        places: Places,
-        offsets: Offsets,
+        places: SegmentTable,
+        offsets: OffsetCache,
         reader: Reader,
         appender: Appender,
         writer: Writer,
@@ -77,7 +77,7 @@ class Upkeep:
         self._closed = False
         self.last_start = 0
         """Offset of the log's last batch. Nothing at or after it may be overwritten."""
-        self.counters = UpkeepCounters()
+        self.counters = MaintenanceCounters()
         offsets.on_rebuilt = self.write_indexes
 
     # --- Index files --------------------------------------------------------------------------
@@ -152,7 +152,7 @@ class Upkeep:
         self,
         segment: Segment,
         done: Callable[[ScrubResult], object],
-        result: Scrubbed | BaseException,
+        result: ScrubFindings | BaseException,
     ) -> None:
         self._scrubbing = False
         if self._closed:
@@ -184,11 +184,11 @@ class Upkeep:
                 rewrite, partial(self._on_header_repaired, done if is_last else None, report)
             )
 
-    def _clip_to_live(self, segment: Segment, corruption: Flaw) -> Flaw:
+    def _clip_to_live(self, segment: Segment, corruption: CorruptRange) -> CorruptRange:
         """Restrict a corrupt range to the entries that are still live in this segment."""
         first = max(corruption.first_index, segment.base)
         last = max(first - 1, min(corruption.last_index, segment.last_index))
-        return Flaw(corruption.place, first, last)
+        return CorruptRange(corruption.place, first, last)
 
     def _on_header_repaired(
         self,

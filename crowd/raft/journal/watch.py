@@ -1,6 +1,6 @@
 """Stall detector and error guard for one disk I/O thread. Reactor thread only.
 
-A stalled job is logged and exposed through `Watch.hangs`; the owner decides how to react. The
+A stalled job is logged and exposed through `StallDetector.hangs`; the owner decides how to react. The
 detector counts polls rather than seconds, so suspending and resuming the process adds only one
 poll.
 
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LOOK_S: Final = 0.5
-"""Interval at which the owner must call `Watch.look`."""
+"""Interval at which the owner must call `StallDetector.look`."""
 STALLED_CHECKS_MAX: Final = 3
 """Polls after which a job counts as stalled, having run for over a second. Most jobs take
 milliseconds, and even the largest write (8 MiB) is that slow only on a failing disk.
 """
 
 
-class Watch:
+class StallDetector:
     """A `Writer` wrapper that detects stalls. `work` names the thread in log messages.
 
     `fail` is called if a completion callback raises an exception.

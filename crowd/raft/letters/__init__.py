@@ -8,7 +8,7 @@ docs/internals/decisions/0011-letters.md for the rationale.
 """
 
 from crowd.raft.letters.letters import NodeLetters
-from crowd.raft.letters.sqlite import FILE_NAME, SqliteShelf
+from crowd.raft.letters.sqlite import FILE_NAME, SqliteLetterBackend
 from crowd.raft.letters.store import PENDING_BYTES_MAX, LetterStore
 
-__all__ = ["FILE_NAME", "PENDING_BYTES_MAX", "LetterStore", "NodeLetters", "SqliteShelf"]
+__all__ = ["FILE_NAME", "PENDING_BYTES_MAX", "LetterStore", "NodeLetters", "SqliteLetterBackend"]

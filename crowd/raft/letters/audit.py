@@ -1,10 +1,10 @@
 """Reconciles the stored dead letter payloads with the ledger, and scrubs them.
 
-`Audit` finds missing and orphaned payloads by walking both sides in ascending letter number, a page
+`LetterReconciler` finds missing and orphaned payloads by walking both sides in ascending letter number, a page
 at a time. It runs after startup, after a snapshot is installed, and after corruption. At other
 times, applying ledger changes keeps the two in sync.
 
-`Audit` compares only the stored hashes. `Scrub` continuously reads and hashes the payloads
+`LetterReconciler` compares only the stored hashes. `LetterScrubber` continuously reads and hashes the payloads
 themselves. Reactor thread only.
 """
 
@@ -26,7 +26,7 @@ LETTERS_PER_STEP: Final = 1024
 """Maximum ledger letters compared per turn when few are stored: about a millisecond."""
 
 
-class Audit:
+class LetterReconciler:
     """Compares the store with the ledger, and deletes orphaned payloads.
 
     `lacking` is called with the numbers of letters that are missing or have the wrong hash.
@@ -95,7 +95,7 @@ class Audit:
             store.change((), superfluous)
 
 
-class Scrub:
+class LetterScrubber:
     """Verifies stored payloads in rotation, and passes corrupt letters' numbers to `lacking`."""
 
     def __init__(

@@ -37,7 +37,7 @@ SERVED_BYTES_MAX: Final = 32 << 20
 """Maximum bytes being read for peers. Further requests are dropped, and the peer retries."""
 
 
-class _AskedLetter:
+class _LetterRequest:
     """A request in flight: the peer, send time, payload size, and peers already tried."""
 
     __slots__ = ("missed", "name", "since_s", "size")
@@ -46,7 +46,7 @@ class _AskedLetter:
         self.name, self.since_s, self.size, self.missed = name, since_s, size, missed
 
 
-class Fetching:
+class LetterFetcher:
     """Tracks missing letters and the requests for them. `peers()` returns the connected peers."""
 
     _log = Logger()
@@ -66,7 +66,7 @@ class Fetching:
         self._peers = peers
         self._missing: set[int] = set()
         self._due: deque[tuple[int, set[str]]] = deque()
-        self._requests: dict[int, _AskedLetter] = {}
+        self._requests: dict[int, _LetterRequest] = {}
         self._requested_bytes = 0
         self._backing_off: deque[tuple[float, int]] = deque()
         self._prioritized: set[int] = set()
@@ -163,11 +163,11 @@ class Fetching:
         if not self._send(name, FetchLetter(number=number, sha256=letter.sha256)):
             self._due.appendleft((number, missed))
             return False
-        self._requests[number] = _AskedLetter(name, now_s, letter.size, missed)
+        self._requests[number] = _LetterRequest(name, now_s, letter.size, missed)
         self._requested_bytes += letter.size
         return True
 
-    def _answered(self, number: int) -> _AskedLetter | None:
+    def _answered(self, number: int) -> _LetterRequest | None:
         asked = self._requests.pop(number, None)
         if asked is not None:
             self._requested_bytes -= asked.size

@@ -9,8 +9,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from crowd.raft.letters.audit import Audit, Scrub
-from crowd.raft.letters.fetching import Fetching
+from crowd.raft.letters.audit import LetterReconciler, LetterScrubber
+from crowd.raft.letters.fetching import LetterFetcher
 from crowd.raft.letters.store import CACHE_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -38,9 +38,9 @@ class NodeLetters:
         self._store = store
         self._ledger = ledger
         self._changed = changed
-        self._fetcher = Fetching(clock, store, ledger, send, peers)
-        self._reconciler = Audit(store, ledger, self._fetcher.lack)
-        self._scrubber = Scrub(store, ledger, self._fetcher.lack)
+        self._fetcher = LetterFetcher(clock, store, ledger, send, peers)
+        self._reconciler = LetterReconciler(store, ledger, self._fetcher.lack)
+        self._scrubber = LetterScrubber(store, ledger, self._fetcher.lack)
         self._reading: dict[int, int] = {}
         store.on_durable = self._on_durable
         store.on_damaged = self.begin

@@ -41,7 +41,7 @@ class Row(NamedTuple):
     message: bytes
 
 
-class Shelf(Protocol):
+class LetterBackend(Protocol):
     """A durable table of payloads by letter number. Calls block and must not be concurrent.
 
     A completed `write` survives a kill or power loss, and an interrupted one is atomic. Any method

@@ -71,8 +71,8 @@ def flaws(directory: str) -> Iterator[str]:
         yield f"letters that cannot be read ({error}) at {path}"
 
 
-class SqliteShelf:
-    """A `Shelf` in a node's data directory. Creates a missing file and quarantines a corrupt one.
+class SqliteLetterBackend:
+    """A `LetterBackend` in a node's data directory. Creates a missing file and quarantines a corrupt one.
 
     Raises DirectoryError if the file has another format, and StorageFailedError if it is unusable.
     It may be opened in one thread and used in another, but never concurrently.
@@ -123,7 +123,7 @@ class SqliteShelf:
             raise DirectoryError(f"{self.path}: found format {version}; expected {FORMAT}")
 
     def write(self, kept: Sequence[tuple[int, bytes]], gone: Sequence[int]) -> NoSpaceError | None:
-        """Store and delete letters in one transaction. See `Shelf.write`."""
+        """Store and delete letters in one transaction. See `LetterBackend.write`."""
         rows = [(number, hashlib.sha256(message).digest(), message) for number, message in kept]
         try:
             with self._translate_errors("write"), self._transaction(self._db):

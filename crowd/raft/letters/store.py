@@ -1,4 +1,4 @@
-"""Write buffer and read cache for dead letter payloads, on top of a `Shelf`.
+"""Write buffer and read cache for dead letter payloads, on top of a `LetterBackend`.
 
 Changes are buffered in memory and written in one transaction while the next batch accumulates.
 Until a payload is durable, it is served from the buffer. Losing the buffer in a crash is safe: no
@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from twisted.logger import Logger
 
 from crowd.model.errors import DamagedError, NoSpaceError
-from crowd.raft.checkpoints.background import Background
+from crowd.raft.checkpoints.background import BackgroundRunner
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from crowd.model.errors import FatalError
     from crowd.raft.journal.ports import Writer
-    from crowd.raft.letters.ports import Row, Shelf
+    from crowd.raft.letters.ports import LetterBackend, Row
 
 PENDING_BYTES_MAX: Final = 32 << 20
 """Buffered payload bytes at which applying entries pauses, so that a stalled or full disk cannot
@@ -56,11 +56,11 @@ class LetterStore:
     _log = Logger()
 
     def __init__(
-        self, backend: Shelf, writer: Writer, *, pending_bytes_max: int = PENDING_BYTES_MAX
+        self, backend: LetterBackend, writer: Writer, *, pending_bytes_max: int = PENDING_BYTES_MAX
     ) -> None:
         self._pending_bytes_max = pending_bytes_max
         self._backend = backend
-        self._background = Background(writer, self._fail, work="a letter")
+        self._background = BackgroundRunner(writer, self._fail, work="a letter")
         self.disk = self._background.disk
         self._buffered: _Batch = {}
         self._writing: _Batch = {}
@@ -252,7 +252,7 @@ class LetterStore:
     def rows(
         self, after: int, limit: int, done: Callable[[list[tuple[int, bytes]]], object]
     ) -> None:
-        """Pass a page of stored letters' numbers and hashes to `done`. See `Shelf.rows`."""
+        """Pass a page of stored letters' numbers and hashes to `done`. See `LetterBackend.rows`."""
 
         def listed(result: list[tuple[int, bytes]] | DamagedError) -> None:
             if isinstance(result, DamagedError):
@@ -317,7 +317,7 @@ def _catch_damage(job: Callable[[], T]) -> T | DamagedError:
         return error
 
 
-def _read_verified(backend: Shelf, number: int, sha256: bytes) -> bytes | None:
+def _read_verified(backend: LetterBackend, number: int, sha256: bytes) -> bytes | None:
     """Return a stored payload if it matches `sha256`, otherwise None. Runs in the I/O thread."""
     row: Row | None = backend.read(number)
     if row is None or hashlib.sha256(row.message).digest() != sha256:
@@ -325,7 +325,7 @@ def _read_verified(backend: Shelf, number: int, sha256: bytes) -> bytes | None:
     return row.message
 
 
-def _verify_next(backend: Shelf, after: int) -> tuple[int, list[int]]:
+def _verify_next(backend: LetterBackend, after: int) -> tuple[int, list[int]]:
     """Verify the next letters; return the last number checked and the corrupt numbers."""
     bad: list[int] = []
     last, size_bytes = 0, 0

@@ -6,7 +6,7 @@ import pytest
 from twisted.logger import capturedLogs, formatEvent
 
 from crowd.admin import site
-from crowd.admin.change_log import ChangeLog
+from crowd.admin.change_log import AuditLog
 from tests.unit.admin.port import JSON, SHOWN, TOKEN, asking
 from tests.unit.admin.test_site import Changes, View, operators
 
@@ -17,7 +17,7 @@ ANA = "Crowd-Operator: ana@ops1"
 def said(monkeypatch):
     """Return a function that sends one admin request and returns its audit log lines."""
     now_s = [0.0]
-    monkeypatch.setattr(site, "ChangeLog", lambda: ChangeLog(lambda: now_s[0]))
+    monkeypatch.setattr(site, "AuditLog", lambda: AuditLog(lambda: now_s[0]))
     ask = asking(site.admin_site(View(), operators(Changes()), TOKEN))
 
     def said(path, method="POST", fields=(SHOWN,), body=b"", at_s=0.0):

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from crowd.admin.site import Operators, admin_site
+from crowd.admin.site import AdminServices, admin_site
 from crowd.model.errors import (
     BacklogLeftError,
     ChangeRefusedError,
@@ -63,7 +63,7 @@ def ask(consumers):
     return asking(
         admin_site(
             Nobody(),
-            Operators(
+            AdminServices(
                 Nobody(), consumers, Nobody(), Nobody(), Nobody(), Nobody, Nobody, Nobody, Nobody()
             ),
             TOKEN,

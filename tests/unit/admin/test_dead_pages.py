@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from twisted.internet.defer import succeed
 
 from crowd.admin.dead_pages import BODY_PREVIEW_BYTES_MAX, describe_message
-from crowd.admin.letters import Selection
-from crowd.admin.site import Operators, admin_site
+from crowd.admin.letters import LetterSelection
+from crowd.admin.site import AdminServices, admin_site
 from crowd.model.errors import ChangeRefusedError, UnknownLetterError, UnknownOrderError
 from crowd.model.message import ConsumerId, Message, encode_message, wait_mark
 from tests.unit.admin.port import JSON, SHOWN, TOKEN, Nobody, asking, problem
@@ -76,7 +76,7 @@ def ask(letters):
     return asking(
         admin_site(
             Nobody(),
-            Operators(
+            AdminServices(
                 Nobody(), Nobody(), letters, Nobody(), Nobody(), Nobody, Nobody, Nobody, Nobody()
             ),
             TOKEN,
@@ -101,8 +101,8 @@ def test_letters_are_paginated_and_filtered(ask, letters):
         "&since=2026-11-24T12:00:00Z&until=2026-11-24T13:00:00.000001%2B01:00")  # fmt: skip
     noon_us = 1_795_521_600_000_000
     assert letters.asked == [
-        ("page", Selection(), 0, 100),
-        ("page", Selection("audit", "age", "dead", noon_us, noon_us + 1), 7, 1000),
+        ("page", LetterSelection(), 0, 100),
+        ("page", LetterSelection("audit", "age", "dead", noon_us, noon_us + 1), 7, 1000),
     ]
 
 
@@ -192,8 +192,8 @@ def test_letters_are_replayed_and_purged(ask, letters):
     assert post(ask, "/api/dead/purge", {**selection, "state": "parked"})[0] == 202
     assert letters.asked == [
         ("replay", (7, 9), None, None),
-        ("replay", Selection("audit", "age", None, 1_000_000), "other", 50.0),
-        ("purge", Selection("audit", "age", "parked", 1_000_000), None),
+        ("replay", LetterSelection("audit", "age", None, 1_000_000), "other", 50.0),
+        ("purge", LetterSelection("audit", "age", "parked", 1_000_000), None),
     ]
 
 

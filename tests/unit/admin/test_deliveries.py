@@ -7,12 +7,12 @@ import random
 import msgspec
 import pytest
 
-from crowd.admin.deliveries import ASKED_MAX, EVERY_S, REPLY_TIMEOUT_S, STALE_AFTER_S, Deliveries
-from crowd.admin.why import EngineWhy
+from crowd.admin.deliveries import ASKED_MAX, EVERY_S, REPLY_TIMEOUT_S, STALE_AFTER_S, LeaderQueries
+from crowd.admin.why import MessageExplainer
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.model.command import Define
 from crowd.model.message import Position, message_id
-from crowd.raft.wire import Ask, Told
+from crowd.raft.wire import StatusQuery, StatusReply
 from tests.unit.delivery.rig import Courier, stored
 from tests.unit.raft.cluster import LEADS, REST_API, Cluster
 
@@ -33,8 +33,8 @@ class Member:
         engine.applied_hooks.append(self.dispatcher.on_entries_applied)
         lead, step_down = self.dispatcher.lead, self.dispatcher.step_down
         engine.leading_hooks.append(lambda leads: lead() if leads else step_down())
-        self.deliveries = Deliveries(cluster.clock, engine, self.dispatcher.progress)
-        self.why = EngineWhy(cluster.clock, engine, self.dispatcher, self.deliveries)
+        self.deliveries = LeaderQueries(cluster.clock, engine, self.dispatcher.progress)
+        self.why = MessageExplainer(cluster.clock, engine, self.dispatcher, self.deliveries)
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def explain(cluster, name, position, seconds=0.1):
 
 
 def asked(cluster):
-    return [message for _, _, message in cluster.wires.sent if isinstance(message, Ask)]
+    return [message for _, _, message in cluster.wires.sent if isinstance(message, StatusQuery)]
 
 
 def test_every_node_reports_the_leaders_delivery_progress(cluster):
@@ -164,7 +164,7 @@ def test_leader_query_times_out_after_a_second(cluster, monkeypatch):
 
 def test_undecodable_leader_response_leaves_progress_unknown(cluster, monkeypatch):
     follower, leader = cluster.followers[0], cluster.leader
-    told = Told(1, b'[{"consumer": "one"}]')
+    told = StatusReply(1, b'[{"consumer": "one"}]')
     answer = lambda name, message: cluster.engines[leader].send(name, told)  # noqa: E731
     monkeypatch.setattr(cluster.engines[leader], "ask_hooks", [answer])
     assert "unknown" in look(cluster, follower).troubles
@@ -172,10 +172,10 @@ def test_undecodable_leader_response_leaves_progress_unknown(cluster, monkeypatc
 
 def test_follower_sends_an_empty_response_to_a_query(cluster):
     one, two = cluster.followers
-    cluster.engines[two].peer_message(one, Ask(7, 0))
+    cluster.engines[two].peer_message(one, StatusQuery(7, 0))
     cluster.run(0.1)
-    assert [m for _, to, m in cluster.wires.sent if isinstance(m, Told) and to == one] == [
-        Told(7, b"")
+    assert [m for _, to, m in cluster.wires.sent if isinstance(m, StatusReply) and to == one] == [
+        StatusReply(7, b"")
     ]
 
 

@@ -12,8 +12,8 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 
-from crowd.admin.site import Operators, admin_site
-from crowd.admin.sought import Wanted
+from crowd.admin.site import AdminServices, admin_site
+from crowd.admin.sought import SearchCriteria
 from crowd.model.errors import UnknownConsumerError
 from crowd.model.message import Message, MessageIds, encode_message
 from tests.unit.admin.port import SHOWN, TOKEN, Nobody, asking, problem
@@ -61,7 +61,9 @@ def finder():
 def site(finder):
     return admin_site(
         Nobody(),
-        Operators(Nobody(), Nobody(), Nobody(), Nobody(), finder, Nobody, Nobody, Nobody, Nobody()),
+        AdminServices(
+            Nobody(), Nobody(), Nobody(), Nobody(), finder, Nobody, Nobody, Nobody, Nobody()
+        ),
         TOKEN,
     )
 
@@ -89,7 +91,7 @@ def test_results_are_streamed_and_the_connection_is_reusable(site, finder):
     assert transport.value().endswith(b'a\r\n{"id": 1}\n\r\n')
     finder.say(None)
     assert transport.value().endswith(b"0\r\n\r\n")
-    assert finder.asked == [(Wanted(text="a b"), 100, 60.0)]
+    assert finder.asked == [(SearchCriteria(text="a b"), 100, 60.0)]
     assert finder.did == []
     channel.dataReceived(f"GET /api/find HTTP/1.1\r\nHost: 127.0.0.1\r\n{SHOWN}\r\n\r\n".encode())
     assert len(finder.asked) == 2
@@ -111,7 +113,7 @@ def test_query_string_is_parsed_into_search_criteria(site, finder):
         f"&state=dead&consumer=one&after={ID}&limit=5&within=2min"
     )
     connect(site, f"/api/find?{query}")
-    wanted = Wanted("", "X-A: b", "/x", "k", 1_000_000, 2_000_000, "dead", "one", 7)
+    wanted = SearchCriteria("", "X-A: b", "/x", "k", 1_000_000, 2_000_000, "dead", "one", 7)
     assert finder.asked == [(wanted, 5, 120.0)]
 
 

@@ -6,17 +6,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from crowd.admin.oldest import READS_MAX, Oldest
+from crowd.admin.oldest import READS_MAX, BacklogAges
 from crowd.config.file import read_consumer
 from crowd.ledger import Ledger
 from crowd.model.command import (
     BOOTSTRAP_FORMAT,
     Accept,
-    Birth,
-    Burial,
-    Bury,
+    BootstrapCluster,
     Define,
     Index,
+    LetterPayload,
+    MakeLetters,
     Member,
     OpenSession,
     Settle,
@@ -40,7 +40,9 @@ class Engine:
         self.damaged = self.told.append
         self.now_us = SECOND
         member = (Member("a", "h:1", b"a" * 16),)
-        self.apply(Birth(cluster="c", tag="0123abcd", members=member, format=BOOTSTRAP_FORMAT))
+        self.apply(
+            BootstrapCluster(cluster="c", tag="0123abcd", members=member, format=BOOTSTRAP_FORMAT)
+        )
         self.session = self.apply(OpenSession("a", b"n" * 16))
         consumers = [read_consumer({"name": name, "url": "http://h"}, "t", None) for name in names]
         route = RouteDefinition("/x", ("POST",), "refuse", None)
@@ -67,7 +69,7 @@ class Engine:
 
 def test_backlog_age_follows_the_oldest_unsettled_message():
     engine = Engine("api")
-    oldest = Oldest(engine)
+    oldest = BacklogAges(engine)
     assert oldest.ages_s() == {"api": 0}
     for number in (1, 2):
         engine.now_us += 10 * SECOND
@@ -86,15 +88,15 @@ def test_parked_message_counts_toward_backlog_age():
     engine = Engine("api")
     engine.accept(1)
     engine.now_us += 60 * SECOND
-    letter_payload = Burial(1, "parked", "window", 0, "", 3, 2 * SECOND, 9 * SECOND, b"m")
-    engine.apply(Bury(1, (letter_payload,), 0))
-    assert Oldest(engine).ages_s() == {"api": 59}
+    letter_payload = LetterPayload(1, "parked", "window", 0, "", 3, 2 * SECOND, 9 * SECOND, b"m")
+    engine.apply(MakeLetters(1, (letter_payload,), 0))
+    assert BacklogAges(engine).ages_s() == {"api": 59}
 
 
 def test_corrupt_entry_is_reported_for_repair_and_has_no_age():
     engine = Engine("api")
     del engine.times[engine.accept(1)]
-    assert Oldest(engine).ages_s() == {}
+    assert BacklogAges(engine).ages_s() == {}
     assert len(engine.told) == 1
 
 
@@ -105,7 +107,7 @@ def test_each_poll_reads_a_limited_number_of_entries(count):
         engine.accept(number)
     for consumer in range(2, count + 1):  # each consumer is at a different entry
         engine.apply(Settle(consumer, ((1, consumer - 1),)))
-    oldest = Oldest(engine)
+    oldest = BacklogAges(engine)
     for look in range(1, 4):
         found = len(oldest.ages_s())
         assert found == min(count, look * READS_MAX)

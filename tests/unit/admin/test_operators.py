@@ -9,10 +9,10 @@ import msgspec
 import pytest
 from twisted.internet.task import Clock
 
-from crowd.admin.consumers import EngineConsumers
-from crowd.admin.letters import WAITING_MAX, EngineLetters, Selection
+from crowd.admin.consumers import ConsumerAdmin
+from crowd.admin.letters import WAITING_MAX, LetterAdmin, LetterSelection
 from crowd.admin.operator_commands import PATIENCE_S, OperatorCommands
-from crowd.admin.orders import JOBS_MAX, SLICE_MAX, Orders
+from crowd.admin.orders import JOBS_MAX, SLICE_MAX, LetterJobs
 from crowd.config.file import read_consumer
 from crowd.ledger import Ledger
 from crowd.ledger.definitions import bounds
@@ -20,17 +20,17 @@ from crowd.model.command import (
     BOOTSTRAP_FORMAT,
     NO_FILE,
     Accept,
-    Birth,
-    Burial,
-    Bury,
+    BootstrapCluster,
     Control,
     Define,
-    Dismiss,
     Index,
+    LetterPayload,
+    MakeLetters,
     Member,
     OpenSession,
     Purge,
     RaiseFormat,
+    RemoveConsumer,
     Replay,
     SessionId,
     Skip,
@@ -46,7 +46,7 @@ from crowd.model.errors import (
     UnknownOrderError,
 )
 from crowd.model.message import ConsumerId, Position, RouteId
-from crowd.raft.formats import Formats
+from crowd.raft.formats import FormatGate
 
 LEADS = RouteDefinition("/leads", ("POST",), "refuse", None)
 
@@ -61,7 +61,7 @@ class Node:
     def __init__(self, *consumers, born=True):
         self.ledger = Ledger()
         self.ledger.skip(Index(1), Term(0))
-        self.formats = Formats("a", self.ledger)
+        self.formats = FormatGate("a", self.ledger)
         self.entries = 0
         self.wanted = {}
         self.offered = []
@@ -71,7 +71,9 @@ class Node:
         if born:
             member = Member("a", "", b"j" * 16)
             self.apply(
-                Birth(cluster="c", tag="0123abcd", members=(member,), format=BOOTSTRAP_FORMAT)
+                BootstrapCluster(
+                    cluster="c", tag="0123abcd", members=(member,), format=BOOTSTRAP_FORMAT
+                )
             )
             self.apply(Define("a", b"h" * 32, (LEADS,), tuple(map(definition, consumers))))
             self.apply(OpenSession("a", b"n" * 16))
@@ -87,8 +89,8 @@ class Node:
     def make_letters(self, number, consumer=1, state="dead", reason="answer", log_time_us=0):
         """Accept a message and turn it into a letter, which must get this number."""
         self.accept(1)
-        letter_payload = Burial(self.ledger.tip, state, reason, 422, "no", 1, 1, 2, b"m")
-        self.apply(Bury(ConsumerId(consumer), (letter_payload,)), log_time_us)
+        letter_payload = LetterPayload(self.ledger.tip, state, reason, 422, "no", 1, 1, 2, b"m")
+        self.apply(MakeLetters(ConsumerId(consumer), (letter_payload,)), log_time_us)
         assert max(self.ledger.letters) == number
 
     def want(self, name, done, make):
@@ -107,7 +109,7 @@ class Node:
 
 def consumers_of(operator_commands):
     """Return the consumer operations of a node whose configuration file has the route /leads."""
-    return EngineConsumers(operator_commands, "a", list, lambda: ["/leads"])
+    return ConsumerAdmin(operator_commands, "a", list, lambda: ["/leads"])
 
 
 @pytest.fixture
@@ -142,7 +144,7 @@ def test_adding_a_consumer_leaves_file_hashes_unchanged(node, consumers):
 def test_consumer_of_a_route_missing_from_the_file_is_added_with_a_warning(clock):
     node = Node()
     operator_commands = OperatorCommands(node, clock.seconds, random.Random(1))
-    consumers = EngineConsumers(operator_commands, "a", list, lambda: ["/other"])
+    consumers = ConsumerAdmin(operator_commands, "a", list, lambda: ["/other"])
     table = {"name": "second", "url": "http://h", "routes": ["/leads"]}
     assert consumers.apply(table)["unserved"] == ["/leads"]
     node.commit()
@@ -284,14 +286,14 @@ def test_removing_a_consumer_with_backlog_requires_drop(node, consumers):
     assert (refused.value.backlog, node.wanted) == (9, {})
     consumers.remove("first", drop=True)
     ((done, make),) = node.wanted.values()
-    assert make().command == Dismiss(ConsumerId(1), "drop")
+    assert make().command == RemoveConsumer(ConsumerId(1), "drop")
     assert not done(node.ledger)
 
 
 def test_removal_without_drop_is_conditional_on_an_empty_backlog(node, consumers):
     consumers.remove("first", drop=False)
     ((_, make),) = node.wanted.values()
-    assert make().command == Dismiss(ConsumerId(1), "refuse")
+    assert make().command == RemoveConsumer(ConsumerId(1), "refuse")
 
 
 def test_changes_to_an_unknown_consumer_are_rejected(node, consumers):
@@ -361,10 +363,10 @@ class Desk:
         self.node = Node("first", "second", "old")
         for number, one in enumerate(letters, 1):
             self.node.make_letters(number, **(one if isinstance(one, dict) else {"consumer": one}))
-        self.node.apply(Dismiss(ConsumerId(OLD), "drop"))
+        self.node.apply(RemoveConsumer(ConsumerId(OLD), "drop"))
         operator_commands = OperatorCommands(self.node, clock.seconds, random.Random(1))
-        self.orders = Orders(clock, operator_commands)
-        self.letters = EngineLetters(clock, self.node, operator_commands, self.orders)
+        self.orders = LetterJobs(clock, operator_commands)
+        self.letters = LetterAdmin(clock, self.node, operator_commands, self.orders)
         self.asked = self.node.offered
 
     def turn(self, seconds=0.1):
@@ -382,7 +384,7 @@ def test_letters_are_filtered_by_selection(clock):
     desk = Desk(clock, 1, 2, OLD, PARKED, {"reason": "age", "log_time_us": 50})
 
     def numbers(**wanted):
-        return [one["number"] for one in desk.letters.page(Selection(**wanted), 0, 100)[0]]
+        return [one["number"] for one in desk.letters.page(LetterSelection(**wanted), 0, 100)[0]]
 
     assert numbers() == [1, 2, 3, 4, 5]
     assert numbers(consumer="first") == [1, 4, 5]
@@ -394,8 +396,8 @@ def test_letters_are_filtered_by_selection(clock):
     assert numbers(first=2, end=4) == [2, 3]
     assert numbers(since_us=50) == [5]
     assert numbers(until_us=50) == [1, 2, 3, 4]
-    assert desk.letters.page(Selection(), 2, 2)[1] == 4
-    assert desk.letters.page(Selection(), 4, 100)[1] is None
+    assert desk.letters.page(LetterSelection(), 2, 2)[1] == 4
+    assert desk.letters.page(LetterSelection(), 4, 100)[1] is None
     with pytest.raises(UnknownConsumerError):
         numbers(consumer="nobody")
     shown = desk.letters.show(4)
@@ -409,9 +411,9 @@ def test_letters_are_filtered_by_selection(clock):
 
 def test_page_scans_a_limited_number_of_letters(clock):
     desk = Desk(clock, *(1 + number // 1_500 for number in range(1, 2_000)))
-    found, following = desk.letters.page(Selection(consumer="second"), 0, 10)
+    found, following = desk.letters.page(LetterSelection(consumer="second"), 0, 10)
     assert (found, following) == ([], 1_000)
-    found, following = desk.letters.page(Selection(consumer="second"), 1_000, 10)
+    found, following = desk.letters.page(LetterSelection(consumer="second"), 1_000, 10)
     assert (found[0]["number"], following) == (1_500, 1_509)
 
 
@@ -440,7 +442,7 @@ def test_letters_of_a_removed_consumer_of_the_same_name_are_not_skipped_silently
     desk = Desk(clock, OLD)
     old = msgspec.structs.replace(desk.node.ledger.consumers[1].definition, name="old")
     desk.node.apply(Define("a", NO_FILE, (), (old,)))
-    desk.letters.replay(Selection(consumer="old"), to=None, rate=None)
+    desk.letters.replay(LetterSelection(consumer="old"), to=None, rate=None)
     desk.turn()
     assert "1 more were not replayed because their consumer was removed" in desk.order()["problem"]
 
@@ -448,7 +450,7 @@ def test_letters_of_a_removed_consumer_of_the_same_name_are_not_skipped_silently
 def test_a_replay_of_letters_fails_if_the_consumer_is_removed_meanwhile(clock):
     desk = Desk(clock, 1)
     desk.letters.replay((1,), to="second", rate=None)
-    desk.node.apply(Dismiss(ConsumerId(2), "drop"))
+    desk.node.apply(RemoveConsumer(ConsumerId(2), "drop"))
     desk.turn()
     assert (desk.order()["done"], desk.order()["problem"]) == (0, "the consumer was removed")
 
@@ -468,7 +470,7 @@ def test_letters_are_replayed_to_their_own_consumers(clock):
 def test_selection_covers_only_dead_letters_present_at_job_start(clock):
     """This guarantees that the job ends even if replayed letters fail again immediately."""
     desk = Desk(clock, 1, PARKED, 1)
-    desk.letters.replay(Selection(consumer="first"), to="second", rate=None)
+    desk.letters.replay(LetterSelection(consumer="first"), to="second", rate=None)
     desk.node.make_letters(4)
     for _ in range(3):
         desk.turn()
@@ -479,7 +481,7 @@ def test_selection_covers_only_dead_letters_present_at_job_start(clock):
 def test_large_selection_is_proposed_in_slices(clock):
     count = 2 * SLICE_MAX + 1
     desk = Desk(clock, *[1] * count)
-    desk.letters.purge(Selection(consumer="first"), rate=None)
+    desk.letters.purge(LetterSelection(consumer="first"), rate=None)
     for _ in range(8):
         desk.turn()
     assert [len(command.letters) for command in desk.asked] == [SLICE_MAX, SLICE_MAX, 1]
@@ -488,7 +490,7 @@ def test_large_selection_is_proposed_in_slices(clock):
 
 def test_letter_job_respects_its_rate_limit(clock):
     desk = Desk(clock, *[1] * 30)
-    desk.letters.replay(Selection(consumer="first"), to=None, rate=10.0)
+    desk.letters.replay(LetterSelection(consumer="first"), to=None, rate=10.0)
     counts = []
     for _ in range(40):
         counts.append(sum(len(command.letters) for command in desk.asked))
@@ -510,10 +512,10 @@ def test_invalid_letter_replay_is_rejected_and_proposes_nothing(clock):
     for letters, to, words in (
         ((1, 2), None, "found letter 2 parked"),
         ((3,), None, "found letter 3 of old, which was removed"),
-        (Selection(consumer="old"), None, "found old removed"),
+        (LetterSelection(consumer="old"), None, "found old removed"),
         ((1,), "nobody", "found no consumer 'nobody'"),
         ((1, 4), None, "found no letter 4"),
-        (Selection(consumer="nobody"), None, "found no consumer 'nobody'"),
+        (LetterSelection(consumer="nobody"), None, "found no consumer 'nobody'"),
     ):
         with pytest.raises(ChangeRefusedError, match=words):
             desk.letters.replay(letters, to=to, rate=None)
@@ -525,7 +527,7 @@ def test_invalid_letter_replay_is_rejected_and_proposes_nothing(clock):
 
 def test_letters_of_a_removed_consumer_can_be_replayed_to_another(clock):
     desk = Desk(clock, OLD)
-    desk.letters.replay(Selection(consumer="old"), to="first", rate=None)
+    desk.letters.replay(LetterSelection(consumer="old"), to="first", rate=None)
     desk.turn()
     assert desk.asked == [Replay(ConsumerId(1), (1,))]
 
@@ -542,7 +544,7 @@ def test_letter_job_fails_if_not_applied_within_60s(clock):
 
 def test_letter_job_can_be_stopped(clock):
     desk = Desk(clock, *[1] * 30)
-    order = desk.letters.purge(Selection(consumer="first"), rate=10.0)
+    order = desk.letters.purge(LetterSelection(consumer="first"), rate=10.0)
     desk.turn()
     desk.letters.stop(order)
     desk.letters.stop(order)
@@ -572,16 +574,16 @@ def test_letter_jobs_run_against_a_real_ledger(clock):
     node = Node("first", "second")
     node.accept(9)
     letter_payloads = tuple(
-        Burial(Position(n), "dead", "answer", 422, "no", 1, 1, 2, b"m") for n in range(1, 6)
+        LetterPayload(Position(n), "dead", "answer", 422, "no", 1, 1, 2, b"m") for n in range(1, 6)
     )
-    node.apply(Bury(ConsumerId(1), letter_payloads))
+    node.apply(MakeLetters(ConsumerId(1), letter_payloads))
     operator_commands = OperatorCommands(node, clock.seconds, random.Random(1))
-    orders = Orders(clock, operator_commands)
-    letters = EngineLetters(clock, node, operator_commands, orders)
+    orders = LetterJobs(clock, operator_commands)
+    letters = LetterAdmin(clock, node, operator_commands, orders)
     consumers = consumers_of(operator_commands)
 
     def numbers(**wanted):
-        return [one["number"] for one in letters.page(Selection(**wanted), 0, 100)[0]]
+        return [one["number"] for one in letters.page(LetterSelection(**wanted), 0, 100)[0]]
 
     def work():
         for _ in range(3):
@@ -609,7 +611,7 @@ def test_letter_jobs_run_against_a_real_ledger(clock):
     node.commit()
     assert numbers(consumer="first") == [1, 2, 4, 5]
     with pytest.raises(ChangeRefusedError, match="found first removed"):
-        letters.replay(Selection(consumer="first"), to=None, rate=None)
-    letters.purge(Selection(consumer="first"), rate=None)
+        letters.replay(LetterSelection(consumer="first"), to=None, rate=None)
+    letters.purge(LetterSelection(consumer="first"), rate=None)
     work()
     assert numbers() == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.admin.overview import Overview
-from crowd.ledger.unclaimed import LooseEnd
+from crowd.ledger.unclaimed import ConfigWarning
 from crowd.node.history import History
 from tests.unit.admin.test_deliveries import MESSAGE, Member
 from tests.unit.raft.cluster import Cluster
@@ -119,7 +119,7 @@ def test_dead_letters_are_counted_by_reason(cluster):
 
 def test_route_without_consumer_raises_an_alert_with_advice(cluster):
     cluster.config_warnings = [
-        LooseEnd("Nobody gets them", "no consumer takes /a", "add a [[consumer]]")
+        ConfigWarning("Nobody gets them", "no consumer takes /a", "add a [[consumer]]")
     ]
     (alert,) = look(cluster, cluster.followers[0])["alerts"]
     assert (alert["title"], alert["why"]) == ("Nobody gets them", "no consumer takes /a")

@@ -10,8 +10,8 @@ import pytest
 from twisted.logger import capturedLogs, formatEvent
 
 from crowd.admin.operator_commands import OperatorCommands
-from crowd.admin.replays import SCANNED_PER_S, EngineReplays, ReplayRequest
-from crowd.admin.site import Operators, admin_site
+from crowd.admin.replays import SCANNED_PER_S, ReplayAdmin, ReplayRequest
+from crowd.admin.site import AdminServices, admin_site
 from crowd.model.command import NO_FILE, Define, Release, Settle
 from crowd.model.errors import ChangeRefusedError, UnknownConsumerError
 from crowd.model.quantity import format_utc_time
@@ -43,7 +43,7 @@ def cluster():
 def replays(cluster):
     engine = cluster.engines["a"]
     commands = OperatorCommands(engine, cluster.clock.seconds, random.Random(1))
-    return EngineReplays(engine, commands, lambda: (), random.Random(1))
+    return ReplayAdmin(engine, commands, lambda: (), random.Random(1))
 
 
 def accepted_us(replays, position):
@@ -211,7 +211,7 @@ def test_a_period_that_starts_before_the_log_is_reported_as_truncated(replays, c
 
 def test_the_search_text_is_shown_only_with_the_token_and_never_logged(replays, cluster):
     nobody = (Nobody(), Nobody(), Nobody(), Nobody(), Nobody(), Nobody, Nobody, Nobody)
-    ask = asking(admin_site(Nobody(), Operators(*nobody, replays), TOKEN))
+    ask = asking(admin_site(Nobody(), AdminServices(*nobody, replays), TOKEN))
 
     def post(path, **body):
         return ask(path, "POST", fields=(SHOWN, JSON), body=json.dumps(body).encode())[2]
@@ -250,7 +250,7 @@ def test_invalid_replay_requests_are_rejected(replays, cluster):
 
 def test_replay_api_requires_the_token_and_reports_errors(replays):
     nobody = (Nobody(), Nobody(), Nobody(), Nobody(), Nobody(), Nobody, Nobody, Nobody)
-    ask = asking(admin_site(Nobody(), Operators(*nobody, replays), TOKEN))
+    ask = asking(admin_site(Nobody(), AdminServices(*nobody, replays), TOKEN))
     body = json.dumps({"consumer": NAME}).encode()
 
     def post(path, body, fields=(SHOWN, JSON)):

@@ -14,14 +14,14 @@ from twisted.python.failure import Failure
 
 from crowd.admin import searcher
 from crowd.admin.search import SEARCHES_MAX, Searches
-from crowd.admin.sought import Wanted
+from crowd.admin.sought import SearchCriteria
 from crowd.model.command import (
-    Burial,
-    Bury,
-    Dismiss,
     Index,
+    LetterPayload,
+    MakeLetters,
     Release,
     Relocate,
+    RemoveConsumer,
     Settle,
     encode_command,
     stamp,
@@ -29,7 +29,7 @@ from crowd.model.command import (
 from crowd.model.errors import UnknownConsumerError
 from crowd.model.message import ConsumerId, Position
 from crowd.raft.frames import FrameDecoder, encode_frame
-from crowd.raft.journal.reader import Stretch
+from crowd.raft.journal.reader import EntryExtent
 from crowd.raft.journal.shape import encode_record
 from crowd.raft.ports import REGULAR
 from tests.unit.delivery.rig import Cluster, consumer, stored
@@ -72,7 +72,7 @@ class World:
             if len(starts) == 3:
                 break
         self.path.write_bytes(data)
-        return Stretch(str(self.path), SALT, index, starts.tobytes(), len(data))
+        return EntryExtent(str(self.path), SALT, index, starts.tobytes(), len(data))
 
     def message(self, index, offset):
         return self.cluster.log[index].messages[offset]
@@ -97,7 +97,7 @@ class World:
 
     def begin(self, limit=1000, within_s=60, **wanted):
         lines = []
-        return self.searches.begin(Wanted(**wanted), limit, within_s, lines.append), lines
+        return self.searches.begin(SearchCriteria(**wanted), limit, within_s, lines.append), lines
 
     def find(self, **wanted):
         """Run a search and return the matching positions and the final summary."""
@@ -116,8 +116,8 @@ class World:
         whose = self.ledger.consumer_id(name)
         place = self.ledger.place(Position(position))
         message = self.message(place.index, place.offset)
-        letter_payload = Burial(position, state, "answer", 422, "no", 1, 1, 1, message)
-        self.cluster.append(Bury(whose, (letter_payload,)))
+        letter_payload = LetterPayload(position, state, "answer", 422, "no", 1, 1, 1, message)
+        self.cluster.append(MakeLetters(whose, (letter_payload,)))
 
 
 @pytest.fixture
@@ -220,7 +220,7 @@ def test_a_search_waits_for_applied_entries_to_reach_the_disk(world):
 def test_a_removed_consumers_letters_are_found_by_its_name(world):
     world.cluster.accept(b"x")
     world.make_letters("two", 1)
-    world.cluster.append(Dismiss(world.ledger.consumer_id("two"), "drop"))
+    world.cluster.append(RemoveConsumer(world.ledger.consumer_id("two"), "drop"))
     assert world.find(consumer="two")[0] == [1]
     with pytest.raises(UnknownConsumerError):
         world.begin(consumer="three")

@@ -12,10 +12,10 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
 from crowd.admin.dashboard import FILES
-from crowd.admin.site import REQUEST_BYTES_MAX, Admin, Operators, admin_site
+from crowd.admin.site import REQUEST_BYTES_MAX, Admin, AdminServices, admin_site
 from crowd.admin.token import open_token, read_token
 from crowd.model.errors import ChangeRefusedError, DirectoryError, UnknownMemberError
-from crowd.model.timings import Timings
+from crowd.model.timings import LatencyHistogram
 from tests.unit.admin.port import JSON, SHOWN, TOKEN, Nobody, asking, problem
 
 
@@ -60,7 +60,7 @@ class Changes:
 
 
 def operators(changes):
-    return Operators(
+    return AdminServices(
         changes, Nobody(), Nobody(), Nobody(), Nobody(), Nobody, Nobody, Nobody, Nobody()
     )
 
@@ -117,7 +117,7 @@ def test_metrics_are_prometheus_text(ask, view):
 
 
 def test_metrics_include_histograms_and_process_metrics(ask, view):
-    view.values["crowd_replication_seconds"] = took = Timings()
+    view.values["crowd_replication_seconds"] = took = LatencyHistogram()
     for took_s in (0.003, 0.004, 7200.0):
         took.note(took_s)
     lines = ask("/metrics")[2].decode().splitlines()

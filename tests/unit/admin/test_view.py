@@ -8,20 +8,20 @@ from types import SimpleNamespace
 
 import pytest
 
-from crowd.admin.members import EngineMembers
-from crowd.admin.view import EngineView
+from crowd.admin.members import MemberAdmin
+from crowd.admin.view import NodeStatusView
 from crowd.config.file import read_consumer
 from crowd.ledger import Ledger
 from crowd.model.command import (
     BOOTSTRAP_FORMAT,
     FORMAT,
     Accept,
-    Birth,
-    Burial,
-    Bury,
+    AddMember,
+    BootstrapCluster,
     Define,
-    Enroll,
     Index,
+    LetterPayload,
+    MakeLetters,
     Member,
     OpenSession,
     Purge,
@@ -29,14 +29,14 @@ from crowd.model.command import (
     Skip,
     Term,
 )
-from crowd.model.definition import KeyBounds, RouteDefinition
+from crowd.model.definition import KeyLimits, RouteDefinition
 from crowd.model.errors import ChangeRefusedError, UnknownMemberError
 from crowd.model.idempotency import keyed
 from crowd.model.metrics import METRICS, parse_sample
-from crowd.model.timings import Timings
-from crowd.node.waits import WaitTally
-from crowd.raft.formats import Formats
-from crowd.raft.journal.upkeep import UpkeepCounters
+from crowd.model.timings import LatencyHistogram
+from crowd.node.waits import WaitCounters
+from crowd.raft.formats import FormatGate
+from crowd.raft.journal.upkeep import MaintenanceCounters
 from crowd.raft.membership import MembershipState
 from crowd.raft.seams import Space
 
@@ -54,11 +54,13 @@ class Engine:
         if names:
             members = tuple(Member(name, address.format(name), ID[name[0]]) for name in names)
             self.apply(
-                Birth(cluster="leads", tag="0123abcd", members=members, format=BOOTSTRAP_FORMAT)
+                BootstrapCluster(
+                    cluster="leads", tag="0123abcd", members=members, format=BOOTSTRAP_FORMAT
+                )
             )
         self.there = set(there)
         self.asked = []
-        self.formats = Formats("a", self.ledger)
+        self.formats = FormatGate("a", self.ledger)
         for name in self.there - {"a"}:
             self.formats.heard(name, FORMAT)
         self.member = SimpleNamespace(cluster="leads", peers=dict.fromkeys(names, ""))
@@ -80,17 +82,17 @@ class Engine:
             waiting_count=2,
             refused=6,
             retry_after_s=0,
-            acknowledged=Timings(),
+            acknowledged=LatencyHistogram(),
         )
-        self.replicated = Timings()
+        self.replicated = LatencyHistogram()
         self.room = SimpleNamespace(
             is_short=False, space=Space(500, 1000), floor=lambda space: space.total_bytes // 4
         )
         self.log_time_us = lambda: self.ledger.log_time_us
         self.journal = SimpleNamespace(
             full=False, disk=SimpleNamespace(hangs=False, words=""), first_index=4, last_index=10, durable_index=9, stored_bytes=4096,
-            counters=SimpleNamespace(batches=1, written_bytes=2, write_s=0.5, writes=Timings()),
-            maintenance_counters=UpkeepCounters(scrubbed_bytes=70, passes=2, flaws=3, mended=1),
+            counters=SimpleNamespace(batches=1, written_bytes=2, write_s=0.5, writes=LatencyHistogram()),
+            maintenance_counters=MaintenanceCounters(scrubbed_bytes=70, passes=2, flaws=3, mended=1),
         )  # fmt: skip
         self.store = SimpleNamespace(
             checkpoints=(1, 2), damaged=(), newest=SimpleNamespace(index=7, size_bytes=900)
@@ -111,7 +113,7 @@ class Engine:
 
     def enroll(self, name, address):
         after = self.ledger.members_index
-        self.apply(Enroll(name=name, address=address, after=after))
+        self.apply(AddMember(name=name, address=address, after=after))
 
 
 class Way:
@@ -136,11 +138,11 @@ class Way:
 
 
 IDLE = SimpleNamespace(progress=list, pipelines=list)
-WAITS = SimpleNamespace(in_flight=3, tally=WaitTally(delivered=5))
+WAITS = SimpleNamespace(in_flight=3, tally=WaitCounters(delivered=5))
 
 
 def view(engine):
-    made = EngineView(
+    made = NodeStatusView(
         engine, IDLE, Way(), 5.0, WAITS,
         SimpleNamespace(expires=ENDS), lambda: NOW,
     )  # fmt: skip
@@ -158,7 +160,7 @@ def lines(engine):
 def test_format_is_raised_only_while_all_members_support_it():
     engine = Engine("a", "b", there="ab")
     engine.want = lambda name, done, make: engine.asked.append((done, make()))
-    assert EngineMembers(engine).raise_format() == FORMAT
+    assert MemberAdmin(engine).raise_format() == FORMAT
     ((is_over, command),) = engine.asked
     assert command == RaiseFormat(FORMAT)
     assert not is_over(engine.ledger)
@@ -167,13 +169,13 @@ def test_format_is_raised_only_while_all_members_support_it():
         "an older one came back: nobody raises it by surprise, days later"
     )
     with pytest.raises(ChangeRefusedError, match="b runs an older crowd"):
-        EngineMembers(engine).raise_format()
+        MemberAdmin(engine).raise_format()
     assert lines(engine)["format"] == (True, f"1 of {FORMAT}")
     engine.apply(command)
     assert is_over(engine.ledger)
     assert lines(engine)["format"] == (True, f"{FORMAT} of {FORMAT}")
     with pytest.raises(ChangeRefusedError, match="not born"):
-        EngineMembers(Engine()).raise_format()
+        MemberAdmin(Engine()).raise_format()
 
 
 # --- Membership changes ---------------------------------------------------------------------------
@@ -181,7 +183,7 @@ def test_format_is_raised_only_while_all_members_support_it():
 
 def test_valid_membership_changes_are_requested():
     engine = Engine("a", "b", "c")
-    changes = EngineMembers(engine)
+    changes = MemberAdmin(engine)
     changes.enroll("d", "d:2105")
     changes.enroll("a", "10.0.0.1:2105")
     changes.enroll("a", "a:2105")
@@ -199,8 +201,8 @@ def test_there_are_at_most_32_members():
     for number in range(31):
         engine.enroll(f"m{number}", f"m{number}:2105")
     with pytest.raises(ChangeRefusedError, match="found 32 members"):
-        EngineMembers(engine).enroll("d", "d:2105")
-    EngineMembers(engine).enroll("m7", "d:2105")
+        MemberAdmin(engine).enroll("d", "d:2105")
+    MemberAdmin(engine).enroll("m7", "d:2105")
     assert engine.asked == [("enroll", "m7", "d:2105")]
 
 
@@ -210,22 +212,22 @@ def test_membership_too_large_for_the_metadata_record_is_rejected():
     for number in range(18):
         engine.enroll(f"{number}" * 30, f"{number}" + "h" * 240 + ":2105")
     with pytest.raises(ChangeRefusedError, match="expected shorter ones"):
-        EngineMembers(engine).enroll("d" * 63, "h" * 249 + ":2105")
+        MemberAdmin(engine).enroll("d" * 63, "h" * 249 + ":2105")
     assert engine.asked == []
 
 
 def test_duplicate_member_address_is_rejected():
     engine = Engine("a", "b")
     with pytest.raises(ChangeRefusedError, match="found member b at b:2105"):
-        EngineMembers(engine).enroll("d", "b:2105")
+        MemberAdmin(engine).enroll("d", "b:2105")
 
 
 def test_last_voter_cannot_be_removed():
     engine = Engine("a")
     engine.enroll("d", "d:2105")
     with pytest.raises(ChangeRefusedError, match="found a to be the last voter"):
-        EngineMembers(engine).expel("a")
-    EngineMembers(engine).expel("d")
+        MemberAdmin(engine).expel("a")
+    MemberAdmin(engine).expel("d")
     assert engine.asked == [("expel", "d")]
 
 
@@ -233,25 +235,25 @@ def test_a_change_that_would_leave_no_majority_is_refused():
     """With c down, removing b would leave a and c without a quorum. Removing c is allowed."""
     engine = Engine("a", "b", "c", there="ab")
     with pytest.raises(ChangeRefusedError, match="found 1 of the 2 voters that would be left"):
-        EngineMembers(engine).expel("b")
-    EngineMembers(engine).expel("c")
+        MemberAdmin(engine).expel("b")
+    MemberAdmin(engine).expel("c")
     assert engine.asked == [("expel", "c")]
 
 
 def test_removing_an_unknown_member_is_rejected():
     with pytest.raises(UnknownMemberError, match="found no member d; expected one of a, b"):
-        EngineMembers(Engine("a", "b")).expel("d")
+        MemberAdmin(Engine("a", "b")).expel("d")
 
 
 def test_membership_is_fixed_on_a_single_node_and_before_bootstrap():
     alone = Engine("a")
     alone.member.peers = {}
     with pytest.raises(ChangeRefusedError, match=r"expected one with \[cluster\]"):
-        EngineMembers(alone).enroll("d", "d:2105")
+        MemberAdmin(alone).enroll("d", "d:2105")
     unborn = Engine()
     unborn.member.peers = {"a": ""}
     with pytest.raises(ChangeRefusedError, match="not born yet"):
-        EngineMembers(unborn).expel("a")
+        MemberAdmin(unborn).expel("a")
 
 
 # --- Readiness and metrics ------------------------------------------------------------------------
@@ -372,10 +374,10 @@ def test_consumers_letters_are_counted_by_state():
     engine.apply(Accept(session, 1, 1, (1,) * 15, (b"abc",) * 15))
     states = ["parked", *["dead"] * 9]
     letter_payloads = tuple(
-        Burial(number, state, "answer", 422, "no", 1, 1, 2, b"abc")
+        LetterPayload(number, state, "answer", 422, "no", 1, 1, 2, b"abc")
         for number, state in enumerate(states, 1)
     )
-    engine.apply(Bury(1, letter_payloads))
+    engine.apply(MakeLetters(1, letter_payloads))
     engine.apply(Purge("operator", (2, 3, 4)))
     engine.apply(Purge("age", (5, 6, 7, 8)), log_time_us=10**15)
     engine.apply(Skip(1, 15))
@@ -400,7 +402,7 @@ def test_early_key_eviction_is_reported_for_one_window_and_node_is_ready():
     engine.apply(OpenSession("a", b"n" * 16))
     session = engine.ledger.applied_index
     route = RouteDefinition("/x", ("POST",), "refuse", None)
-    engine.apply(Define("a", b"h" * 32, (route,), (), KeyBounds(3_600_000_000, 32)))
+    engine.apply(Define("a", b"h" * 32, (route,), (), KeyLimits(3_600_000_000, 32)))
     keys = b"".join(keyed(n, b"%02d" % n * 16) for n in range(40))
     engine.apply(Accept(session, 1, 1, (1,) * 40, (b"m",) * 40, keys))
     words = "30 of 32 keys are remembered; some went early, within the last 1 h: 10 ever"
@@ -417,7 +419,7 @@ def test_early_key_eviction_is_reported_for_one_window_and_node_is_ready():
 
 def test_key_limit_of_zero_is_reported_as_disabled():
     engine = Engine("a")
-    engine.apply(Define("a", b"h" * 32, (), (), KeyBounds(3_600_000_000, 0)))
+    engine.apply(Define("a", b"h" * 32, (), (), KeyLimits(3_600_000_000, 0)))
     assert "not looked at" in lines(engine)["idempotency"][1]
 
 
@@ -430,7 +432,7 @@ def test_key_limit_of_zero_is_reported_as_disabled():
     ],
 )
 def test_readiness_reports_certificate_expiry(left, words):
-    shown = EngineView(
+    shown = NodeStatusView(
         Engine("a"), IDLE, Way(), 5.0, WAITS,
         SimpleNamespace(expires=NOW + left), lambda: NOW,
     )  # fmt: skip

@@ -7,7 +7,7 @@ import json
 import pytest
 from twisted.internet.defer import Deferred, succeed
 
-from crowd.admin.site import Operators, admin_site
+from crowd.admin.site import AdminServices, admin_site
 from tests.unit.admin.port import SHOWN, TOKEN, Nobody, asking, problem
 
 MESSAGE = {
@@ -38,7 +38,7 @@ def ask(known):
     return asking(
         admin_site(
             Nobody(),
-            Operators(
+            AdminServices(
                 Nobody(), Nobody(), Nobody(), known, Nobody(), Nobody, Nobody, Nobody, Nobody()
             ),
             TOKEN,
@@ -74,7 +74,7 @@ def test_consumer_list_waits_for_the_leaders_response():
             return []
 
     waiting = [Deferred(), succeed(None)]
-    operators = Operators(
+    operators = AdminServices(
         Nobody(),
         Consumers(),
         Nobody(),

@@ -15,10 +15,10 @@ from crowd.model.codec import pack, unpack
 from crowd.model.command import (
     DEFINE_WITH_OPTIONS,
     FORMAT,
-    Birth,
+    BootstrapCluster,
     Define,
     Member,
-    Once,
+    OperatorRequest,
     decode_command,
     encode_command,
 )
@@ -71,7 +71,9 @@ def file_of(text):
 def ledger_with(define):
     ledger = Ledger()
     ledger.skip(1, 0)
-    ledger.apply(2, 1, 5, Birth("leads", "0123abcd", (Member("a", "a:1", b"j" * 16),), 1))
+    ledger.apply(
+        2, 1, 5, BootstrapCluster("leads", "0123abcd", (Member("a", "a:1", b"j" * 16),), 1)
+    )
     ledger.apply(3, 1, 6, define)
     return ledger
 
@@ -91,7 +93,7 @@ def test_encoding_without_options_matches_the_first_version(declare):
         assert [
             define.file_hash.hex(),
             sha256(encode_command(define)).hexdigest(),
-            sha256(encode_command(Once(b"o" * 16, define))).hexdigest(),
+            sha256(encode_command(OperatorRequest(b"o" * 16, define))).hexdigest(),
             ledger.digest().hex(),
             sha256(ledger.capture()[0]).hexdigest(),
         ] == [
@@ -116,7 +118,7 @@ def test_option_round_trips_through_file_log_and_checkpoint(declare):
     )
     define = file_of(text.replace('path = "/leads"', 'path = "/leads"\nwaits = true'))
     assert define.file_hash != before.file_hash
-    for command in (define, Once(b"o" * 16, define)):
+    for command in (define, OperatorRequest(b"o" * 16, define)):
         encoded = encode_command(command)
         assert decode_command(encoded) == command
     assert unpack(encode_command(define))[0] == DEFINE_WITH_OPTIONS

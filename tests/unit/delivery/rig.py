@@ -14,7 +14,7 @@ from crowd.http.client.failure import FailureKind
 from crowd.ledger import Ledger
 from crowd.model.command import (
     Accept,
-    Birth,
+    BootstrapCluster,
     Define,
     Index,
     Member,
@@ -25,12 +25,12 @@ from crowd.model.command import (
     decode_command,
     encode_command,
 )
-from crowd.model.definition import Answers, ConsumerDefinition, Retry, RouteDefinition
+from crowd.model.definition import ConsumerDefinition, Retry, RouteDefinition, StatusRules
 from crowd.model.message import Message, RouteId, encode_message
 
 OK = Answered(200)
 DOWN = Failed(FailureKind.CONNECT, "refused")
-REFUSES = Answers(dead=("400", "409", "410", "413", "415", "422"))
+REFUSES = StatusRules(dead=("400", "409", "410", "413", "415", "422"))
 RETRY = Retry(1_000_000, 2.0, 300_000_000, 10**12)
 
 
@@ -71,7 +71,7 @@ class Cluster:
         self.reads = 0
         self.formats = self
         self.old_members = ""
-        self.append(Birth("leads", "0123abcd", (Member("a", "", bytes(16)),), 1))
+        self.append(BootstrapCluster("leads", "0123abcd", (Member("a", "", bytes(16)),), 1))
         self.append(OpenSession("a", bytes(16)))
         self.session = SessionId(self.ledger.applied_index)
         self.number = 0

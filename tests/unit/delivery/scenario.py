@@ -22,7 +22,7 @@ from __future__ import annotations
 from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import Control, Purge, Replay
-from crowd.model.definition import Answers, BatchBounds, Breaker, DeadLetterRetention, Retry
+from crowd.model.definition import BatchLimits, Breaker, DeadLetterRetention, Retry, StatusRules
 from tests.unit.delivery.rig import Cluster, Node, consumer, stored
 
 
@@ -40,7 +40,7 @@ def definition(name, words):
     }
     made = consumer(
         name, order=take("order", "none"), concurrency=take("concurrency", 4), retry=retry,
-        rate=given.pop("rate", None), on_dead=take("on_dead", "release"), answers=Answers(**answers),
+        rate=given.pop("rate", None), on_dead=take("on_dead", "release"), answers=StatusRules(**answers),
         breaker=Breaker(take("failures", 10)), batch=batch_of(take("batch", 0)), dead=DeadLetterRetention(bytes_max=take("bytes", 1 << 30)),
     )  # fmt: skip
     assert not given, f"unknown: {given}"
@@ -48,7 +48,7 @@ def definition(name, words):
 
 
 def batch_of(count):
-    return BatchBounds("ndjson", count, linger_us=100_000) if count else None
+    return BatchLimits("ndjson", count, linger_us=100_000) if count else None
 
 
 def shown(naming):

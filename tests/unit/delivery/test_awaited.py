@@ -13,18 +13,18 @@ from crowd.delivery.awaited import (
     PINNED_BYTES_MAX,
     PINNED_S,
     UNKNOWN,
-    Awaited,
-    Ending,
+    ResponseWaiters,
+    WaitResult,
 )
 from crowd.delivery.client_response import complete_result
 from crowd.delivery.planning.outcome import Answered
 from crowd.ledger.records import Records
-from crowd.model.command import Dismiss, Settle, Skip
-from crowd.model.definition import Answers, BatchBounds
+from crowd.model.command import RemoveConsumer, Settle, Skip
+from crowd.model.definition import BatchLimits, StatusRules
 from crowd.model.message import ConsumerId, Position, wait_mark
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
-DONE = Ending("delivered", 201, ((b"X-A", b"b"),), b"made")
+DONE = WaitResult("delivered", 201, ((b"X-A", b"b"),), b"made")
 CREATED = Answered(201, whole=(((b"X-A", b"b"), (b"Content-Length", b"4")), b"made"))
 
 
@@ -42,7 +42,7 @@ def deliver(awaited, position=1, now_s=0.0, ending=DONE):
 
 
 def test_early_waiter_is_notified_and_late_waiter_finds_the_response():
-    awaited = Awaited()
+    awaited = ResponseWaiters()
     early = ask(awaited)
     assert (early, awaited.asked) == ([], 1)
     deliver(awaited, now_s=1.0)
@@ -52,19 +52,19 @@ def test_early_waiter_is_notified_and_late_waiter_finds_the_response():
 
 
 def test_cached_response_expires():
-    awaited = Awaited()
+    awaited = ResponseWaiters()
     deliver(awaited, now_s=1.0)
-    assert ask(awaited, now_s=1.0 + CACHE_TTL_S, end="delivered") == [Ending("delivered")]
+    assert ask(awaited, now_s=1.0 + CACHE_TTL_S, end="delivered") == [WaitResult("delivered")]
     assert awaited.kept == 0
 
 
 @pytest.mark.parametrize("end", ["delivered", "dead", "settled", "unknown"])
 def test_uncached_result_comes_from_the_ledger_immediately(end):
-    assert ask(Awaited(), end=end) == [Ending(end)]
+    assert ask(ResponseWaiters(), end=end) == [WaitResult(end)]
 
 
 def test_each_node_is_notified_once_for_all_its_producers():
-    awaited = Awaited()
+    awaited = ResponseWaiters()
     first, again, elsewhere = ask(awaited), ask(awaited), ask(awaited, who="b")
     assert awaited.asked == 2
     deliver(awaited)
@@ -72,14 +72,14 @@ def test_each_node_is_notified_once_for_all_its_producers():
 
 
 def test_waiter_for_another_consumer_is_not_notified():
-    awaited = Awaited()
+    awaited = ResponseWaiters()
     told = ask(awaited, of=OTHER)
     deliver(awaited)
     assert told == []
 
 
 def test_departed_waiter_is_removed():
-    awaited = Awaited()
+    awaited = ResponseWaiters()
     gone, told = ask(awaited), ask(awaited, who="b")
     awaited.leave(FIRST, Position(1), "a")
     awaited.leave(FIRST, Position(9), "a")
@@ -90,7 +90,7 @@ def test_departed_waiter_is_removed():
 
 
 def test_losing_leadership_reports_unknown_to_all_waiters():
-    awaited = Awaited()
+    awaited = ResponseWaiters()
     told = [ask(awaited, 1), ask(awaited, 2), ask(awaited, 2, who="b")]
     deliver(awaited, 9)
     awaited.clear()
@@ -99,13 +99,13 @@ def test_losing_leadership_reports_unknown_to_all_waiters():
 
 
 def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
-    awaited = Awaited()
+    awaited = ResponseWaiters()
     for position in range(1, KEPT_MAX + 3):
         ask(awaited, position)
         deliver(awaited, position)
     assert awaited.kept == KEPT_MAX
-    assert ask(awaited, 2, end="delivered") == [Ending("delivered")]
-    large = Ending("delivered", 200, (), bytes(1 << 20))
+    assert ask(awaited, 2, end="delivered") == [WaitResult("delivered")]
+    large = WaitResult("delivered", 200, (), bytes(1 << 20))
     for position in range(1000, 1000 + KEPT_MAX):
         ask(awaited, position)
         deliver(awaited, position, ending=large)
@@ -113,7 +113,7 @@ def test_i7_responses_kept_for_retries_are_limited_in_number_and_bytes():
 
 
 def test_response_is_not_evicted_before_its_client_asks():
-    awaited, large = Awaited(), Ending("delivered", 200, (), bytes(16 << 20))
+    awaited, large = ResponseWaiters(), WaitResult("delivered", 200, (), bytes(16 << 20))
     count = 0
     while awaited.has_capacity_for(large):
         count += 1
@@ -127,7 +127,7 @@ def test_response_is_not_evicted_before_its_client_asks():
 
 
 def test_i7_waiters_are_limited_and_expired_ones_free_their_slots():
-    awaited = Awaited()
+    awaited = ResponseWaiters()
     for position in range(1, ASKED_MAX + 1):
         assert ask(awaited, position, until_s=float(position)) == []
     assert ask(awaited, 9999) == [UNKNOWN]
@@ -225,19 +225,19 @@ def test_unawaited_messages_cache_no_response():
 
 
 def test_batch_delivery_is_reported_without_a_response():
-    batch = BatchBounds("ndjson", 10, 1 << 20, 0)
+    batch = BatchLimits("ndjson", 10, 1 << 20, 0)
     told, node = delivered(lambda *_: OK, more=b"another", batch=batch)
     assert len(node.batches[0][1]) == 2
-    assert told == [Ending("delivered")]
+    assert told == [WaitResult("delivered")]
 
 
 def test_rejected_batch_reports_dead_once_the_message_is_isolated():
     """The rejected batch is bisected until the message is alone."""
-    batch = BatchBounds("ndjson", 10, 1 << 20, 0)
+    batch = BatchLimits("ndjson", 10, 1 << 20, 0)
     told, _ = delivered(
-        lambda *_: Answered(422), more=b"another", batch=batch, answers=Answers(dead=("422",))
+        lambda *_: Answered(422), more=b"another", batch=batch, answers=StatusRules(dead=("422",))
     )
-    assert told == [Ending("dead")]
+    assert told == [WaitResult("dead")]
 
 
 def test_stepping_down_reports_unknown():
@@ -276,7 +276,7 @@ def test_awaited_dead_letter_is_proposed_promptly():
     cluster.accept(stored(b"x", headers=(wait_mark(FIRST),)))
     told = ask(node.dispatcher.awaited)
     node.pass_s(0.03)
-    assert told == [Ending("dead")]
+    assert told == [WaitResult("dead")]
 
 
 def test_dead_letter_without_capacity_is_not_reported():
@@ -296,14 +296,14 @@ def test_dead_letter_without_capacity_is_not_reported():
 def test_unmarked_message_is_reported_delivered_without_a_response():
     """The original producer did not wait, but a retry with its idempotency key does."""
     told, node = delivered(lambda *_: CREATED, mark=2)
-    assert told == [Ending("delivered")]
+    assert told == [WaitResult("delivered")]
     assert node.dispatcher.awaited.asked == 0
 
 
 def test_unmarked_message_in_a_batch_is_reported_once_settled():
-    batch = BatchBounds("ndjson", 10, 1 << 20, 0)
+    batch = BatchLimits("ndjson", 10, 1 << 20, 0)
     told, _ = delivered(lambda *_: OK, mark=2, batch=batch)
-    assert told == [Ending("delivered")]
+    assert told == [WaitResult("delivered")]
 
 
 def test_skipped_message_is_reported_as_settled():
@@ -311,7 +311,7 @@ def test_skipped_message_is_reported_as_settled():
     assert told == []
     node.cluster.append(Skip(FIRST, 1))
     node.pass_s(0.2)
-    assert told == [Ending("settled")]
+    assert told == [WaitResult("settled")]
 
 
 def test_message_settled_by_previous_leader_is_reported():
@@ -324,7 +324,7 @@ def test_message_settled_by_previous_leader_is_reported():
         cluster.accept(b"x")
         cluster.append(Settle(FIRST, ((Position(1), Position(1)),)))
     node.pass_s(0.2)
-    assert told == [Ending("delivered")]
+    assert told == [WaitResult("delivered")]
     assert node.attempts == []
 
 
@@ -336,13 +336,13 @@ def test_ledger_checks_for_waiters_are_throttled():
     told = [ask(node.dispatcher.awaited, position) for position in (1, 2)]
     for position in (1, 2):
         cluster.append(Settle(FIRST, ((Position(position), Position(position)),)))
-    assert told == [[Ending("delivered")], []]
+    assert told == [[WaitResult("delivered")], []]
     node.pass_s(LOOK_EVERY_S + 0.02)
-    assert told[1] == [Ending("delivered")]
+    assert told[1] == [WaitResult("delivered")]
 
 
 def test_removing_the_consumer_reports_unknown():
     told, node = delivered(lambda *_: DOWN)
-    node.cluster.append(Dismiss(FIRST, "drop"))
+    node.cluster.append(RemoveConsumer(FIRST, "drop"))
     node.pass_s(0.1)
     assert told == [UNKNOWN]

@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import Accept, Settle
-from crowd.model.definition import Answers, BatchBounds, Breaker, Retry
+from crowd.model.definition import BatchLimits, Breaker, Retry, StatusRules
 from tests.unit.delivery.rig import DOWN, OK, RETRY, Cluster, Node, consumer, stored
 
-BY_THREE = BatchBounds("ndjson", 3, 1 << 20, 100_000)
-MANY = BatchBounds("ndjson", 500, 1 << 20, 100_000)
+BY_THREE = BatchLimits("ndjson", 3, 1 << 20, 100_000)
+MANY = BatchLimits("ndjson", 500, 1 << 20, 100_000)
 
 
 def led(*consumers, answer=None):
@@ -57,7 +57,7 @@ def test_only_the_poison_message_of_a_batch_is_dead_lettered():
 
 
 def test_zero_linger_still_sends_a_backlog_in_full_batches():
-    batch = BatchBounds("ndjson", 400, linger_us=0)
+    batch = BatchLimits("ndjson", 400, linger_us=0)
     cluster, node = led(consumer("c", batch=batch), answer=lambda *_: OK)
     cluster.accept(*[b"%d" % n for n in range(1, 1_001)])
     node.pass_s(0.01)
@@ -84,7 +84,7 @@ def test_retried_messages_are_batched_again():
 def test_bulk_items_have_separate_outcomes():
     said = iter([[OK, Answered(400), Answered(429)]])
     cluster, node = led(
-        consumer("c", batch=BatchBounds("bulk", 3)), answer=lambda *_: next(said, OK)
+        consumer("c", batch=BatchLimits("bulk", 3)), answer=lambda *_: next(said, OK)
     )
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.2)
@@ -112,7 +112,7 @@ def test_concurrency_counts_requests_and_counters_count_messages():
 
 def test_rate_limit_counts_messages_not_requests():
     cluster, node = led(
-        consumer("c", batch=BatchBounds("ndjson", 5, linger_us=1_000), rate="10/s"),
+        consumer("c", batch=BatchLimits("ndjson", 5, linger_us=1_000), rate="10/s"),
         answer=lambda *_: OK,
     )
     cluster.accept(*[b"%d" % n for n in range(1, 51)])
@@ -123,7 +123,7 @@ def test_rate_limit_counts_messages_not_requests():
 
 
 def test_batch_ends_at_its_byte_limit():
-    cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10, 100)), answer=lambda *_: OK)
+    cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 10, 100)), answer=lambda *_: OK)
     cluster.accept(b"a" * 60, b"b" * 60, b"c" * 20, b"d" * 500, b"e" * 10)
     node.pass_s(0.5)
     assert positions(node) == [[1], [2, 3], [4], [5]]
@@ -132,7 +132,7 @@ def test_batch_ends_at_its_byte_limit():
 def test_large_headers_count_toward_the_byte_limit():
     """Otherwise messages with small bodies and large headers would bypass the byte limit."""
     heads = ((b"Cookie", b"x" * 4_000),)
-    cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10, 3_000)), answer=lambda *_: OK)
+    cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 10, 3_000)), answer=lambda *_: OK)
     cluster.accept(*[stored(b"%d" % n, headers=heads) for n in range(6)])
     node.pass_s(0.5)
     assert max(map(len, positions(node))) == 2
@@ -187,7 +187,7 @@ def test_all_rejected_messages_become_dead_letters_in_bounded_requests():
 def test_consumer_rejecting_everything_opens_the_breaker():
     """Splitting stops when the breaker opens, and no dead letters result."""
     answers = [Answered(400)]
-    held = consumer("c", batch=MANY, answers=Answers())
+    held = consumer("c", batch=MANY, answers=StatusRules())
     cluster, node = led(held, answer=lambda *_: answers[0])
     cluster.accept(*[b"%d" % n for n in range(1, 501)])
     node.pass_s(10)
@@ -208,7 +208,7 @@ def test_batch_blocked_by_expired_lease_is_not_counted_as_an_attempt():
 
 
 def test_settled_message_is_removed_from_the_open_batch():
-    cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10)), answer=lambda *_: OK)
+    cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 10)), answer=lambda *_: OK)
     cluster.accept(b"1", b"2", b"3")
     node.pass_s(0.01)
     cluster.append(Settle(cluster.ledger.consumer_id("c"), ((2, 2),)))
@@ -220,7 +220,7 @@ def test_settled_message_is_removed_from_the_open_batch():
 
 def test_message_settled_before_batching_is_not_read():
     """A previous pipeline's late results can settle it, and its entry may then be compacted."""
-    cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 2), concurrency=1))
+    cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 2), concurrency=1))
     for body in (b"1", b"2", b"3", b"4", b"5", b"6", b"7"):
         cluster.accept(body)
     node.pass_s(0.1)
@@ -236,11 +236,11 @@ def test_message_settled_before_batching_is_not_read():
 
 
 def test_changed_batch_settings_apply_to_the_open_batch():
-    cluster, node = led(consumer("c", batch=BatchBounds("ndjson", 10, linger_us=10**7)))
+    cluster, node = led(consumer("c", batch=BatchLimits("ndjson", 10, linger_us=10**7)))
     cluster.accept(b"1", b"2", b"3", b"4")
     node.pass_s(0.1)
     assert node.batches == []
-    cluster.define(consumer("c", batch=BatchBounds("ndjson", 2)))
+    cluster.define(consumer("c", batch=BatchLimits("ndjson", 2)))
     node.pass_s(0.1)
     assert positions(node) == [[1, 2], [3, 4]]
     cluster.define(consumer("c"))
@@ -272,7 +272,7 @@ def test_exactly_the_poison_messages_become_dead_letters(
     def answer(name, messages, namings):
         return Answered(status) if any(int(m.body) in poison for m in messages) else OK
 
-    batch = BatchBounds("ndjson", together, linger_us=10_000)
+    batch = BatchLimits("ndjson", together, linger_us=10_000)
     retry = Retry(100_000, 1.0, 100_000, 10**12, 2)
     cluster, node = led(
         consumer(

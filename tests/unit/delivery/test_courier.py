@@ -17,8 +17,8 @@ from crowd.delivery.client_response import BODY_BYTES_MAX, INCOMPLETE, TOO_LARGE
 from crowd.delivery.courier import make_sender
 from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.request import Naming
-from crowd.model.definition import Answers, BatchBounds, ConsumerDefinition, Retry
+from crowd.http.client.request import DeliveryMetadata
+from crowd.model.definition import BatchLimits, ConsumerDefinition, Retry, StatusRules
 from crowd.model.message import ConsumerId, Message, Position, wait_mark
 from crowd.sockets.tls import make_options
 
@@ -53,7 +53,7 @@ def definition(url, path=None, timeout_us=2_000_000):
 
 def attempt(reactor, message, url, *, number=1, sender=None, **fields):
     sender = sender or make_sender(reactor, definition(url, **fields), lambda: True, lambda _: None)
-    naming = Naming("0123abcd-0000000000000009", Position(9), number)
+    naming = DeliveryMetadata("0123abcd-0000000000000009", Position(9), number)
     answers = []
     sender.attempt(message, naming).addBoth(answers.append)
     until = time.monotonic() + 120
@@ -234,7 +234,7 @@ def awaited(reactor, consumer, answer, **fields):
         lambda: True,
         lambda _: None,
     )
-    naming = Naming("0123abcd-0000000000000009", Position(9), 1, awaited=True)
+    naming = DeliveryMetadata("0123abcd-0000000000000009", Position(9), 1, awaited=True)
     message = Message(b"POST", b"/", ((b"A", b"b"), wait_mark(ConsumerId(1))), b"", 1, b"", b"http")
     answers = []
     sender.attempt(message, naming).addBoth(answers.append)
@@ -325,7 +325,7 @@ def test_redirect_classification_is_logged_once_per_kind(reactor, consumer):
 
 
 def test_configured_status_overrides_redirect_classification(reactor, consumer):
-    _, lines = redirects(reactor, consumer, b"/thanks", answers=Answers(retry=("303",)))
+    _, lines = redirects(reactor, consumer, b"/thanks", answers=StatusRules(retry=("303",)))
     (line,) = lines
     assert line.startswith("warn: ")
     assert line.endswith("not taken as done, as answers.* names the status")
@@ -336,10 +336,10 @@ def test_redirect_delivers_no_message_of_a_batch(reactor, consumer, form):
     consumer.answer = b"HTTP/1.1 303 x\r\nLocation: /thanks\r\nContent-Length: 0\r\n\r\n"
     consumer.ends = b"\n" if form != "json" else b"]"
     url = f"http://127.0.0.1:{consumer.port}"
-    made = msgspec.structs.replace(definition(url), batch=BatchBounds(form))
+    made = msgspec.structs.replace(definition(url), batch=BatchLimits(form))
     sender = make_sender(reactor, made, lambda: True, lambda _: None)
     message = msgspec.structs.replace(MESSAGE, body=b"{}")
-    items = [(message, Naming(f"0123abcd-{n:016x}", Position(n), 1)) for n in (1, 2)]
+    items = [(message, DeliveryMetadata(f"0123abcd-{n:016x}", Position(n), 1)) for n in (1, 2)]
     answers = []
     sender.attempt_batch(items).addBoth(answers.extend)
     until = time.monotonic() + 10

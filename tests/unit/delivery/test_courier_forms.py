@@ -21,8 +21,8 @@ from crowd.delivery.courier import make_sender
 from crowd.delivery.dispatcher import Dispatcher
 from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.request import Naming
-from crowd.model.definition import BatchBounds, ConsumerDefinition, Retry
+from crowd.http.client.request import DeliveryMetadata
+from crowd.model.definition import BatchLimits, ConsumerDefinition, Retry
 from crowd.model.message import Message, Position, message_id
 from tests.bulk_format import read_bulk
 from tests.unit.delivery.rig import Cluster, stored
@@ -124,7 +124,7 @@ def test_credentials_are_sent_in_every_format(reactor, consumer, tmp_path):
         assert headers["X-Key"] == os.environ["HOME"]
     for form in ("bulk", "ndjson"):
         consumer.read.clear()
-        made = definition(consumer.url, options=known, batch=BatchBounds(form))
+        made = definition(consumer.url, options=known, batch=BatchLimits(form))
         sender = make_sender(reactor, made, lambda: True, lambda _: None)
         wait(reactor, sender.attempt_batch(items(3)))
         ((_, headers, _),) = consumer.read
@@ -138,7 +138,7 @@ def items(count, body=b'{"a": 1}'):
             Message(
                 b"POST", b"/leads", headers, body, 1_700_000_000_000_000, b"192.0.2.1", b"http"
             ),
-            Naming(message_id("0123abcd", Position(number)), Position(number), 1),
+            DeliveryMetadata(message_id("0123abcd", Position(number)), Position(number), 1),
         )
         for number in range(1, count + 1)
     ]
@@ -196,7 +196,7 @@ def test_nothing_is_sent_until_the_signing_secret_exists(reactor, consumer, tmp_
         f"the secret file:{tmp_path}/secret cannot be used: No such file or directory",
     )
     answers = attempt_batch(
-        reactor, consumer, items(2), secrets=references, batch=BatchBounds("ndjson")
+        reactor, consumer, items(2), secrets=references, batch=BatchLimits("ndjson")
     )
     assert answers == [answer] * 2
     assert consumer.read == []
@@ -233,7 +233,7 @@ def test_gzipped_body_arrives_intact(reactor, consumer):
 
 @pytest.mark.parametrize("kind", ["ndjson", "json", "cloudevents"])
 def test_batch_arrives_in_one_request_with_one_result_for_all(reactor, consumer, kind):
-    answers = attempt_batch(reactor, consumer, items(500), batch=BatchBounds(kind))
+    answers = attempt_batch(reactor, consumer, items(500), batch=BatchLimits(kind))
     assert answers == [Answered(200)] * 500
     ((line, headers, body),) = consumer.read
     assert line == b"POST /"
@@ -243,7 +243,7 @@ def test_batch_arrives_in_one_request_with_one_result_for_all(reactor, consumer,
     )
     assert len(read) == 500
     consumer.answers = lambda _: (503, b"no")
-    answers = attempt_batch(reactor, consumer, items(3), batch=BatchBounds(kind))
+    answers = attempt_batch(reactor, consumer, items(3), batch=BatchLimits(kind))
     assert [answer.status for answer in answers] == [503] * 3
 
 
@@ -273,14 +273,14 @@ def test_bulk_response_reports_each_rejected_item(reactor, consumer):
         (msgspec.structs.replace(stored, body=b'{"name": %d}' % number if number % 3 else b"{}"), naming)
         for number, (stored, naming) in enumerate(items(500))
     ]  # fmt: skip
-    answers = attempt_batch(reactor, consumer, many, batch=BatchBounds("bulk"), gzip=False)
+    answers = attempt_batch(reactor, consumer, many, batch=BatchLimits("bulk"), gzip=False)
     assert [answer.status for answer in answers] == [201 if n % 3 else 400 for n in range(500)]
     assert b"document_parsing_exception" in answers[0].piece
     assert len(index.documents) == 333
-    answers = attempt_batch(reactor, consumer, many, batch=BatchBounds("bulk"))
+    answers = attempt_batch(reactor, consumer, many, batch=BatchLimits("bulk"))
     assert len(index.documents) == 333  # resending adds no documents
     consumer.answers = lambda _: (200, b'{"errors":true,"items":[' + b" " * 9_000_000 + b"]}")
-    answers = attempt_batch(reactor, consumer, many, batch=BatchBounds("bulk"))
+    answers = attempt_batch(reactor, consumer, many, batch=BatchLimits("bulk"))
     assert {answer.kind for answer in answers} == {FailureKind.MALFORMED}
 
 
@@ -289,7 +289,7 @@ def test_connect_failure_applies_to_every_message_of_a_batch(reactor, consumer):
     reactor.disconnectAll()
     reactor.iterate(0)
     sender = make_sender(
-        reactor, definition(url, batch=BatchBounds("bulk")), lambda: True, lambda _: None
+        reactor, definition(url, batch=BatchLimits("bulk")), lambda: True, lambda _: None
     )
     answers = wait(reactor, sender.attempt_batch(items(3)))
     assert [answer.kind for answer in answers] == [FailureKind.CONNECT] * 3
@@ -297,7 +297,7 @@ def test_connect_failure_applies_to_every_message_of_a_batch(reactor, consumer):
 
 def test_dispatcher_indexes_batches_and_dead_letters_rejected_documents(reactor, consumer):
     index = consumer.answers = Index()
-    batch = BatchBounds("bulk", 50, linger_us=10_000)
+    batch = BatchLimits("bulk", 50, linger_us=10_000)
     cluster = Cluster(definition(consumer.url, batch=batch, concurrency=2))
     cluster.clock = reactor
     fatal = []

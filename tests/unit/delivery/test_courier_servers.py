@@ -17,8 +17,8 @@ from werkzeug.serving import make_server
 
 from crowd.delivery.courier import make_sender
 from crowd.delivery.planning.outcome import Answered, Outcome, outcome_of
-from crowd.http.client.request import Naming
-from crowd.model.definition import ConsumerDefinition, Proof, Retry
+from crowd.http.client.request import DeliveryMetadata
+from crowd.model.definition import ConsumerDefinition, Retry, TlsFiles
 from crowd.model.message import Message, Position
 from crowd.raft.certificates import make_authority, make_node
 
@@ -35,7 +35,7 @@ def attempt(reactor, url, target=b"/orders", *, awaited=False, **fields):
     sender = make_sender(
         reactor, msgspec.structs.replace(made, **fields), lambda: True, lambda _: None
     )
-    naming = Naming("0123abcd-0000000000000009", Position(9), 1, awaited=awaited)
+    naming = DeliveryMetadata("0123abcd-0000000000000009", Position(9), 1, awaited=awaited)
     answers = []
     sender.attempt(msgspec.structs.replace(MESSAGE, target=target), naming).addBoth(answers.append)
     until(reactor, lambda: answers)
@@ -105,8 +105,8 @@ def tls_settings_for(server, scheme, tmp_path):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(tmp_path / "server.pem")
         server.socket = context.wrap_socket(server.socket, server_side=True)
-        return Proof(authority=str(tmp_path / "ca.pem"))
-    return Proof()
+        return TlsFiles(authority=str(tmp_path / "ca.pem"))
+    return TlsFiles()
 
 
 class Steady(Plain):

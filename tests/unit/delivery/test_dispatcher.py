@@ -23,23 +23,23 @@ from crowd.delivery.reports import (
 )
 from crowd.model.command import (
     Accept,
-    Bury,
-    Conclude,
     Control,
-    Dismiss,
+    MakeLetters,
     Purge,
-    Remember,
+    RemoveConsumer,
     Replay,
     Settle,
+    SettleLetters,
     Skip,
+    StoreRetryStates,
 )
-from crowd.model.definition import Answers, BatchBounds, Breaker, DeadLetterRetention, Retry
+from crowd.model.definition import BatchLimits, Breaker, DeadLetterRetention, Retry, StatusRules
 from crowd.model.errors import DamagedEntryError, DamagedError
 from crowd.model.message import Position, RouteId, message_id
 from tests.unit.delivery.rig import DOWN, OK, RETRY, Cluster, Node, consumer, stored
 
 BAD = Answered(400)
-BATCH = BatchBounds("ndjson", 10, linger_us=0)
+BATCH = BatchLimits("ndjson", 10, linger_us=0)
 
 
 def test_accepted_messages_reach_the_consumer_and_are_settled():
@@ -165,7 +165,7 @@ def test_down_consumer_does_not_slow_another():
 
 
 def test_rate_limit_covers_attempts_and_retries():
-    refused = Answers(retry=("422",))
+    refused = StatusRules(retry=("422",))
     cluster = Cluster(consumer("c", rate="20/s", concurrency=100, answers=refused))
     node = Node(cluster, answer=lambda _c, _m, naming: Answered(422) if naming.attempt == 1 else OK)
     node.dispatcher.lead()
@@ -398,7 +398,7 @@ def test_dead_letters_are_logged_with_payload_and_response():
     node.dispatcher.lead()
     cluster.accept(b"one", b"two", b"three")
     node.pass_s(1)
-    (make_letters,) = proposed(cluster, Bury)
+    (make_letters,) = proposed(cluster, MakeLetters)
     assert [letter.position for letter in make_letters.letters] == [1, 2, 3]
     letter = make_letters.letters[1]
     assert (letter.state, letter.reason, letter.status) == ("dead", "answer", 422)
@@ -419,7 +419,7 @@ def test_parked_message_records_its_last_failure(monkeypatch):
         cluster.accept(*[b"good"] * 5)
         node.pass_s(0.2)
     (letter,) = (
-        letter for make_letters in proposed(cluster, Bury) for letter in make_letters.letters
+        letter for make_letters in proposed(cluster, MakeLetters) for letter in make_letters.letters
     )
     assert (letter.state, letter.status, letter.words) == ("parked", 500, "no such shop")
 
@@ -434,7 +434,7 @@ def test_dead_letter_entries_respect_the_size_limit():
     node.pass_s(1)
     letter_payloads = [
         [len(each.message) for each in make_letters.letters]
-        for make_letters in proposed(cluster, Bury)
+        for make_letters in proposed(cluster, MakeLetters)
     ]
     assert [len(letter_payload) for letter_payload in letter_payloads] == [3, 1, 1, 1]
     assert all(
@@ -467,7 +467,7 @@ def test_full_dead_letter_queue_raises_an_alarm():
     assert not node.dispatcher.progress()[0].alarm
 
 
-@pytest.mark.parametrize("batch", [None, BatchBounds("ndjson", 10, 1 << 20, 0)])
+@pytest.mark.parametrize("batch", [None, BatchLimits("ndjson", 10, 1 << 20, 0)])
 @pytest.mark.parametrize("breaker", [Breaker(), Breaker(failures=1)])
 def test_replay_frees_capacity_in_a_full_dead_letter_queue(batch, breaker):
     """Replayed letters are attempted because they need no additional capacity."""
@@ -505,13 +505,13 @@ def test_retry_state_is_proposed_once_a_second_and_only_on_change():
     for _ in range(100):
         cluster.accept(*[b"x"] * 5)
         node.pass_s(0.1)
-    told = proposed(cluster, Remember)
+    told = proposed(cluster, StoreRetryStates)
     assert {command.consumer for command in told} == {cluster.ledger.consumer_id("bad")}
     assert 8 <= len(told) <= 10.2 / SAVE_STATE_EVERY_S
     assert all(trial.position % 3 == 0 for command in told for trial in command.trials)
     node.answer = lambda *_: OK
     node.pass_s(400, step=0.5)
-    assert proposed(cluster, Remember)[-1].trials == ()
+    assert proposed(cluster, StoreRetryStates)[-1].trials == ()
     assert cluster.clock.getDelayedCalls() == []
 
 
@@ -524,14 +524,14 @@ def test_settled_message_is_dropped_from_retry_state():
     cluster.accept(b"one", b"two")
     node.pass_s(2)
     node.dispatcher.step_down()
-    told = proposed(cluster, Remember)[-1]
+    told = proposed(cluster, StoreRetryStates)[-1]
     assert [trial.position for trial in told.trials] == [1, 2]
     cluster.append(Settle(told.consumer, ((1, 1),)))
     successor = Node(cluster, answer=lambda *_: DOWN)
     successor.dispatcher.lead()
     cluster.accept(b"three")
     successor.pass_s(2)
-    assert [trial.position for trial in proposed(cluster, Remember)[-1].trials] == [2, 3]
+    assert [trial.position for trial in proposed(cluster, StoreRetryStates)[-1].trials] == [2, 3]
 
 
 def test_stopping_replicates_retry_state_for_the_next_leader():
@@ -545,7 +545,7 @@ def test_stopping_replicates_retry_state_for_the_next_leader():
     node.pass_s(0.2)
     node.dispatcher.stopService()
     node.pass_s(0.1)
-    assert [trial.position for trial in proposed(cluster, Remember)[-1].trials] == [1, 2]
+    assert [trial.position for trial in proposed(cluster, StoreRetryStates)[-1].trials] == [1, 2]
     successor = Node(cluster, answer=lambda *_: OK)
     successor.dispatcher.lead()
     successor.pass_s(58)
@@ -571,7 +571,7 @@ def test_letter_waits_for_its_missing_payload():
     _, message, naming = node.attempts[-1]
     assert (message.body, naming.position, naming.replay) == (b"bad", 1, True)
     node.pass_s(1)
-    assert proposed(cluster, Conclude) == [Conclude(1, (1,))]
+    assert proposed(cluster, SettleLetters) == [SettleLetters(1, (1,))]
     assert dict(cluster.ledger.letters) == {}
 
 
@@ -738,7 +738,7 @@ def test_skipped_messages_are_not_settled_again(ended):
 
 
 @pytest.mark.parametrize("order", ["none", "all", "path"])
-@pytest.mark.parametrize("batch", [None, BatchBounds("ndjson", 4, linger_us=10_000_000)])
+@pytest.mark.parametrize("batch", [None, BatchLimits("ndjson", 4, linger_us=10_000_000)])
 def test_i7_skipped_messages_are_dropped_from_memory(order, batch):
     cluster = Cluster(consumer("c", concurrency=2, order=order, batch=batch))
     node = Node(cluster, answer=lambda *_: DOWN)
@@ -784,7 +784,7 @@ def test_removed_consumer_gets_no_more_attempts():
     node.dispatcher.lead()
     cluster.accept(b"one")
     node.pass_s(1)
-    cluster.append(Dismiss(cluster.ledger.consumer_id("c"), "drop"))
+    cluster.append(RemoveConsumer(cluster.ledger.consumer_id("c"), "drop"))
     tried = len(node.bodies("c"))
     cluster.accept(b"two")
     node.pass_s(30)
@@ -909,10 +909,10 @@ def test_dead_letter_just_before_an_order_change_blocks_its_key():
     node.pass_s(LEASE_S + 0.1)
     cluster.held = True
     node.end(BAD)
-    assert Bury not in map(type, cluster.pending)
+    assert MakeLetters not in map(type, cluster.pending)
     cluster.define(consumer("c", order="path", on_dead="hold"))
     node.pass_s(3 * LEASE_S)
-    assert Bury in map(type, cluster.pending)
+    assert MakeLetters in map(type, cluster.pending)
     assert node.dispatcher.progress()[0].held == "cannot tell yet what its letters hold"
     cluster.commit()
     node.pass_s(2 * LEASE_S)
@@ -1101,7 +1101,7 @@ def test_i3_every_message_is_eventually_settled_despite_failures(data):
 
 
 def test_breaker_opening_and_closing_are_each_logged_once(logged):
-    cluster = Cluster(consumer("c", answers=Answers()))
+    cluster = Cluster(consumer("c", answers=StatusRules()))
     node = Node(cluster, answer=lambda *_: Answered(404))
     node.dispatcher.lead()
     cluster.accept(*[b"%d" % n for n in range(12)])
@@ -1137,7 +1137,7 @@ def test_dead_letter_burst_is_logged_at_its_start_and_end(logged):
 
 def test_404_is_returned_to_a_waiting_producer_and_not_retried():
     """The producer acts on the response, so the message must not be resent."""
-    cluster = Cluster(consumer("c", answers=Answers()))
+    cluster = Cluster(consumer("c", answers=StatusRules()))
     node = Node(cluster, answer=lambda *_: Answered(404, whole=((), b"no such shop")))
     node.dispatcher.lead()
     number = cluster.ledger.consumer_id("c")
@@ -1175,7 +1175,7 @@ def test_message_wakes_only_the_consumers_of_its_route():
     assert all(node.bodies(each.name) == [b"y"] for each in others)
 
 
-@pytest.mark.parametrize("more", [{}, {"batch": BatchBounds("ndjson")}])
+@pytest.mark.parametrize("more", [{}, {"batch": BatchLimits("ndjson")}])
 def test_attempts_and_deliveries_are_timed(more):
     cluster = Cluster(consumer("c", **more))
     node = Node(cluster)

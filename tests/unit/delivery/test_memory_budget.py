@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.model.definition import BatchBounds
+from crowd.model.definition import BatchLimits
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer
 
 KIB = 1024
@@ -17,7 +17,7 @@ def started(consumers, limit_bytes):
     return node
 
 
-@pytest.mark.parametrize("batch", [None, BatchBounds("ndjson", 1, linger_us=0)])
+@pytest.mark.parametrize("batch", [None, BatchLimits("ndjson", 1, linger_us=0)])
 def test_slow_consumers_stay_within_the_limit_and_get_every_message(batch):
     names = [f"slow-{number}" for number in range(10)]
     node = started([consumer(name, concurrency=32, batch=batch) for name in names], 400 * KIB)

@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from crowd.delivery.planning.outcome import Failed
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import Purge, Replay
-from crowd.model.definition import Answers, BatchBounds, DeadLetterRetention
+from crowd.model.definition import BatchLimits, DeadLetterRetention, StatusRules
 from tests.unit.delivery import rig
 from tests.unit.delivery.front import API, BUFFERED, NOT_IDEMPOTENT, Front, response
 from tests.unit.delivery.rig import DOWN
@@ -42,7 +42,7 @@ def test_request_that_may_have_been_processed_becomes_a_dead_letter(answer, stat
         *((each, b"POST", {}) for each in (DOWN, response(429), response(502), response(503))),
         (response(500), b"PUT", {}),
         (TIMEOUT, b"DELETE", {}),
-        (response(500), b"POST", {"answers": Answers(retry=("500",))}),
+        (response(500), b"POST", {"answers": StatusRules(retry=("500",))}),
     ],
 )
 def test_request_that_is_safe_to_repeat_is_retried(answer, method, definition):
@@ -61,7 +61,7 @@ def test_redirect_after_a_write_is_not_retried():
 
 
 def test_batch_that_may_have_been_processed_is_not_split_and_resent():
-    front = front_with(response(500), batch=BatchBounds("ndjson", 4))
+    front = front_with(response(500), batch=BatchLimits("ndjson", 4))
     for body in b"abcd":
         front.store(bytes([body]), method=b"PUT")
     front.pass_s(60, step=0.1)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.http.client.failure import FailureKind
-from crowd.model.definition import BatchBounds, Breaker, Retry
+from crowd.model.definition import BatchLimits, Breaker, Retry
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
 
 ANSWERS = [
@@ -27,8 +27,8 @@ CONSUMERS = st.fixed_dictionaries(
             [
                 None,
                 None,
-                BatchBounds("ndjson", 3, linger_us=50_000),
-                BatchBounds("bulk", 4, 60, 1_000),
+                BatchLimits("ndjson", 3, linger_us=50_000),
+                BatchLimits("bulk", 4, 60, 1_000),
             ]
         ),
     }

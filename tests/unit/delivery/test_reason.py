@@ -7,7 +7,7 @@ import pytest
 from crowd.delivery.lane import LEASE_S
 from crowd.delivery.planning.outcome import Answered, Failed
 from crowd.delivery.planning.trial import letter_place
-from crowd.delivery.reason import SoughtMessage, cause_of, reason_of
+from crowd.delivery.reason import QueriedMessage, cause_of, reason_of
 from crowd.http.client.failure import FailureKind
 from crowd.model.command import Replay
 from crowd.model.definition import Breaker
@@ -20,7 +20,7 @@ TAG = "0123abcd"
 def reason(node, position, *, letter=0, of=1):
     """Return why the message at `position` waits for consumer `of`."""
     tried = node.dispatcher.attempts.at(position).get(1, ())
-    sought = SoughtMessage(letter_place(letter) if letter else position, position, tried)
+    sought = QueriedMessage(letter_place(letter) if letter else position, position, tried)
     known = node.cluster.ledger.consumers[of]
     return reason_of(
         node.dispatcher.pipeline(of), known, sought, MessageIds(TAG), node.cluster.clock.seconds()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.delivery.planning.outcome import Answered
-from crowd.model.definition import Answers, BatchBounds, Retry
+from crowd.model.definition import BatchLimits, Retry, StatusRules
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored
 
 RETRY = Retry(1_000_000, 2.0, 300_000_000, 86_400_000_000)
@@ -24,7 +24,7 @@ class Refusing:
 
     def __init__(self, status, **more):
         more.setdefault("concurrency", 32)
-        self.cluster = Cluster(consumer("c", retry=RETRY, answers=Answers(), **more))
+        self.cluster = Cluster(consumer("c", retry=RETRY, answers=StatusRules(), **more))
         self.node = Node(self.cluster, answer=self.answer)
         self.node.dispatcher.lead()
         self.status = status
@@ -61,7 +61,7 @@ KINDS = {
     "one by one": {"concurrency": 1},
     "many at once": {},
     "by key": {"order": "header:x-key"},
-    "in batches": {"batch": BatchBounds("ndjson", 50, linger_us=100_000)},
+    "in batches": {"batch": BatchLimits("ndjson", 50, linger_us=100_000)},
 }
 
 

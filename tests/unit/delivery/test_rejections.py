@@ -9,7 +9,7 @@ from crowd.delivery.client_response import TOO_LARGE
 from crowd.delivery.planning.outcome import Answered
 from crowd.ledger.standings import message_status_of
 from crowd.model.command import Replay
-from crowd.model.definition import BatchBounds
+from crowd.model.definition import BatchLimits
 from tests.unit.delivery.front import API, BUFFERED, Front, response
 from tests.unit.delivery.rig import DOWN, consumer
 
@@ -62,7 +62,7 @@ def test_operator_can_replay_the_dead_letter_of_a_rejected_write():
 
 
 @pytest.mark.parametrize(
-    "audit", [{}, {"order": "path"}, {"batch": BatchBounds("ndjson", 5, linger_us=0)}]
+    "audit", [{}, {"order": "path"}, {"batch": BatchLimits("ndjson", 5, linger_us=0)}]
 )
 def test_other_consumers_get_only_the_writes_that_were_not_rejected(audit):
     front = Front(shop, consumer("audit", **audit))

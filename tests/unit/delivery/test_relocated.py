@@ -7,11 +7,11 @@ import pytest
 from crowd.delivery.entries import KEPT_BYTES_MAX
 from crowd.delivery.planning.outcome import Answered
 from crowd.model.command import Release, Relocate
-from crowd.model.definition import BatchBounds
+from crowd.model.definition import BatchLimits
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored
 
 
-@pytest.mark.parametrize("batch", [None, BatchBounds("ndjson", 1)], ids=["single", "batches"])
+@pytest.mark.parametrize("batch", [None, BatchLimits("ndjson", 1)], ids=["single", "batches"])
 def test_a_retry_reads_the_copy_and_keeps_the_order(batch):
     cluster = Cluster(
         consumer("mailer", routes=("/a",), order="all", batch=batch),

@@ -6,8 +6,8 @@ import pytest
 
 from crowd.config.replays import new_replay
 from crowd.delivery import replay_barrier
-from crowd.model.command import Control, Dismiss, Erase, RaiseFormat
-from crowd.model.definition import BatchBounds
+from crowd.model.command import Control, Erase, RaiseFormat, RemoveConsumer
+from crowd.model.definition import BatchLimits
 from tests.unit.delivery.rig import OK, Cluster, Node, consumer, stored
 
 REPLAY = 2
@@ -39,7 +39,7 @@ class Replaying:
 
 
 @pytest.mark.parametrize(
-    "more", [{}, {"order": "all"}, {"batch": BatchBounds("ndjson", 4, linger_us=0)}]
+    "more", [{}, {"order": "all"}, {"batch": BatchLimits("ndjson", 4, linger_us=0)}]
 )
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_new_message_follows_the_replayed_ones_of_its_key(more, fails_over):
@@ -69,7 +69,7 @@ def test_paused_replay_blocks_its_keys_until_it_is_cancelled():
     state.write(b"/a", 10)
     state.node.pass_s(10)
     assert state.versions(b"/a") == []
-    state.cluster.append(Dismiss(REPLAY, "drop"))
+    state.cluster.append(RemoveConsumer(REPLAY, "drop"))
     state.node.pass_s(0.1)
     assert state.versions(b"/a") == [10]
 

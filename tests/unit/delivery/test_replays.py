@@ -7,7 +7,7 @@ import pytest
 from crowd.config.replays import new_replay
 from crowd.delivery.dispatcher import SLICE_S
 from crowd.model.command import RaiseFormat
-from crowd.model.definition import BatchBounds
+from crowd.model.definition import BatchLimits
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer
 from tests.unit.delivery.test_dispatcher import Worked
 
@@ -55,7 +55,7 @@ def test_open_breaker_of_a_replay_raises_no_alert():
     assert replay_progress.held
 
 
-@pytest.mark.parametrize("batch", [None, BatchBounds("ndjson", 3)])
+@pytest.mark.parametrize("batch", [None, BatchLimits("ndjson", 3)])
 def test_replay_is_flagged_and_live_delivery_continues(batch):
     crm = consumer("crm", batch=batch)
     cluster = Cluster(crm)

@@ -10,9 +10,9 @@ import pytest
 from crowd.config.replays import new_replay
 from crowd.delivery import sieve
 from crowd.delivery.planning.outcome import Answered
-from crowd.delivery.sieve import SCAN_MESSAGES_MAX, Sieve
+from crowd.delivery.sieve import SCAN_MESSAGES_MAX, ReplayTextFilter
 from crowd.model.command import Accept, Control, Erase, RaiseFormat
-from crowd.model.definition import BatchBounds
+from crowd.model.definition import BatchLimits
 from crowd.model.errors import DamagedEntryError
 from crowd.model.message import RouteId
 from tests.unit.delivery.rig import DOWN, OK, Cluster, Node, consumer, stored
@@ -102,7 +102,7 @@ def test_filtered_out_messages_do_not_block_their_key(order):
 
 
 def test_batches_are_filled_with_matching_messages():
-    stage = Stage(batch=BatchBounds("ndjson", 10))
+    stage = Stage(batch=BatchLimits("ndjson", 10))
     stage.node.pass_s(5)
     assert stage.positions() == MATCHING
     assert [len(batch) for _, batch in stage.node.batches] == [10, 10, 10, 10, 2]
@@ -228,7 +228,7 @@ def test_scan_per_iteration_is_limited_in_messages_and_bytes():
         read.append(position)
         return large if position == 3 else stored(b"bert")
 
-    looked = Sieve("anna", bytes_of)
+    looked = ReplayTextFilter("anna", bytes_of)
     positions, ended = list(range(1, 200)), []
     turns = 0
     while 3 in positions:

@@ -9,10 +9,10 @@ from crowd.ledger import Ledger
 from crowd.model.command import (
     BOOTSTRAP_FORMAT,
     Accept,
-    Birth,
-    Burial,
-    Bury,
+    BootstrapCluster,
     Define,
+    LetterPayload,
+    MakeLetters,
     Member,
     OpenSession,
     Settle,
@@ -22,7 +22,7 @@ from crowd.model.command import (
 from crowd.model.definition import (
     ConsumerDefinition,
     DeadLetterRetention,
-    KeyBounds,
+    KeyLimits,
     Retry,
     RouteDefinition,
 )
@@ -31,7 +31,7 @@ from crowd.model.idempotency import keyed
 if TYPE_CHECKING:
     from crowd.model.command import Command, SessionId
 
-BIRTH = Birth(
+BIRTH = BootstrapCluster(
     "leads",
     "0123abcd",
     tuple(Member(name, f"{name}:2104", name.encode() * 16) for name in "abc"),
@@ -67,8 +67,8 @@ def digests(key: object, request: object = 0) -> bytes:
 
 def letter_payload(
     position: int, state: str = "dead", *, words: str = "no", message: bytes = b"mmm"
-) -> Burial:
-    return Burial(position, state, "answer", 400, words, 2, 5, 6, message)
+) -> LetterPayload:
+    return LetterPayload(position, state, "answer", 400, words, 2, 5, 6, message)
 
 
 class History:
@@ -132,12 +132,14 @@ class History:
     def bound(self, window_us: int, count_max: int, node: str = "a") -> None:
         """Apply a configuration file with these idempotency key limits."""
         file_hash = len(self.commands).to_bytes(32, "big")
-        self.apply(Define(node, file_hash, (), (), KeyBounds(window_us, count_max)))
+        self.apply(Define(node, file_hash, (), (), KeyLimits(window_us, count_max)))
 
     def settle(self, consumer: int, *ranges: tuple[int, int]) -> None:
         self.apply(Settle(consumer, ranges))
 
-    def make_letters(self, consumer: int, *letter_payloads: Burial | int, target: int = 0) -> None:
-        """Dead-letter messages, or letters pending for `target`, given as `Burial`s or positions."""
+    def make_letters(
+        self, consumer: int, *letter_payloads: LetterPayload | int, target: int = 0
+    ) -> None:
+        """Dead-letter messages, or letters pending for `target`, given as `LetterPayload`s or positions."""
         letters = tuple(letter_payload(b) if isinstance(b, int) else b for b in letter_payloads)
-        self.apply(Bury(consumer, letters, target))
+        self.apply(MakeLetters(consumer, letters, target))

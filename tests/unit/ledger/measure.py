@@ -23,16 +23,16 @@ from crowd.ledger.records import RECORDS_MAX
 from crowd.model.command import (
     RETRY_STATES_MAX,
     Accept,
-    Bury,
-    Conclude,
     Define,
+    MakeLetters,
     Release,
-    Remember,
-    RememberedTrial,
     Replay,
     Settle,
+    SettleLetters,
+    StoredRetryState,
+    StoreRetryStates,
 )
-from crowd.model.definition import KeyBounds
+from crowd.model.definition import KeyLimits
 from crowd.model.idempotency import keyed
 from tests.unit.ledger.history import History, consumer, letter_payload, route
 
@@ -106,7 +106,7 @@ def with_letters() -> None:
     message, worst_s = bytes(300), 0.0
     for start in range(1, RECORDS_MAX, 1_000):
         positions = range(start, start + 1_000)
-        make_letters = Bury(
+        make_letters = MakeLetters(
             1, tuple(letter_payload(n, words="w" * 40, message=message) for n in positions)
         )
         began_s = perf_counter()
@@ -121,11 +121,13 @@ def with_letters() -> None:
     print(f"  {len(sections)} sections, {sum(map(len, sections)) / 2**20:.1f} MiB")
     numbers = tuple(range(1, 1_001))
     print(f"  replay 1 000: {took(ledger, Replay(1, numbers))}")
-    print(f"  conclude 1 000: {took(ledger, Conclude(1, numbers))}")
+    print(f"  conclude 1 000: {took(ledger, SettleLetters(1, numbers))}")
     trials = tuple(
-        RememberedTrial(n, 0, 1, 1 << 50, 1 << 50) for n in range(1, RETRY_STATES_MAX + 1)
+        StoredRetryState(n, 0, 1, 1 << 50, 1 << 50) for n in range(1, RETRY_STATES_MAX + 1)
     )
-    print(f"  remember {RETRY_STATES_MAX} trials: {took(ledger, Remember(1, 0, 0, 0, trials))}")
+    print(
+        f"  remember {RETRY_STATES_MAX} trials: {took(ledger, StoreRetryStates(1, 0, 0, 0, trials))}"
+    )
     print(f"  capture with them: {held(ledger)}")
     restored = Ledger()
     began_s = perf_counter()
@@ -172,7 +174,7 @@ def with_keys() -> None:
     began_s = perf_counter()
     restored.restore(sections)
     print(f"  restore {perf_counter() - began_s:.2f} s")
-    bound = Define("a", b"b" * 32, (), (), KeyBounds(1, 16))
+    bound = Define("a", b"b" * 32, (), (), KeyLimits(1, 16))
     print(f"  a bound of next to none: {took(restored, bound)}")
     number = 10 * count
     later = Accept(session, number, number, (1,), (b"",), keyed(0, bytes(32)))

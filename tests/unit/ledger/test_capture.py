@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from crowd.ledger import Ledger
-from crowd.ledger.head import DIGEST_EVERY, Head
+from crowd.ledger.head import DIGEST_EVERY, SnapshotHeader
 from crowd.model.codec import pack, unpack
 from crowd.model.command import FORMAT
 from crowd.model.errors import MalformedError, NeedsNewerCrowdError
@@ -265,7 +265,7 @@ def test_key_segments_that_do_not_match_the_header_are_rejected(data):
 def with_keys(change):
     """Return valid sections with `change` applied to the key segments and their header."""
     *parts, _ = unpack(GOOD[0])
-    place = Head.__struct_fields__.index("keys")
+    place = SnapshotHeader.__struct_fields__.index("keys")
     bounds, tally, segments, opened = parts[place]
     contents = [(last_us, GOOD[n]) for (last_us, _), n in zip(segments, KEYS, strict=True)]
     contents, opened = change(contents, list(opened))
@@ -322,7 +322,7 @@ def test_non_canonical_header_is_rejected():
 
 def test_fuzzed_snapshot_covers_every_part_of_the_state():
     *parts, digests = unpack(GOOD[0])
-    names = Head.__struct_fields__
+    names = SnapshotHeader.__struct_fields__
 
     def head_part(name):
         return parts[names.index(name)]

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from crowd.ledger import Ledger
 from crowd.ledger.keys import OWN_PARTITION_DIVISOR, SEGMENTS_PER_WINDOW, SHARED_PARTITION, Keys
 from crowd.model.command import RaiseFormat
-from crowd.model.definition import KeyBounds
+from crowd.model.definition import KeyLimits
 from crowd.model.errors import MalformedError
 from crowd.model.idempotency import NAME_BYTES, keyed, left_out_spans
 from tests.unit.ledger.history import History, digests, route
@@ -34,7 +34,7 @@ class Story:
 
     def __init__(self, count_max):
         self.keys, self.now_us, self.tip = Keys(), 0, 0
-        self.keys.bound(KeyBounds(WINDOW_US, count_max), 0)
+        self.keys.bound(KeyLimits(WINDOW_US, count_max), 0)
         self.keys.enable_partitions(0)
 
     def take(self, owner, *numbers):
@@ -105,7 +105,7 @@ def test_keys_from_before_partitioning_share_one_partition():
     """They last for their window unless theirs is the largest partition."""
     story = Story(320)
     story.keys = Keys()
-    story.keys.bound(KeyBounds(WINDOW_US, 320), 0)
+    story.keys.bound(KeyLimits(WINDOW_US, 320), 0)
     story.take(1, 0)
     story.take(2, *range(100))
     story.keys.enable_partitions(0)

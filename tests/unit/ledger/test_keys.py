@@ -15,10 +15,10 @@ from crowd.ledger.key_index import RECORD_BYTES, SEGMENT_NUMBERS, KeyIndex
 from crowd.ledger.key_share import SEGMENT_KEYS_MAX
 from crowd.ledger.keys import DROPPED_MAX, SEGMENTS_PER_WINDOW, Keys
 from crowd.model.command import Define
-from crowd.model.definition import KeyBounds
+from crowd.model.definition import KeyLimits
 from crowd.model.idempotency import (
     NAME_BYTES,
-    Grouped,
+    GroupResult,
     are_valid_key_records,
     is_valid_left_out,
     key_records,
@@ -51,7 +51,7 @@ def take(keys: Keys, *named: object, first: int, now_us: int) -> dict[int, int]:
 )  # fmt: skip
 def test_key_is_kept_for_its_window_if_among_newest_seven_eighths(count_max, steps):
     keys, now_us, position = Keys(), 0, 0
-    keys.bound(KeyBounds(WINDOW_US, count_max), 0)
+    keys.bound(KeyLimits(WINDOW_US, count_max), 0)
     stored: list[tuple[int, int]] = []  # (key, time) in order of storage
     for step_us, base, key in steps:
         now_us += step_us * step_us
@@ -77,7 +77,7 @@ def test_key_is_kept_for_its_window_if_among_newest_seven_eighths(count_max, ste
 
 def test_expired_segments_are_dropped_and_not_counted_as_evicted():
     keys = Keys()
-    keys.bound(KeyBounds(WINDOW_US, 1_000), 0)
+    keys.bound(KeyLimits(WINDOW_US, 1_000), 0)
     for n in range(100):
         take(keys, n, first=n + 1, now_us=n * 10)
     assert keys.held == 100
@@ -88,7 +88,7 @@ def test_expired_segments_are_dropped_and_not_counted_as_evicted():
 
 def test_evictions_are_counted_with_their_time():
     keys = Keys()
-    keys.bound(KeyBounds(WINDOW_US, 160), 0)
+    keys.bound(KeyLimits(WINDOW_US, 160), 0)
     for n in range(150):
         take(keys, n, first=n + 1, now_us=3)
     assert (keys.tally.evicted, keys.tally.evicted_us) == (0, 0)
@@ -100,7 +100,7 @@ def test_evictions_are_counted_with_their_time():
 
 def filled(count: int) -> Keys:
     keys, rng = Keys(), random.Random(7)
-    keys.bound(KeyBounds(10**12, count), 0)
+    keys.bound(KeyLimits(10**12, count), 0)
     for start in range(0, count, 1_000):
         packed = b"".join(keyed(n, rng.randbytes(32)) for n in range(1_000))
         if keys.due_us <= 5:
@@ -112,7 +112,7 @@ def filled(count: int) -> Keys:
 def test_lowered_limit_is_reached_over_several_entries():
     """Eviction per entry is limited to fit in a tick, and still outpaces new keys."""
     keys = filled(8 * DROPPED_MAX)
-    keys.bound(KeyBounds(10**12, DROPPED_MAX), 6)
+    keys.bound(KeyLimits(10**12, DROPPED_MAX), 6)
     held = [keys.held]
     while keys.due_us <= 6:
         take(keys, *(f"{len(held)}.{n}" for n in range(500)), first=10**9, now_us=6)
@@ -164,16 +164,16 @@ def test_most_recently_applied_file_sets_the_key_limits():
     """Nodes' files may differ. A request without limits or a repeated file changes nothing."""
     history = History()
     history.define(route("/x"))
-    assert history.ledger.key_limits == KeyBounds()
+    assert history.ledger.key_limits == KeyLimits()
     history.bound(7_000_000, 100, node="a")
     older = history.commands[-1]
     history.bound(9_000_000, 200, node="b")
     history.apply(older)
     history.apply(Define("a", bytes(32), (), ()))
-    assert history.ledger.key_limits == KeyBounds(9_000_000, 200)
+    assert history.ledger.key_limits == KeyLimits(9_000_000, 200)
     restored = Ledger()
     restored.restore(history.ledger.capture())
-    assert restored.key_limits == KeyBounds(9_000_000, 200)
+    assert restored.key_limits == KeyLimits(9_000_000, 200)
 
 
 def test_limit_of_zero_disables_deduplication():
@@ -332,7 +332,7 @@ def test_group_positions_combine_new_and_duplicate_messages(spans, rest, first):
     for place in range(count):
         expected.append(known.get(place, at))
         at += place not in known
-    assert Grouped(Position(first), count, tuple(spans)).positions() == expected
+    assert GroupResult(Position(first), count, tuple(spans)).positions() == expected
 
 
 def test_group_with_a_known_key_takes_no_position():
@@ -360,7 +360,7 @@ def test_group_with_a_known_key_takes_no_position():
 def test_lookup_matches_what_the_next_batch_would_deduplicate(steps):
     """This holds below the key limit. The lookup has no side effects."""
     keys, now_us, position = Keys(), 0, 0
-    keys.bound(KeyBounds(WINDOW_US, 1_000), 0)
+    keys.bound(KeyLimits(WINDOW_US, 1_000), 0)
     for key, request, step_us in steps:
         now_us += step_us * step_us
         packed = keyed(0, digests(key, request))
@@ -376,7 +376,7 @@ def test_lookup_matches_what_the_next_batch_would_deduplicate(steps):
 def test_lookup_ignores_expired_keys_that_are_still_stored():
     """Expired keys, sealed or open, stay stored until the next batch."""
     keys = Keys()
-    keys.bound(KeyBounds(WINDOW_US, 32), 0)
+    keys.bound(KeyLimits(WINDOW_US, 32), 0)
     for n in range(3):
         take(keys, n, first=n + 1, now_us=n)
 

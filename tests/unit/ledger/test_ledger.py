@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.ledger import Ledger, MemberState, Place
+from crowd.ledger import Ledger, LogLocation, MemberState
 from crowd.ledger.definitions import bounds
 from crowd.ledger.head import TIME_SAMPLES_MAX
-from crowd.ledger.heard import APPLIED_REQUESTS_MAX, HeardOrders
-from crowd.ledger.marks import Marks
+from crowd.ledger.heard import APPLIED_REQUESTS_MAX, AppliedRequests
+from crowd.ledger.marks import TimeIndex
 from crowd.model.command import (
     FORMAT,
     NO_FILE,
     Accept,
+    AddMember,
     Control,
     Define,
-    Dismiss,
-    Enroll,
-    Once,
     OpenSession,
+    OperatorRequest,
     RaiseFormat,
     Release,
+    RemoveConsumer,
     Settle,
     Skip,
 )
@@ -77,7 +77,7 @@ def test_commands_before_bootstrap_have_no_effect():
         Accept(2, 1, 1, (1,), (b"",)),
         Settle(1, ((1, 1),)),
         Control(1, "pause"),
-        Enroll("a", "a:1", 1),
+        AddMember("a", "a:1", 1),
         Release(1),
         RaiseFormat(1),
     )
@@ -205,10 +205,10 @@ def test_positions_are_consecutive_and_map_to_log_locations():
     history.accept(session, 2)
     index = history.ledger.applied_index
     assert [history.ledger.place(p) for p in (1, 2, 3, 4)] == [
-        Place(index - 2, 0, 1),
-        Place(index - 2, 1, 2),
-        Place(index - 2, 2, 1),
-        Place(index, 0, 2),
+        LogLocation(index - 2, 0, 1),
+        LogLocation(index - 2, 1, 2),
+        LogLocation(index - 2, 2, 1),
+        LogLocation(index, 0, 2),
     ]
     for nowhere in (0, 5):
         with pytest.raises(LookupError):
@@ -310,24 +310,24 @@ def test_start_time_is_resolved_by_log_time():
 def test_operator_request_is_applied_at_most_once():
     """A duplicate does not restore a removed consumer. Request IDs are part of the digest."""
     history = History()
-    add = Once(b"1" * 16, Define("a", NO_FILE, (), (consumer("c"),)))
+    add = OperatorRequest(b"1" * 16, Define("a", NO_FILE, (), (consumer("c"),)))
     history.apply(add)
-    history.apply(Once(b"2" * 16, Dismiss(1, "drop")))
-    changes_nothing(history, add, Once(b"2" * 16, Control(1, "pause")))
+    history.apply(OperatorRequest(b"2" * 16, RemoveConsumer(1, "drop")))
+    changes_nothing(history, add, OperatorRequest(b"2" * 16, Control(1, "pause")))
     assert not history.ledger.consumers
     assert history.ledger.has_applied_request(b"1" * 16)
     before = history.ledger.digest()
-    history.apply(Once(b"3" * 16, Control(1, "pause")))
+    history.apply(OperatorRequest(b"3" * 16, Control(1, "pause")))
     assert history.ledger.digest() != before
 
 
 def test_i7_remembered_request_ids_are_limited():
-    heard = HeardOrders()
+    heard = AppliedRequests()
     for number in range(APPLIED_REQUESTS_MAX + 1):
-        assert heard.hear(Once(number.to_bytes(16, "big"), Control(1, "pause")))
+        assert heard.hear(OperatorRequest(number.to_bytes(16, "big"), Control(1, "pause")))
     assert bytes(16) not in heard
     assert len(heard.state()) == 16 * APPLIED_REQUESTS_MAX
-    again = HeardOrders()
+    again = AppliedRequests()
     again.restore(heard.state())
     assert again.state() == heard.state()
     with pytest.raises(MalformedError):
@@ -335,7 +335,7 @@ def test_i7_remembered_request_ids_are_limited():
 
 
 def test_i7_time_index_is_limited_and_thins_out_oldest_samples():
-    marks = Marks()
+    marks = TimeIndex()
     for n in range(3 * TIME_SAMPLES_MAX):
         marks.note(60_000_000 * n, n)
     assert len(marks.state()) <= 16 * TIME_SAMPLES_MAX

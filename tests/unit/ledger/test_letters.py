@@ -11,19 +11,19 @@ import pytest
 from crowd.ledger import Ledger
 from crowd.ledger.head import REMOVED_CONSUMERS_MAX
 from crowd.ledger.letters import NOBODY
-from crowd.ledger.memories import Memories
+from crowd.ledger.memories import RetryStateTable
 from crowd.ledger.records import LEAF_MAX, MERGED_MAX, RECORDS_BYTES_MAX, Record, Records
 from crowd.model.command import (
     LETTERS_MAX,
     RETRY_STATES_MAX,
-    Bury,
-    Conclude,
-    Dismiss,
+    MakeLetters,
     Purge,
-    Remember,
-    RememberedTrial,
+    RemoveConsumer,
     Replay,
     Settle,
+    SettleLetters,
+    StoredRetryState,
+    StoreRetryStates,
 )
 from crowd.model.errors import MalformedError
 from tests.unit.ledger.history import History, consumer, letter_payload, route
@@ -47,7 +47,9 @@ def test_i3_dead_lettered_message_is_settled_and_kept_with_metadata():
     history, _ = with_messages()
     ledger = history.ledger
     history.apply(
-        Bury(1, (letter_payload(2), letter_payload(4, "parked", words="late", message=b"four")))
+        MakeLetters(
+            1, (letter_payload(2), letter_payload(4, "parked", words="late", message=b"four"))
+        )
     )
     assert ledger.pending(1, 0, 9) == [1, 3, 5, 6, 7, 8, 9, 10]
     assert ledger.pending(2, 0, 2) == [1, 2]
@@ -68,11 +70,11 @@ def test_only_the_consumers_unsettled_messages_can_be_dead_lettered():
     history.settle(1, (1, 1))
     changes_nothing(
         history,
-        Bury(1, (letter_payload(1), letter_payload(4), letter_payload(5))),
-        Bury(9, (letter_payload(2),)),
+        MakeLetters(1, (letter_payload(1), letter_payload(4), letter_payload(5))),
+        MakeLetters(9, (letter_payload(2),)),
     )
     history.make_letters(1, 2)
-    changes_nothing(history, Bury(1, (letter_payload(2), letter_payload(2 + 2))))
+    changes_nothing(history, MakeLetters(1, (letter_payload(2), letter_payload(2 + 2))))
     assert list(history.ledger.letters) == [1]
 
 
@@ -90,7 +92,9 @@ def test_pending_letter_that_fails_gets_a_new_number():
     ledger = history.ledger
     history.make_letters(1, letter_payload(1, "parked"), letter_payload(2))
     history.apply(Replay(2, (2,)))
-    changes_nothing(history, Bury(1, (letter_payload(1, "parked"), letter_payload(2, "parked"))))
+    changes_nothing(
+        history, MakeLetters(1, (letter_payload(1, "parked"), letter_payload(2, "parked")))
+    )
     ledger.take_letter_changes()
     history.make_letters(1, letter_payload(1, words="again"))
     history.make_letters(1, letter_payload(2), target=2)
@@ -102,7 +106,7 @@ def test_pending_letter_that_fails_gets_a_new_number():
     assert ledger.take_letter_changes() == ([(3, b"mmm"), (4, b"mmm")], [1, 2])
     tally = ledger.letter_counters(1)
     assert (tally.dead, tally.parked, tally.again, tally.held) == (1, 1, 2, 2)
-    changes_nothing(history, Bury(1, (letter_payload(1), letter_payload(2))))
+    changes_nothing(history, MakeLetters(1, (letter_payload(1), letter_payload(2))))
 
 
 def test_i7_message_stays_in_backlog_at_the_letter_limit():
@@ -114,7 +118,7 @@ def test_i7_message_stays_in_backlog_at_the_letter_limit():
     words = "\N{OPEN MAILBOX WITH RAISED FLAG}" * 1_024
     for start in range(1, count, LETTERS_MAX):
         positions = range(start, min(start + LETTERS_MAX, count + 1))
-        make_letters = Bury(
+        make_letters = MakeLetters(
             1, tuple(letter_payload(position, words=words) for position in positions)
         )
         history.ledger.apply(history.ledger.applied_index + 1, 1, 0, make_letters)
@@ -155,12 +159,12 @@ def test_dead_letters_are_replayed_to_any_consumer_and_settled():
     history.apply(Replay(1, (2,)))
     assert ledger.letters_due(1, 0, 9) == [2, 3]
     assert ledger.letter_counts(1) == {"dead": 0, "parked": 1, "replay": 2}
-    history.apply(Conclude(2, (1, 3, 99)))
-    history.apply(Conclude(1, (1, 3, 99)))
+    history.apply(SettleLetters(2, (1, 3, 99)))
+    history.apply(SettleLetters(1, (1, 3, 99)))
     assert list(ledger.letters) == [2]
     assert ledger.take_letter_changes()[1] == [1, 3]
     assert ledger.letter_counters(1).concluded == 2
-    changes_nothing(history, Replay(9, (2,)), Conclude(1, (1,)))
+    changes_nothing(history, Replay(9, (2,)), SettleLetters(1, (1,)))
 
 
 def test_previous_target_cannot_settle_a_retargeted_letter():
@@ -169,11 +173,14 @@ def test_previous_target_cannot_settle_a_retargeted_letter():
     history.apply(Replay(1, (1, 2)))
     history.apply(Replay(2, (1, 2)))
     changes_nothing(
-        history, Conclude(1, (1,)), Bury(1, (letter_payload(2),)), Bury(1, (letter_payload(2),), 9)
+        history,
+        SettleLetters(1, (1,)),
+        MakeLetters(1, (letter_payload(2),)),
+        MakeLetters(1, (letter_payload(2),), 9),
     )
     assert history.ledger.letters_due(2, 0, 9) == [1, 2]
-    history.apply(Conclude(2, (1,)))
-    history.apply(Bury(1, (letter_payload(2),), 2))
+    history.apply(SettleLetters(2, (1,)))
+    history.apply(MakeLetters(1, (letter_payload(2),), 2))
     assert {number: known.state for number, known in history.ledger.letters.items()} == {3: "dead"}
 
 
@@ -183,14 +190,14 @@ def test_letter_retargeted_and_back_is_settled_by_the_first_delivery():
     history.make_letters(1, 1)
     for target in (1, 2, 1):
         history.apply(Replay(target, (1,)))
-    history.apply(Conclude(1, (1,)))
+    history.apply(SettleLetters(1, (1,)))
     assert not history.ledger.letters
 
 
 def test_dead_letter_cannot_be_settled_without_a_replay():
     history, _ = with_messages()
     history.make_letters(1, 1)
-    changes_nothing(history, Conclude(1, (1,)))
+    changes_nothing(history, SettleLetters(1, (1,)))
 
 
 def test_only_old_dead_letters_expire():
@@ -222,8 +229,8 @@ def test_removed_consumer_leaves_its_name_and_dropped_count():
     history, session = with_messages()
     ledger = history.ledger
     history.settle(1, (1, 4))
-    changes_nothing(history, Dismiss(1, "refuse"), Dismiss(9, "drop"))
-    history.apply(Dismiss(1, "drop"))
+    changes_nothing(history, RemoveConsumer(1, "refuse"), RemoveConsumer(9, "drop"))
+    history.apply(RemoveConsumer(1, "drop"))
     gone = ledger.gone[1]
     assert (gone.name, gone.index, gone.log_time_us, gone.dropped) == (
         "c", ledger.applied_index, ledger.log_time_us, 6,
@@ -236,7 +243,7 @@ def test_removed_consumer_leaves_its_name_and_dropped_count():
     history.accept(session, 1)
     assert ledger.pending(3, 0, 9) == [11]
     history.settle(3, (11, 11))
-    history.apply(Dismiss(3, "refuse"))
+    history.apply(RemoveConsumer(3, "refuse"))
     assert list(ledger.gone) == [1, 3]
 
 
@@ -244,7 +251,7 @@ def test_repeated_file_does_not_restore_a_removed_consumer():
     history = History()
     history.define(route("/x"), consumer("c"))
     file = history.commands[-1]
-    history.apply(Dismiss(1, "drop"))
+    history.apply(RemoveConsumer(1, "drop"))
     changes_nothing(history, file)
     assert not history.ledger.consumers
 
@@ -253,9 +260,9 @@ def test_i3_removed_consumers_backlog_does_not_block_release():
     history, _ = with_messages()
     history.settle(2, (1, 8))
     assert history.ledger.lowest_watermark == 0
-    history.apply(Dismiss(1, "drop"))
+    history.apply(RemoveConsumer(1, "drop"))
     assert history.ledger.lowest_watermark == 8
-    history.apply(Dismiss(2, "drop"))
+    history.apply(RemoveConsumer(2, "drop"))
     assert history.ledger.lowest_watermark == history.ledger.beginning == 0
 
 
@@ -265,8 +272,8 @@ def test_removed_consumers_letters_remain_and_pending_ones_become_dead():
     history.make_letters(1, 1, letter_payload(2, "parked"))
     history.make_letters(2, 3)
     history.apply(Replay(1, (3,)))
-    history.apply(Remember(1, 0, 0, 0, ()))
-    history.apply(Dismiss(1, "drop"))
+    history.apply(StoreRetryStates(1, 0, 0, 0, ()))
+    history.apply(RemoveConsumer(1, "drop"))
     assert {known.state for known in ledger.letters.values()} == {"dead"}
     assert ledger.dead_bytes(1) == 6
     assert ledger.remembered(1) is None
@@ -279,7 +286,7 @@ def test_removed_consumers_letters_remain_and_pending_ones_become_dead():
 def test_removed_consumers_letter_can_fail_again_at_its_replay_target():
     history, _ = with_messages()
     history.make_letters(1, 1, 2)
-    history.apply(Dismiss(1, "drop"))
+    history.apply(RemoveConsumer(1, "drop"))
     history.apply(Replay(2, (1,)))
     history.make_letters(1, 1, 2, 3, target=2)
     assert {number: known.state for number, known in history.ledger.letters.items()} == {
@@ -293,13 +300,13 @@ def test_i7_oldest_removed_consumer_without_letters_is_forgotten():
     history.define(route("/x"), consumer("c1"), consumer("c2"))
     history.accept(history.open(), 1)
     history.make_letters(1, 1)
-    history.apply(Dismiss(1, "drop"))
+    history.apply(RemoveConsumer(1, "drop"))
     for number in range(2, REMOVED_CONSUMERS_MAX + 2):
         history.define(consumer(f"c{number + 1}"))
-        history.apply(Dismiss(number, "drop"))
+        history.apply(RemoveConsumer(number, "drop"))
     assert list(history.ledger.gone) == [1, *range(3, REMOVED_CONSUMERS_MAX + 2)]
     history.apply(Purge("operator", (1,)))
-    history.apply(Dismiss(REMOVED_CONSUMERS_MAX + 2, "drop"))
+    history.apply(RemoveConsumer(REMOVED_CONSUMERS_MAX + 2, "drop"))
     assert list(history.ledger.gone) == list(range(3, REMOVED_CONSUMERS_MAX + 3))
 
 
@@ -308,36 +315,36 @@ def test_i7_oldest_removed_consumer_without_letters_is_forgotten():
 
 def test_newest_retry_state_of_a_consumer_is_kept():
     history, _ = with_messages()
-    older = Remember(
-        1, 2, 50, 7, (RememberedTrial(1, 0, 3, 5, 90), RememberedTrial(2, 0, 1, 5, 80))
+    older = StoreRetryStates(
+        1, 2, 50, 7, (StoredRetryState(1, 0, 3, 5, 90), StoredRetryState(2, 0, 1, 5, 80))
     )
-    newer = Remember(1, 0, 0, 9, (RememberedTrial(2, 0, 2, 5, 99),))
+    newer = StoreRetryStates(1, 0, 0, 9, (StoredRetryState(2, 0, 2, 5, 99),))
     history.apply(older)
     assert history.ledger.remembered(1) == older
     history.apply(newer)
     assert history.ledger.remembered(1) == newer
     assert history.ledger.remembered(2) is None
-    changes_nothing(history, Remember(9, 0, 0, 0, ()))
+    changes_nothing(history, StoreRetryStates(9, 0, 0, 0, ()))
 
 
 def test_i7_retry_state_over_the_limit_drops_per_message_entries():
-    memories = Memories(bytes_max=60_000)
-    trials = tuple(RememberedTrial(n, 0, 1, 2**40, 2**40) for n in range(1, 2_000))
+    memories = RetryStateTable(bytes_max=60_000)
+    trials = tuple(StoredRetryState(n, 0, 1, 2**40, 2**40) for n in range(1, 2_000))
     for number in (1, 2):
-        memories.keep(Remember(number, 1, 2, 3, trials))
-    assert memories.of(1) == Remember(1, 1, 2, 3, trials)
-    assert memories.of(2) == Remember(2, 1, 2, 3, ())
-    memories.keep(Remember(1, 1, 2, 3, ()))
-    memories.keep(Remember(2, 1, 2, 3, trials))
-    assert memories.of(2) == Remember(2, 1, 2, 3, trials)
+        memories.keep(StoreRetryStates(number, 1, 2, 3, trials))
+    assert memories.of(1) == StoreRetryStates(1, 1, 2, 3, trials)
+    assert memories.of(2) == StoreRetryStates(2, 1, 2, 3, ())
+    memories.keep(StoreRetryStates(1, 1, 2, 3, ()))
+    memories.keep(StoreRetryStates(2, 1, 2, 3, trials))
+    assert memories.of(2) == StoreRetryStates(2, 1, 2, 3, trials)
 
 
 def test_retry_state_section_is_encoded_once():
     history, _ = with_messages()
     before = len(history.ledger.capture()[0])
     history.apply(
-        Remember(
-            1, 1, 2, 3, tuple(RememberedTrial(n, 0, 1, 5, 9) for n in range(1, RETRY_STATES_MAX))
+        StoreRetryStates(
+            1, 1, 2, 3, tuple(StoredRetryState(n, 0, 1, 5, 9) for n in range(1, RETRY_STATES_MAX))
         )
     )
     head, *_, section = history.ledger.capture()
@@ -409,7 +416,7 @@ def test_a_letter_costs_less_than_500_bytes():
     for _ in range(20):
         history.accept(session, *[1] * LETTERS_MAX)
     batches = [
-        Bury(
+        MakeLetters(
             1, tuple(letter_payload(n, words="w" * 100) for n in range(start, start + LETTERS_MAX))
         )
         for start in range(1, count, LETTERS_MAX)

@@ -9,12 +9,12 @@ from crowd.ledger import MemberState
 from crowd.model.command import (
     MEMBERS_MAX,
     Accept,
+    AddMember,
     Define,
     Demote,
-    Enroll,
-    Expel,
     OpenSession,
     Promote,
+    RemoveMember,
 )
 from tests.unit.ledger.history import History, route
 
@@ -32,7 +32,7 @@ def change(history: History, kind, *fields) -> bool:
 def test_member_is_added_promoted_demoted_and_removed():
     history = History()
     members = history.ledger.members
-    assert change(history, Enroll, "d", "d:2104")
+    assert change(history, AddMember, "d", "d:2104")
     joined = history.ledger.members_index
     assert members["d"] == MemberState("d:2104", b"", joined)
     assert not members["d"].votes
@@ -41,28 +41,28 @@ def test_member_is_added_promoted_demoted_and_removed():
     assert members["d"].votes
     assert change(history, Demote, "d")
     assert members["d"] == MemberState("d:2104", b"", joined)
-    assert change(history, Expel, "d")
+    assert change(history, RemoveMember, "d")
     assert "d" not in members
 
 
 def test_address_change_keeps_the_vote():
     history = History()
     joined = history.ledger.members_index
-    assert change(history, Enroll, "a", "elsewhere:2104")
+    assert change(history, AddMember, "a", "elsewhere:2104")
     assert history.ledger.members["a"] == MemberState("elsewhere:2104", b"a" * 16, joined)
 
 
 def test_change_based_on_a_stale_configuration_has_no_effect():
     history = History()
     seen = history.ledger.members_index
-    history.apply(Enroll("d", "d:2104", seen))
+    history.apply(AddMember("d", "d:2104", seen))
     before = history.ledger.state()[3]
     for command in (
-        Enroll("e", "e:2104", seen),
+        AddMember("e", "e:2104", seen),
         Promote("d", JOURNALS[0], seen),
         Demote("a", seen),
-        Expel("a", seen),
-        Expel("a", history.ledger.applied_index + 1),
+        RemoveMember("a", seen),
+        RemoveMember("a", history.ledger.applied_index + 1),
     ):
         history.apply(command)
     assert history.ledger.state()[3] == before
@@ -70,7 +70,7 @@ def test_change_based_on_a_stale_configuration_has_no_effect():
 
 def test_redundant_change_has_no_effect():
     history = History()
-    assert not change(history, Enroll, "a", "a:2104")
+    assert not change(history, AddMember, "a", "a:2104")
     assert not change(history, Promote, "a", b"a" * 16)
     assert change(history, Demote, "a")
     assert not change(history, Demote, "a")
@@ -88,26 +88,26 @@ def test_non_member_cannot_be_promoted_demoted_or_removed():
     history = History()
     assert not change(history, Promote, "z", JOURNALS[0])
     assert not change(history, Demote, "z")
-    assert not change(history, Expel, "z")
+    assert not change(history, RemoveMember, "z")
 
 
 def test_last_voter_cannot_be_demoted_or_removed():
     history = History()
-    assert change(history, Expel, "c")
+    assert change(history, RemoveMember, "c")
     assert change(history, Demote, "b")
     assert not change(history, Demote, "a")
-    assert not change(history, Expel, "a")
+    assert not change(history, RemoveMember, "a")
     assert change(history, Promote, "b", JOURNALS[0])
-    assert change(history, Expel, "a")
+    assert change(history, RemoveMember, "a")
 
 
 def test_member_count_is_limited():
     history = History()
-    added = [change(history, Enroll, f"m{n}", "m:2104") for n in range(MEMBERS_MAX)]
+    added = [change(history, AddMember, f"m{n}", "m:2104") for n in range(MEMBERS_MAX)]
     assert added == [True] * (MEMBERS_MAX - 3) + [False] * 3
-    assert change(history, Enroll, "m0", "moved:2104")
-    assert change(history, Expel, "m1")
-    assert change(history, Enroll, "another", "m:2104")
+    assert change(history, AddMember, "m0", "moved:2104")
+    assert change(history, RemoveMember, "m1")
+    assert change(history, AddMember, "another", "m:2104")
 
 
 def test_removing_a_member_drops_its_sessions_and_file_hash():
@@ -115,7 +115,7 @@ def test_removing_a_member_drops_its_sessions_and_file_hash():
     history.define(route("/x"), node="b")
     session, other = history.open("b"), history.open("a")
     history.accept(session, 1)
-    assert change(history, Expel, "b")
+    assert change(history, RemoveMember, "b")
     ledger = history.ledger
     assert "b" not in ledger.file_hashes
     assert not ledger.session_is_open(session)
@@ -128,13 +128,13 @@ def test_removing_a_member_drops_its_sessions_and_file_hash():
     assert ledger.route_id("/y") is None
     assert ledger.session_is_open(other)
     # A member that rejoins under the same name starts with fresh state.
-    assert change(history, Enroll, "b", "b:2104")
+    assert change(history, AddMember, "b", "b:2104")
     assert ledger.session_is_open(history.open("b"))
 
 
 def test_learner_can_propose_messages_and_definitions():
     history = History()
-    assert change(history, Enroll, "d", "d:2104")
+    assert change(history, AddMember, "d", "d:2104")
     history.define(route("/x"), node="d")
     history.apply(Accept(history.open("d"), 1, 1, (1,), (b"",)))
     assert history.ledger.tip == 1
@@ -142,10 +142,10 @@ def test_learner_can_propose_messages_and_definitions():
 
 NAME = st.sampled_from("abcd")
 CHANGE = st.one_of(
-    st.tuples(st.just(Enroll), NAME, st.sampled_from(["x:1", "y:1"])),
+    st.tuples(st.just(AddMember), NAME, st.sampled_from(["x:1", "y:1"])),
     st.tuples(st.just(Promote), NAME, st.sampled_from(JOURNALS)),
     st.tuples(st.just(Demote), NAME),
-    st.tuples(st.just(Expel), NAME),
+    st.tuples(st.just(RemoveMember), NAME),
 )
 
 
@@ -158,13 +158,13 @@ def test_membership_matches_a_dictionary_model(changes):
     for (kind, name, *rest), is_late in changes:
         index = history.apply(kind(name, *rest, last - 1 if is_late else last))
         known, after = model.get(name), dict(model)
-        if kind is Enroll:
+        if kind is AddMember:
             after[name] = (rest[0], known[1] if known else b"")
         elif kind is Promote and known and not known[1]:
             after[name] = (known[0], rest[0])
         elif kind is Demote and known:
             after[name] = (known[0], b"")
-        elif kind is Expel:
+        elif kind is RemoveMember:
             after.pop(name, None)
         if not is_late and after != model and any(journal for _, journal in after.values()):
             model, last = after, index

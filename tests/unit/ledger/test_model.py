@@ -14,17 +14,17 @@ from hypothesis import strategies as st
 from crowd.ledger import Ledger
 from crowd.ledger.head import DIGEST_EVERY, DIGESTS_KEPT
 from crowd.model.command import (
-    Conclude,
+    AddMember,
     Control,
-    Dismiss,
-    Enroll,
-    Once,
+    OperatorRequest,
     Purge,
     Release,
-    Remember,
-    RememberedTrial,
+    RemoveConsumer,
     Replay,
+    SettleLetters,
     Skip,
+    StoredRetryState,
+    StoreRetryStates,
 )
 from crowd.model.idempotency import left_out_spans
 from tests.unit.ledger.history import History, consumer, letter_payload, route
@@ -364,7 +364,7 @@ def play_one(history, model, session, what, *given_):
             model.release(floor)
     elif what == "conclude":
         consumer_id, numbers = given_
-        history.apply(Conclude(consumer_id, tuple(numbers)))
+        history.apply(SettleLetters(consumer_id, tuple(numbers)))
         model.remove(numbers, "concluded", lambda letter: letter[3] == consumer_id)
     elif what == "purge":
         reason, numbers = given_
@@ -434,8 +434,8 @@ def play_to_one(history, model, index, what, consumer_id, *given_):
         if name is not None:
             model.replay(consumer_id, given_[0])
     elif what == "remember":
-        trials = tuple(RememberedTrial(position, 0, 1, 5, index) for position in given_[0])
-        command = Remember(consumer_id, 1, 2, index, trials)
+        trials = tuple(StoredRetryState(position, 0, 1, 5, index) for position in given_[0])
+        command = StoreRetryStates(consumer_id, 1, 2, index, trials)
         history.apply(command)
         if name is not None:
             model.remembered[consumer_id] = command
@@ -444,7 +444,7 @@ def play_to_one(history, model, index, what, consumer_id, *given_):
         if name is not None:
             model.skip(name, given_[0])
     else:
-        history.apply(Dismiss(consumer_id, given_[0]))
+        history.apply(RemoveConsumer(consumer_id, given_[0]))
         if name is not None:
             model.dismiss(name, index, given_[0])
 
@@ -635,7 +635,7 @@ def scripted() -> Ledger:
     steps.append(("keyed", [(2, 18, "r"), (1, 39, "s"), (3, 99, "r"), (3, 19, "r")], 0))
     *_, (history, _) = play(steps)
     assert history.ledger.beginning > 0
-    history.apply(Enroll("d", "d:2104", history.ledger.members_index))
+    history.apply(AddMember("d", "d:2104", history.ledger.members_index))
     for node in "cb":
         history.define(route("/more"), consumer("c3", "/more"), node=node)
         history.accept(history.open(node), 1, 4)
@@ -658,15 +658,15 @@ def make_some_letters(history: History) -> None:
     history.make_letters(5, first + 3, first + 7)
     history.apply(Replay(2, (1, 2, 5)))
     history.apply(Replay(5, (7, 76)))
-    history.apply(Conclude(2, (2,)))
-    history.apply(Conclude(4, (51,)))
+    history.apply(SettleLetters(2, (2,)))
+    history.apply(SettleLetters(4, (51,)))
     history.apply(Purge("operator", (10,)))
     history.make_letters(4, letter_payload(first + 53))
     history.apply(Skip(4, first + 90))
-    for consumer_id, trials in ((1, ()), (4, (RememberedTrial(first + 95, 0, 3, 5, 9),))):
-        history.apply(Remember(consumer_id, 0, 5, 7, trials))
+    for consumer_id, trials in ((1, ()), (4, (StoredRetryState(first + 95, 0, 3, 5, 9),))):
+        history.apply(StoreRetryStates(consumer_id, 0, 5, 7, trials))
     for name in (b"1" * 16, b"2" * 16, b"1" * 16):
-        history.apply(Once(name, Dismiss(5, "drop")))
+        history.apply(OperatorRequest(name, RemoveConsumer(5, "drop")))
 
 
 def test_i5_digest_is_the_same_in_every_process():

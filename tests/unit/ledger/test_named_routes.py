@@ -6,7 +6,7 @@ import pytest
 
 from crowd.ledger import Ledger
 from crowd.ledger.standings import message_status_of
-from crowd.model.command import Define, Expel, RaiseFormat, Release
+from crowd.model.command import Define, RaiseFormat, Release, RemoveMember
 from crowd.model.definition import ROUTES_MAX
 from crowd.model.message import Position
 from tests.unit.ledger.history import History, consumer, route
@@ -54,7 +54,7 @@ def test_route_referenced_by_one_file_is_kept(history):
     changed = Define("a", b"3" * 32, tuple(map(route, paths(3))), ())
     assert history.ledger.together(changed) == (3 * MANY, 1)
     assert change(history, 3, "a") == 2 * MANY
-    history.apply(Expel("c", history.ledger.members_index))
+    history.apply(RemoveMember("c", history.ledger.members_index))
     assert change(history, 3, "a") == 2 * MANY
     assert history.ledger.route_id("/1/0") is None
 

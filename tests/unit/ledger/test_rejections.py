@@ -16,7 +16,7 @@ from crowd.model.command import (
     decode_command,
     encode_command,
 )
-from crowd.model.definition import KeyBounds
+from crowd.model.definition import KeyLimits
 from crowd.model.idempotency import keyed
 from tests.unit.delivery.rig import Cluster, consumer, stored
 
@@ -25,7 +25,7 @@ from tests.unit.delivery.rig import Cluster, consumer, stored
 def cluster():
     made = Cluster(consumer("api"), consumer("audit"))
     made.append(RaiseFormat(3))
-    made.append(Define("a", b"k" * 32, (), (), KeyBounds(count_max=320)))
+    made.append(Define("a", b"k" * 32, (), (), KeyLimits(count_max=320)))
     return made
 
 

@@ -12,11 +12,11 @@ from crowd.ledger.backlog import backlog_of, upper_bound_of
 from crowd.model.codec import pack, unpack
 from crowd.model.command import (
     Accept,
-    Dismiss,
     Erase,
     RaiseFormat,
     Release,
     Relocate,
+    RemoveConsumer,
     Skip,
     decode_command,
     encode_command,
@@ -209,7 +209,7 @@ class Pair:
     def dismiss(self):
         if len(self.pending) > 1:
             number = self.chance.choice(list(self.pending))
-            self.history.apply(Dismiss(number, "drop"))
+            self.history.apply(RemoveConsumer(number, "drop"))
             del self.pending[number]
 
     def clean(self):

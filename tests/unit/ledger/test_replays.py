@@ -7,7 +7,7 @@ import pytest
 
 from crowd.config.replays import new_replay
 from crowd.ledger import Ledger
-from crowd.model.command import Control, Dismiss, Erase, RaiseFormat, Release
+from crowd.model.command import Control, Erase, RaiseFormat, Release, RemoveConsumer
 from tests.unit.ledger.history import History, consumer, route
 
 CRM = consumer("crm", "/x", from_="beginning")
@@ -81,9 +81,9 @@ def test_replay_follows_parent_definition_but_keeps_its_rate_and_routes(history)
 
 def test_removing_parent_removes_its_replays_but_not_the_reverse(history):
     replay, other = begin(history, 3, 8), begin(history, 1, 2, name="crm.replay-2")
-    history.apply(Dismiss(replay.id, "drop"))
+    history.apply(RemoveConsumer(replay.id, "drop"))
     assert list(history.ledger.consumers) == [1, other.id]
-    history.apply(Dismiss(1, "refuse"))
+    history.apply(RemoveConsumer(1, "refuse"))
     assert not history.ledger.consumers
     assert [each.dropped for each in history.ledger.gone.values()] == [3, 0, 1]
     Ledger().restore(history.ledger.capture())

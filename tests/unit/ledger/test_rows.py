@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.ledger.rows import Place, Rows
+from crowd.ledger.rows import LogLocation, PositionIndex
 
 MESSAGE = st.tuples(
     st.integers(1, 4), st.integers(0, 9), st.sampled_from([True, True, True, False])
@@ -22,7 +22,7 @@ BATCHES = st.lists(
 
 
 def built(batches):
-    rows, model, index = Rows(chunk_rows=5), [], 0
+    rows, model, index = PositionIndex(chunk_rows=5), [], 0
     for step, batch in batches:
         index += step
         routes, sizes, stored = zip(*batch, strict=True)
@@ -52,7 +52,7 @@ def test_every_position_maps_to_its_log_location(batches):
     rows, model = built(batches)
     assert rows.last == len(model)
     for position, (index, offset, route, _) in enumerate(model, 1):
-        assert rows.place(position) == Place(index, offset, route)
+        assert rows.place(position) == LogLocation(index, offset, route)
         run = rows.run(position)
         assert run.first <= position <= run.last
         assert {rows.run(p) for p in range(run.first, run.last + 1)} == {run}
@@ -115,7 +115,7 @@ def test_forget_drops_only_rows_below_the_index(batches, below):
     assert all(index < below for index, *_ in model[: rows.first - 1])
     for position in range(rows.first, len(model) + 1):
         index, offset, route, _ = model[position - 1]
-        assert rows.place(position) == Place(index, offset, route)
+        assert rows.place(position) == LogLocation(index, offset, route)
         assert rows.bytes_through(position) == whole[position]
     if rows.first > 1:
         with pytest.raises(LookupError):
@@ -134,7 +134,7 @@ def test_a_row_costs_less_than_three_bytes():
     """
     chance = random.Random(1)
     count, index = 300_000, 0
-    rows = Rows()
+    rows = PositionIndex()
     tracemalloc.start()
     try:
         for _ in range(count):

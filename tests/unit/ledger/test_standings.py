@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.ledger.standings import Standing, WithConsumer, message_status_of
+from crowd.ledger.standings import MessageStatus, PerConsumerStatus, message_status_of
 from crowd.model.command import (
-    Bury,
-    Conclude,
+    MakeLetters,
     Purge,
     Release,
-    Remember,
-    RememberedTrial,
     Replay,
     Settle,
+    SettleLetters,
+    StoredRetryState,
+    StoreRetryStates,
 )
 from tests.unit.ledger.history import History, consumer, letter_payload, route
 
@@ -36,14 +36,17 @@ def states(history, position):
 
 
 def test_new_message_is_accepted(history):
-    assert message_status_of(history.ledger, 1) == Standing(
-        1, "/x", "accepted", (WithConsumer("c", "accepted"), WithConsumer("d", "accepted"))
+    assert message_status_of(history.ledger, 1) == MessageStatus(
+        1,
+        "/x",
+        "accepted",
+        (PerConsumerStatus("c", "accepted"), PerConsumerStatus("d", "accepted")),
     )
 
 
 def test_only_consumers_of_the_route_are_listed(history):
-    assert message_status_of(history.ledger, 11) == Standing(
-        11, "/y", "accepted", (WithConsumer("d", "accepted"),)
+    assert message_status_of(history.ledger, 11) == MessageStatus(
+        11, "/y", "accepted", (PerConsumerStatus("d", "accepted"),)
     )
 
 
@@ -55,27 +58,27 @@ def test_delivered_once_all_consumers_have_it(history):
 
 
 def test_failed_message_is_retrying(history):
-    history.apply(Remember(1, 0, 0, 0, (RememberedTrial(3, 0, 2, 1, 2),)))
+    history.apply(StoreRetryStates(1, 0, 0, 0, (StoredRetryState(3, 0, 2, 1, 2),)))
     standing = message_status_of(history.ledger, 3)
     assert standing.state == "retrying"
-    assert standing.consumers[0] == WithConsumer("c", "retrying", 2)
+    assert standing.consumers[0] == PerConsumerStatus("c", "retrying", 2)
     assert states(history, 4) == ("accepted", ["accepted", "accepted"])
 
 
 def test_status_follows_the_letter_state(history):
-    history.apply(Bury(1, (letter_payload(2), letter_payload(4, "parked"))))
+    history.apply(MakeLetters(1, (letter_payload(2), letter_payload(4, "parked"))))
     assert states(history, 2) == ("dead", ["dead", "accepted"])
     assert states(history, 4) == ("retrying", ["retrying", "accepted"])
     history.apply(Replay(1, (1,)))
     assert states(history, 2) == ("retrying", ["retrying", "accepted"])
-    history.apply(Conclude(1, (1,)))
+    history.apply(SettleLetters(1, (1,)))
     assert states(history, 2) == ("accepted", ["delivered", "accepted"])
 
 
 def test_status_is_only_settled_after_a_purge(history):
     """The ledger records that a message is settled, not why."""
     history.apply(Settle(1, ((1, 1),)))
-    history.apply(Bury(1, (letter_payload(2),)))
+    history.apply(MakeLetters(1, (letter_payload(2),)))
     history.apply(Purge("operator", (1,)))
     assert [states(history, position)[1][0] for position in (1, 2)] == ["settled"] * 2
     history.apply(Settle(2, ((1, 1),)))
@@ -86,7 +89,7 @@ def test_ended_as_reports_the_result_for_one_consumer(history):
     """The result is None for a message that is not yet accepted or is still being retried."""
     final_outcome = history.ledger.final_outcome
     history.apply(Settle(1, ((1, 1),)))
-    history.apply(Bury(1, (letter_payload(2), letter_payload(4, "parked"))))
+    history.apply(MakeLetters(1, (letter_payload(2), letter_payload(4, "parked"))))
     assert [final_outcome(1, position) for position in (1, 2, 3, 4, 11, 12)] == [
         "delivered", "dead", None, None, "settled", None,
     ]  # fmt: skip
@@ -112,7 +115,7 @@ def test_result_is_only_settled_for_released_messages():
     session = history.open()
     for _ in range(10):
         history.accept(session, 1)
-    history.apply(Bury(1, (letter_payload(1),)))
+    history.apply(MakeLetters(1, (letter_payload(1),)))
     history.apply(Settle(1, ((1, 10),)))
     history.apply(Release(history.ledger.applied_index - 2))
     history.ledger.forget(history.ledger.released_index)
@@ -137,7 +140,7 @@ def test_message_without_a_consumer_is_settled():
     history = History()
     history.define(route("/x"))
     history.accept(history.open(), 1)
-    assert message_status_of(history.ledger, 1) == Standing(1, "/x", "settled", ())
+    assert message_status_of(history.ledger, 1) == MessageStatus(1, "/x", "settled", ())
 
 
 def test_unknown_position_raises_lookup_error(history):

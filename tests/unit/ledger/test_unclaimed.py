@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.ledger.unclaimed import config_warnings, left_behind, unclaimed, unclaimed_warning_text
-from crowd.model.command import Dismiss, OpenSession, Release
+from crowd.model.command import OpenSession, Release, RemoveConsumer
 from crowd.model.definition import RouteDefinition
 from tests.unit.ledger.history import History, consumer, route
 
@@ -106,5 +106,5 @@ def test_messages_on_the_old_route_cause_a_temporary_warning(renamed):
 def test_replay_clears_the_warning(renamed):
     renamed.accept(renamed.session, 1)
     renamed.define(consumer("replay", "/old"))
-    renamed.apply(Dismiss(renamed.ledger.consumer_id("replay"), "drop"))
+    renamed.apply(RemoveConsumer(renamed.ledger.consumer_id("replay"), "drop"))
     assert not told(renamed, "/new")

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.admin.sought import Sought, Wanted
+from crowd.admin.sought import MessageMatcher, SearchCriteria
 from crowd.model import body_text, coding
-from crowd.model.body_text import BodyText
+from crowd.model.body_text import BodySearch
 from crowd.model.coding import TooLargeError, decode, pieces
 from crowd.model.message import Message, encode_message
 
@@ -34,7 +34,7 @@ def run(search):
 
 
 def has(text, message):
-    return run(BodyText(text).search(message))[0]
+    return run(BodySearch(text).search(message))[0]
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_text_is_found_across_chunk_boundaries_in_any_encoding(text, around):
 def test_incremental_search_agrees_with_crowd_find(body, text, named, compress):
     """Valid compressed bodies are searched decoded. Any other body is searched as received."""
     for message in (stored(body), stored(compress(body), (b"content-encoding", named))):
-        found = Sought(Wanted(text=text)).look(message) is not None
+        found = MessageMatcher(SearchCriteria(text=text)).look(message) is not None
         assert has(text, message) == found
 
 
@@ -82,7 +82,7 @@ def test_large_body_is_searched_in_chunks():
     """The caller must be able to yield, because 16 MiB takes too long for one reactor turn."""
     whole = b"x" * (3 << 20) + b"anna"
     for message in (stored(whole), stored(gzip.compress(whole), GZIP)):
-        is_there, steps = run(BodyText("anna").search(message))
+        is_there, steps = run(BodySearch("anna").search(message))
         assert is_there
         assert max(steps) <= coding.PIECE_BYTES
         assert sum(steps) >= len(whole)

@@ -17,28 +17,28 @@ from crowd.model.command import (
     NO_FILE,
     PROPOSALS_MAX,
     Accept,
-    Birth,
-    Burial,
-    Bury,
-    Conclude,
+    AddMember,
+    BootstrapCluster,
     Control,
     Define,
     Demote,
-    Dismiss,
-    Enroll,
-    Expel,
+    LetterPayload,
+    MakeLetters,
     Member,
-    Once,
     OpenSession,
+    OperatorRequest,
     Promote,
     Purge,
     RaiseFormat,
     Release,
-    Remember,
-    RememberedTrial,
+    RemoveConsumer,
+    RemoveMember,
     Replay,
     Settle,
+    SettleLetters,
     Skip,
+    StoredRetryState,
+    StoreRetryStates,
     decode_command,
     encode_command,
     split_entry,
@@ -106,7 +106,7 @@ def increasing(values):
 @st.composite
 def buries(draw):
     letter_payload = st.builds(
-        Burial,
+        LetterPayload,
         st.just(1),
         st.sampled_from(["dead", "parked"]),
         st.sampled_from(["answer", "attempts", "age", "undeliverable", "operator", "window"]),
@@ -123,19 +123,19 @@ def buries(draw):
     ]
     consumer = draw(COUNTED)
     target = draw(AMOUNT)
-    return Bury(consumer, tuple(letters), 0 if target == consumer else target)
+    return MakeLetters(consumer, tuple(letters), 0 if target == consumer else target)
 
 
 @st.composite
 def remembers(draw):
     trials = draw(st.sets(st.tuples(COUNTED, AMOUNT), max_size=4).map(sorted))
     rest = st.tuples(COUNTED, AMOUNT, AMOUNT)
-    return Remember(
+    return StoreRetryStates(
         draw(COUNTED),
         draw(AMOUNT),
         draw(AMOUNT),
         draw(AMOUNT),
-        tuple(RememberedTrial(position, letter, *draw(rest)) for position, letter in trials),
+        tuple(StoredRetryState(position, letter, *draw(rest)) for position, letter in trials),
     )
 
 
@@ -148,7 +148,7 @@ def settles(draw):
 
 COMMAND = st.one_of(
     st.builds(
-        Birth,
+        BootstrapCluster,
         NAME,
         st.from_regex(r"[0-9a-f]{8}", fullmatch=True),
         st.lists(st.builds(Member, NAME, ADDRESS, BYTES_16), min_size=1, max_size=3).map(tuple),
@@ -167,21 +167,21 @@ COMMAND = st.one_of(
     st.builds(Promote, NAME, BYTES_16, COUNTED),
     st.builds(Control, COUNTED, st.sampled_from(["pause", "resume"])),
     st.builds(RaiseFormat, COUNTED),
-    st.builds(Enroll, NAME, ADDRESS, COUNTED),
+    st.builds(AddMember, NAME, ADDRESS, COUNTED),
     st.builds(Demote, NAME, COUNTED),
-    st.builds(Expel, NAME, COUNTED),
+    st.builds(RemoveMember, NAME, COUNTED),
     st.builds(Release, COUNTED),
     buries(),
-    st.builds(Conclude, COUNTED, increasing(COUNTED)),
+    st.builds(SettleLetters, COUNTED, increasing(COUNTED)),
     st.builds(Replay, COUNTED, increasing(COUNTED)),
     st.builds(Purge, st.sampled_from(["operator", "age"]), increasing(COUNTED)),
     remembers(),
-    st.builds(Dismiss, COUNTED, st.sampled_from(["drop", "refuse"])),
+    st.builds(RemoveConsumer, COUNTED, st.sampled_from(["drop", "refuse"])),
     st.builds(Skip, COUNTED, COUNTED),
     st.builds(
-        Once,
+        OperatorRequest,
         BYTES_16,
-        st.builds(Dismiss, COUNTED, st.sampled_from(["drop", "refuse"]))
+        st.builds(RemoveConsumer, COUNTED, st.sampled_from(["drop", "refuse"]))
         | st.builds(Replay, COUNTED, increasing(COUNTED))
         | st.builds(Define, NAME, st.just(NO_FILE), st.just(()), st.tuples(CONSUMER)),
     ),

@@ -14,7 +14,7 @@ from crowd.model.errors import MalformedMessageError
 from crowd.model.message import (
     FORMAT,
     Message,
-    MessageStem,
+    MessageTemplate,
     decode_message,
     encode_message,
     message_id,
@@ -79,7 +79,7 @@ def test_message_encoding_matches_a_generic_cbor_encoder(message):
 def test_shared_prefix_encoding_matches_individual_encoding(message, bodies):
     """A message from a bulk request is stored exactly like one that was sent alone."""
     alone = [encode_message(msgspec.structs.replace(message, body=body)) for body in bodies]
-    stem = MessageStem(message)
+    stem = MessageTemplate(message)
     assert stem.encode(bodies) == alone
     assert all(
         len(stored) <= stem.bytes_max + len(body)

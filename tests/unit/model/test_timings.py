@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.model.timings import BOUNDS_S, Timings
+from crowd.model.timings import BOUNDS_S, LatencyHistogram
 
 TIMES = st.floats(0, 10_000) | st.sampled_from(BOUNDS_S)
 
@@ -14,7 +14,7 @@ TIMES = st.floats(0, 10_000) | st.sampled_from(BOUNDS_S)
 @given(st.lists(TIMES, min_size=1, max_size=20))
 def test_buckets_are_inclusive_for_single_and_batch_observations(times):
     times.sort(reverse=True)
-    one_by_one, together = Timings(), Timings()
+    one_by_one, together = LatencyHistogram(), LatencyHistogram()
     for took_s in times:
         one_by_one.note(took_s)
     together.record_descending(times)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from crowd.config.file import from_text
-from crowd.model.command import NO_FILE, Define, Dismiss
+from crowd.model.command import NO_FILE, Define, RemoveConsumer
 from crowd.node.agreement import agreement, overridden_consumers
 from tests.unit.ledger.history import History
 
@@ -54,7 +54,7 @@ def test_consumer_changed_or_removed_by_an_operator_is_reported():
     )
     history.apply(Define("a", NO_FILE, (), own.consumers))
     assert agreement(own, history.ledger) == "the nodes' files agree"
-    history.apply(Dismiss(history.ledger.consumer_id("api"), "drop"))
+    history.apply(RemoveConsumer(history.ledger.consumer_id("api"), "drop"))
     assert "`crowd consumer apply`" in overridden_consumers(own, history.ledger)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.file import from_text
-from crowd.model.command import NO_FILE, Define, Dismiss
+from crowd.model.command import NO_FILE, Define, RemoveConsumer
 from crowd.node.consumer_warnings import FILE_NAME, ConsumerWarnings
 from tests.unit.ledger.history import History
 
@@ -59,7 +59,7 @@ def test_a_renamed_consumer_is_reported_until_it_is_removed(node):
     node.read(table("backend"))
     assert node.found == [("duplicate", "api"), ("orphaned", "api")]
     assert all("`crowd consumer remove api`" in each.do for each in node.warnings.find(node.own))
-    node.history.apply(Dismiss(1, "refuse"))
+    node.history.apply(RemoveConsumer(1, "refuse"))
     assert node.found == []
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from crowd.model.errors import FatalError
 from crowd.raft.journal import DiskFileSystem, open_journal
-from crowd.raft.letters import SqliteShelf
+from crowd.raft.letters import SqliteLetterBackend
 from crowd.service import last_words
 from tests.unit.raft.journal.fakes import ManualWriter
 
@@ -19,7 +19,7 @@ def start(directory):
         open_journal(
             directory, cluster="c", node="a", filesystem=DiskFileSystem(), writer=ManualWriter()
         ).close()
-        SqliteShelf(directory)
+        SqliteLetterBackend(directory)
     except FatalError as error:
         return last_words(error, directory)
     raise AssertionError("it starts")

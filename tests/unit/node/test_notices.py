@@ -18,13 +18,13 @@ from crowd.node.notices import (
     HELD,
     REFUSED,
     WAITING_MAX,
-    Notices,
-    ToldTroubles,
-    Trouble,
+    AlertCondition,
+    ConditionTracker,
+    WebhookNotifier,
 )
 from crowd.raft.seams import Identity
 
-API = Trouble(HELD, "api")
+API = AlertCondition(HELD, "api")
 WALL_US = 1_700_000_000_000_000
 
 
@@ -56,7 +56,7 @@ class Node:
             proposer=SimpleNamespace(refusal=None, refusals={}),
         )  # fmt: skip
         dispatcher = SimpleNamespace(pipelines=lambda: (self.pipeline,))
-        self.notices = Notices(self.clock, self.wall_us, self.engine, dispatcher, self)
+        self.notices = WebhookNotifier(self.clock, self.wall_us, self.engine, dispatcher, self)
         self.notices.start()
         self.leads(True)
 
@@ -85,7 +85,7 @@ class Node:
 
 
 def test_lasting_condition_is_notified_once_and_again_when_it_ends():
-    told = ToldTroubles()
+    told = ConditionTracker()
     assert told.look(0.0, [API], bool) == []
     assert told.look(DEBOUNCE_S - 1, [], bool) == []
     assert told.look(DEBOUNCE_S, [API], bool) == [], "it began anew"

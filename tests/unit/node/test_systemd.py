@@ -9,8 +9,8 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
-from crowd.ledger.unclaimed import LooseEnd
-from crowd.node.announcements import Announcements, status_of
+from crowd.ledger.unclaimed import ConfigWarning
+from crowd.node.announcements import ReadinessReporter, status_of
 from crowd.node.systemd import WATCHDOG_EVERY_S, Systemd
 
 WELL = [("quorum", True, "a leads"), ("consumers", True, "WARNING: api is held")]
@@ -78,7 +78,7 @@ def test_status_mirrors_readyz():
 
 def test_notifications_follow_startup_readiness_and_shutdown(supervisor, place):
     clock, parts, greeted, config_warnings = Clock(), [ALONE], [], []
-    announcements = Announcements(
+    announcements = ReadinessReporter(
         clock,
         Systemd({"NOTIFY_SOCKET": place[1]}, os.getpid()),
         lambda: parts[-1],
@@ -95,7 +95,7 @@ def test_notifications_follow_startup_readiness_and_shutdown(supervisor, place):
     clock.advance(0.25)
     assert supervisor.heard() == ["WATCHDOG=1", "STATUS=ready; WARNING: api is held"]
     with capturedLogs() as events:
-        config_warnings.append(LooseEnd("", "nobody gets /x", "add one"))
+        config_warnings.append(ConfigWarning("", "nobody gets /x", "add one"))
         clock.pump([WATCHDOG_EVERY_S] * 3)
     assert [event["warning"] for event in events] == ["nobody gets /x: add one"], "once"
     assert supervisor.heard() == ["WATCHDOG=1"] * 3
@@ -108,7 +108,7 @@ def test_notifications_follow_startup_readiness_and_shutdown(supervisor, place):
 def test_start_and_end_of_message_rejection_are_logged():
     """Log once per set of reasons, because details such as durations change at every check."""
     clock, parts = Clock(), [WELL]
-    announcements = Announcements(clock, Systemd({}, 7), lambda: parts[-1], tuple, list)
+    announcements = ReadinessReporter(clock, Systemd({}, 7), lambda: parts[-1], tuple, list)
     no_leader = [("quorum", False, "no leader for 9 s")]
     full = [("accepting", True, "the backlog is full; Retry-After is 5 s or a little more")]
     with capturedLogs() as events:
@@ -134,7 +134,7 @@ def test_start_and_end_of_message_rejection_are_logged():
 def test_failed_readiness_check_does_not_stop_watchdog_pings(supervisor, place):
     clock = Clock()
     systemd = Systemd({"NOTIFY_SOCKET": place[1]}, os.getpid())
-    announcements = Announcements(clock, systemd, lambda: 1 / 0, tuple, list)
+    announcements = ReadinessReporter(clock, systemd, lambda: 1 / 0, tuple, list)
     for look in (announcements.start, lambda: clock.advance(1)):
         with pytest.raises(ZeroDivisionError):
             look()

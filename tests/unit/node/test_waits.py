@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 
-from crowd.delivery.awaited import Awaited, Ending
+from crowd.delivery.awaited import ResponseWaiters, WaitResult
 from crowd.model.command import Define, RaiseFormat, Reject, Settle
 from crowd.model.message import ConsumerId, Position
 from crowd.node.response_transfer import ResponseReceiver
@@ -15,14 +15,14 @@ from crowd.node.waits import WAITS_MAX, EngineWaits
 from crowd.raft.wire import ANSWER_BYTES_MAX, LEGACY_BODY_BYTES_MAX, Await, AwaitEnded, ResponsePart
 from tests.unit.raft.cluster import LEADS, REST_API, Cluster
 
-DONE = Ending("delivered", 201, ((b"X-A", b"b"),), b"made")
+DONE = WaitResult("delivered", 201, ((b"X-A", b"b"),), b"made")
 FIRST = ConsumerId(1)
 
 
 @pytest.fixture
 def cluster():
     made = Cluster().start().run(4)
-    made.awaited = {name: Awaited() for name in made.names}
+    made.awaited = {name: ResponseWaiters() for name in made.names}
     made.waits = {
         name: EngineWaits(made.clock, made.engines[name], made.awaited[name]) for name in made.names
     }
@@ -65,7 +65,7 @@ def test_follower_that_waits_after_delivery_still_gets_the_result(cluster):
 def test_long_response_is_sent_only_to_members_that_support_it(cluster):
     """A 0.1.0 node would close the peer connection on receiving it."""
     cluster.fill(1)
-    end(cluster, 1, long := Ending("delivered", 200, (), bytes(LEGACY_BODY_BYTES_MAX + 1)))
+    end(cluster, 1, long := WaitResult("delivered", 200, (), bytes(LEGACY_BODY_BYTES_MAX + 1)))
     new, old = cluster.followers
     cluster.engines[cluster.leader].formats.heard(old, 1)
     told = [wait(cluster, name, 1) for name in (new, old)]
@@ -77,7 +77,7 @@ def test_long_response_is_sent_only_to_members_that_support_it(cluster):
 def test_large_responses_reach_a_follower_in_parts(cluster):
     cluster.fill(2)
     bodies = [random.Random(seed).randbytes(ANSWER_BYTES_MAX + seed) for seed in (1, 700_001)]
-    endings = [Ending("delivered", 200, DONE.headers, body) for body in bodies]
+    endings = [WaitResult("delivered", 200, DONE.headers, body) for body in bodies]
     told = [wait(cluster, cluster.followers[0], position) for position in (1, 2)]
     cluster.run(0.1)
     for position, ending in enumerate(endings, 1):
@@ -89,7 +89,7 @@ def test_large_responses_reach_a_follower_in_parts(cluster):
 
 def test_member_of_the_previous_release_gets_502_for_a_large_response(cluster):
     cluster.fill(1)
-    end(cluster, 1, Ending("delivered", 200, (), bytes(ANSWER_BYTES_MAX + 1)))
+    end(cluster, 1, WaitResult("delivered", 200, (), bytes(ANSWER_BYTES_MAX + 1)))
     cluster.engines[cluster.leader].formats.heard(cluster.followers[0], 2)
     told = wait(cluster, cluster.followers[0], 1)
     cluster.run(0.1)
@@ -124,7 +124,7 @@ def test_wait_for_a_settled_message_returns_immediately(cluster):
     cluster.run(0.5)
     told = wait(cluster, cluster.followers[0], 1)
     cluster.run(0.1)
-    assert told == [Ending("delivered")]
+    assert told == [WaitResult("delivered")]
 
 
 def test_a_message_that_the_leader_has_not_applied_yet_is_waited_for(cluster):

@@ -14,19 +14,19 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
 from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import Producers
-from crowd.ledger.standings import Standing, WithConsumer
+from crowd.http.server.listener import ProducerFactory
+from crowd.ledger.standings import MessageStatus, PerConsumerStatus
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import ConsumerId, Message, MessageIds, Position, RouteId, decode_message
 from crowd.producers.api import ProducerAPI
 from crowd.producers.door import door as route_door
 from crowd.producers.forms import form_redirects
-from crowd.producers.messages import Absence, MessagePages
-from crowd.producers.route_doors import RefusalTally, RouteDoors
+from crowd.producers.messages import Absence, MessageStatusAPI
+from crowd.producers.route_doors import AdmissionRegistry, RejectionCounters
 from crowd.producers.router import Router
-from crowd.producers.through import Through
+from crowd.producers.through import ReadProxy
 from crowd.producers.upstream import Upstreams
-from crowd.producers.waiting import Waiting
+from crowd.producers.waiting import SynchronousWrites
 from tests.unit.http.client.rig import Endpoint
 
 if TYPE_CHECKING:
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
     from crowd.config.policy import Policy
     from crowd.http.server.channel import Channel
-    from crowd.http.server.proxies import Proxies
-    from crowd.model.idempotency import Grouped
+    from crowd.http.server.proxies import TrustedProxies
+    from crowd.model.idempotency import GroupResult
 
 READS_MAX = 4
 WALL_S = 1_753_228_800.0  # Wed, 23 Jul 2025 00:00:00 GMT
@@ -58,7 +58,7 @@ class FakeMessageLog:
         self.digests: list[bytes] = []
         self.keys: list[bytes] = []
         self.groups: list[list[Message]] = []
-        self._answers: list[Deferred[Grouped]] = []
+        self._answers: list[Deferred[GroupResult]] = []
         self.answered = 0
 
     def route_id(self, path: str) -> RouteId | None:
@@ -72,14 +72,14 @@ class FakeMessageLog:
 
     def accept_group(
         self, _: RouteId, stored: Sequence[bytes], keys: bytes
-    ) -> Deferred[Grouped]:  # fmt: skip
-        accepted: Deferred[Grouped] = Deferred()
+    ) -> Deferred[GroupResult]:  # fmt: skip
+        accepted: Deferred[GroupResult] = Deferred()
         self.keys.append(keys)
         self.groups.append([decode_message(one) for one in stored])
         self._answers.append(accepted)
         return accepted
 
-    def answer_group(self, number: int, outcome: Grouped | Exception) -> None:
+    def answer_group(self, number: int, outcome: GroupResult | Exception) -> None:
         """Resolve the group at index `number` of `groups` with `outcome`."""
         accepted = self._answers[number]
         step = accepted.errback if isinstance(outcome, Exception) else accepted.callback
@@ -129,13 +129,16 @@ class FakeStandings:
     ids = FakeMessageLog.ids
     route = "/leads"
 
-    def find(self, position: Position) -> Deferred[Standing | Absence]:
+    def find(self, position: Position) -> Deferred[MessageStatus | Absence]:
         if not 0 < position <= 9:
             return succeed(Absence.UNKNOWN)
         if position <= 2:
             return succeed(Absence.RELEASED)
-        consumers = (WithConsumer("rest-api", "dead", 3), WithConsumer("audit", "delivered"))
-        return succeed(Standing(position, self.route, "dead", consumers))
+        consumers = (
+            PerConsumerStatus("rest-api", "dead", 3),
+            PerConsumerStatus("audit", "delivered"),
+        )
+        return succeed(MessageStatus(position, self.route, "dead", consumers))
 
 
 class Transport(StringTransport):
@@ -236,7 +239,7 @@ class Door:
         limits: WebLimits,
         policies: Sequence[Policy] = (),
         routes: Sequence[tuple[str, tuple[str, ...]]] = (),
-        proxies: Proxies | None = None,
+        proxies: TrustedProxies | None = None,
     ) -> None:
         self.clock = Clock()
         self.waits = FakeWaits()
@@ -244,24 +247,30 @@ class Door:
         self.message_log = FakeMessageLog()
         self.endpoint = Endpoint()
         self.upstreams = Upstreams(self.clock, READS_MAX, lambda *_: self.endpoint)
-        through = Through(self.upstreams, b"thisnode")
-        self.tally = RefusalTally()
+        through = ReadProxy(self.upstreams, b"thisnode")
+        self.tally = RejectionCounters()
         doors = {
-            policy.path: route_door.Door(policy) for policy in policies if not policy.has_no_checks
+            policy.path: route_door.RouteAdmission(policy)
+            for policy in policies
+            if not policy.has_no_checks
         }
-        self.admissions = RouteDoors(doors, self.wall_us, self.clock.seconds, self.tally, proxies)
+        self.admissions = AdmissionRegistry(
+            doors, self.wall_us, self.clock.seconds, self.tally, proxies
+        )
         taken = [RouteDefinition(*route, "refuse", None) for route in routes] or ROUTES
         waits = {policy.path: policy.wait_s for policy in policies if policy.wait_s}
         paths = {route.path for route in taken}
         own = {policy.path for policy in policies if policy.answer == "upstream"}
-        pages = MessagePages(self.standings, paths, self.admissions, waits.keys() - own, proxies)
+        pages = MessageStatusAPI(
+            self.standings, paths, self.admissions, waits.keys() - own, proxies
+        )
         self.producer_api = ProducerAPI(
             self.message_log, taken, self.wall_us, through, self.admissions, proxies,
-            Waiting(self.waits, waits, self.clock, own), pages,
+            SynchronousWrites(self.waits, waits, self.clock, own), pages,
         )  # fmt: skip
         forms = self.producer_api.forms = form_redirects(policies)
         self.router = Router(self.producer_api.app, (), self.admissions, forms)
-        self.producers = Producers(
+        self.producers = ProducerFactory(
             self.clock, self.router, limits, lambda: WALL_S + self.clock.seconds()
         )
         self.producers.start()

@@ -16,20 +16,20 @@ from twisted.python.failure import Failure
 from crowd.config.policy import ContentPolicy, Policy
 from crowd.model.errors import RefusedError
 from crowd.producers.beside import serve
-from crowd.producers.checker import CACHED_MAX, BodyToCheck, Checker
-from crowd.producers.checks import CHECK_S, WAIT_S, Checks
-from crowd.producers.door.asked import Asked
-from crowd.producers.door.check import SMALL_BYTES, BodyQuestions, Check, CheckedBody, wanted
+from crowd.producers.checker import CACHED_MAX, BodyToCheck, BodyValidator
+from crowd.producers.checks import CHECK_S, WAIT_S, ValidationQueue
+from crowd.producers.door.asked import AdmissionRequest
+from crowd.producers.door.check import SMALL_BYTES, BodyCheckSettings, Check, CheckedBody, wanted
 
 JSON = ContentPolicy(
     types=(), json=True, depth=64, unique=True, schema=None, schema_text=None,
     body_bytes_max=2**24, decoded_bytes_max=2**20, head_bytes_max=2**15, fields_max=128,
 )  # fmt: skip
-CHECK = Check(BodyQuestions(JSON, many=True, by_event=True, decoded_bytes_max=2**20))
+CHECK = Check(BodyCheckSettings(JSON, many=True, by_event=True, decoded_bytes_max=2**20))
 
 
 def asked(body, *headers):
-    return Asked(b"POST", [(b"Host", b"a"), *headers], body, b"192.0.2.7", 0.0, 0.0)
+    return AdmissionRequest(b"POST", [(b"Host", b"a"), *headers], body, b"192.0.2.7", 0.0, 0.0)
 
 
 def typed(media):
@@ -51,7 +51,7 @@ class Process:
         link.makeConnection(self.transport)
         self.ours, theirs = socket.socketpair()
         self.thread = Thread(
-            target=lambda: (serve(theirs, BodyToCheck, Checker().answer), theirs.close()),
+            target=lambda: (serve(theirs, BodyToCheck, BodyValidator().answer), theirs.close()),
             daemon=True,
         )
         self.thread.start()
@@ -92,7 +92,7 @@ def clock():
 
 @pytest.fixture
 def checks(clock, process):
-    return Checks(clock, process)
+    return ValidationQueue(clock, process)
 
 
 @pytest.mark.parametrize(
@@ -177,7 +177,7 @@ def test_spawn_failure_rejects_request_and_is_retried(checks, process):
 
 def test_check_evicted_from_process_cache_is_sent_again(checks, process):
     kinds = [
-        Check(BodyQuestions(None, many=True, by_event=False, decoded_bytes_max=1000 + number))
+        Check(BodyCheckSettings(None, many=True, by_event=False, decoded_bytes_max=1000 + number))
         for number in range(CACHED_MAX + 1)
     ]
     for check in [*kinds, kinds[0], kinds[2], kinds[-1]]:

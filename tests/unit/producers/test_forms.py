@@ -8,9 +8,9 @@ import pytest
 
 from crowd.config import kinds
 from crowd.config.policy import Policy, RatePolicy
-from crowd.delivery.awaited import Ending
+from crowd.delivery.awaited import WaitResult
 from crowd.model.errors import BacklogFullError
-from crowd.model.idempotency import Replayed
+from crowd.model.idempotency import DuplicateResult
 from crowd.model.message import Position
 from crowd.producers.door.asked import Reason
 
@@ -61,7 +61,7 @@ def test_non_browser_client_gets_usual_response(door, ask, headers):
 
 def test_replayed_form_is_redirected_to_thanks_page(door, ask):
     producer = ask(BROWSER, b"Idempotency-Key: one")
-    door.message_log.offered[-1][-1].callback(Replayed(Position(4)))
+    door.message_log.offered[-1][-1].callback(DuplicateResult(Position(4)))
     status, headers = only(producer)
     assert (status, headers[b"Idempotent-Replayed"]) == (303, b"true")
 
@@ -88,7 +88,7 @@ def test_rejected_form_is_redirected_to_sorry_page(make_door, post):
 
 def test_consumer_response_takes_precedence_over_redirect(door, ask):
     """The redirect is used only if the wait ends without a response."""
-    for ending, expected in ((Ending("delivered", 201, (), b""), 201), (None, 303)):
+    for ending, expected in ((WaitResult("delivered", 201, (), b""), 201), (None, 303)):
         producer = ask(BROWSER, b"Prefer: wait=10")
         door.message_log.answer_all()
         door.waits.asked[-1][-1].callback(ending)

@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.address import IPv6Address
 from twisted.logger import formatEvent, globalLogPublisher
 
-from crowd.http.server.proxies import Proxies
+from crowd.http.server.proxies import TrustedProxies
 from crowd.model.message import EVENT_MARK
 
 CLAIMS = (
@@ -34,7 +34,7 @@ def lines_of(fields):
 @pytest.mark.parametrize("networks", [None, ("10.0.0.0/8", "unix")])
 def test_forwarded_host_and_scheme_from_untrusted_peer_are_dropped(make_door, post, networks):
     """APIs build links and redirects from them. X-Forwarded-For, Via and the rest are kept."""
-    proxies = networks and Proxies(networks, "X-Forwarded-For")
+    proxies = networks and TrustedProxies(networks, "X-Forwarded-For")
     door = make_door(proxies=proxies)
     producer = door.connect()
     for _ in range(2):  # the second request uses the header cache
@@ -51,7 +51,7 @@ def test_forwarded_host_and_scheme_from_untrusted_peer_are_dropped(make_door, po
 
 
 def test_forwarding_headers_from_trusted_proxy_are_kept(make_door, post):
-    door = make_door(proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"))
+    door = make_door(proxies=TrustedProxies(("192.0.2.0/24",), "X-Forwarded-For"))
     door.connect().send(post(b"/leads", b"x", *CLAIMS, *PLAIN))
     (message,) = door.message_log.messages
     expected = [b"Host: crowd.test", *CLAIMS, *PLAIN, b"Content-Length: 1"]
@@ -61,7 +61,7 @@ def test_forwarding_headers_from_trusted_proxy_are_kept(make_door, post):
 
 def test_lookalike_forwarding_headers_are_dropped(make_door, post):
     """CGI-like servers treat X_Forwarded_For as X-Forwarded-For (RFC 3875, 4.1.18)."""
-    door = make_door(proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"))
+    door = make_door(proxies=TrustedProxies(("192.0.2.0/24",), "X-Forwarded-For"))
     door.connect().send(post(b"/leads", b"x", *TWINS, b"X_Forward: a", b"My_X_Forwarded_For: b"))
     (message,) = door.message_log.messages
     assert lines_of(message.headers) == [

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.model.errors import KeyReusedError
-from crowd.model.idempotency import DIGEST_BYTES, DIGESTS_BYTES, NAME_BYTES, Replayed
+from crowd.model.idempotency import DIGEST_BYTES, DIGESTS_BYTES, NAME_BYTES, DuplicateResult
 from crowd.producers.idempotency import digests_of, owner_of, read_key
 
 UUID = b"8e03978e-40d5-43dd-bc93-6894a57f9324"
@@ -151,7 +151,7 @@ def test_replay_repeats_first_response_with_replayed_header(door, post):
     producer.send(post(b"/leads", b"x", b"Idempotency-Key: k") * 2)
     (_, _, first), (_, _, second) = door.message_log.offered
     first.callback(18)
-    second.callback(Replayed(18))
+    second.callback(DuplicateResult(18))
     door.turn()
     one, other = producer.answers
     assert one.fields[b"crowd-message-id"] == b"0123abcd-0000000000000012"

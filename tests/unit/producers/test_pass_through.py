@@ -14,8 +14,8 @@ from twisted.internet.task import Clock
 from crowd.config.file import from_text
 from crowd.http.long_lived import GOING_AWAY
 from crowd.http.server.limits import SLICE_BYTES, WebLimits
-from crowd.http.server.listener import Producers
-from crowd.producers.ingress import Behind, Routes
+from crowd.http.server.listener import ProducerFactory
+from crowd.producers.ingress import IngressBackend, RouterBuilder
 from crowd.producers.pass_through_slots import PassThroughSlots, SlotKind
 from crowd.producers.upstream import Upstreams
 from tests.unit.http.client.rig import Endpoint, UpstreamSide
@@ -95,11 +95,11 @@ class Proxy:
     def __init__(self, passed="", stored="", *, requests=4, streams=2, **limits):
         self.clock, self.log, self.endpoint = Clock(), FakeMessageLog(), Endpoint()
         self.slots = PassThroughSlots(requests, streams)
-        behind = Behind(self.log, FakeStandings(), FakeWaits())
-        routes = Routes(self.clock, behind, 1, b"node", slots=self.slots)
+        behind = IngressBackend(self.log, FakeStandings(), FakeWaits())
+        routes = RouterBuilder(self.clock, behind, 1, b"node", slots=self.slots)
         routes.upstreams = Upstreams(self.clock, 1, lambda *_: self.endpoint)
         configuration = from_text(CONFIGURATION.format(passed=passed, stored=stored), "test")
-        self.server = Producers(
+        self.server = ProducerFactory(
             self.clock, routes.router(configuration), WebLimits(**limits), lambda: 0.0
         )
         self.server.start()

@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 
 from crowd.delivery.secrets import READ_AGAIN_S
 from crowd.http.client.failure import FailureKind
-from crowd.http.server.proxies import Proxies
+from crowd.http.server.proxies import TrustedProxies
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import Message
 from crowd.producers.upstream import Upstreams
@@ -515,7 +515,7 @@ def test_removed_upstream_closes_after_in_flight_read_finishes(door, ask):
 
 def test_client_address_from_trusted_proxy_is_appended(make_door):
     """As for a delivery, the last element of the list is the client."""
-    door = make_door(proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"))
+    door = make_door(proxies=TrustedProxies(("192.0.2.0/24",), "X-Forwarded-For"))
     reader = door.connect()
     reader.send(get(b"/api/a", b"X-Forwarded-For: 203.0.113.9, 198.51.100.7"))
     lines = door.endpoint.succeed().taken().split(b"\r\n")

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from crowd.config.policy import ContentPolicy, CorsPolicy, KeyPolicy, Policy, RatePolicy
-from crowd.http.server.proxies import Proxies
+from crowd.http.server.proxies import TrustedProxies
 from crowd.model.errors import BacklogFullError
 from crowd.model.message import Position
 from crowd.producers.door.asked import Reason
@@ -356,7 +356,7 @@ def test_rate_limited_producer_gets_429_with_retry_after(make_door, post):
 def test_guesses_with_large_bodies_are_limited_by_forwarded_address(make_door, post):
     behind = make_door(
         policies=[msgspec.structs.replace(KEYS, rate=RatePolicy(1.0, 1, "address"))],
-        proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"),
+        proxies=TrustedProxies(("192.0.2.0/24",), "X-Forwarded-For"),
     )
     statuses = []
     for client in (b"203.0.113.5", b"203.0.113.6", b"203.0.113.5"):
@@ -370,7 +370,7 @@ def test_guesses_with_large_bodies_are_limited_by_forwarded_address(make_door, p
 def test_address_from_trusted_proxy_is_stored_and_rate_limited(make_door, post):
     behind = make_door(
         policies=[Policy("/leads", rate=RatePolicy(1.0, 1, "address"))],
-        proxies=Proxies(("192.0.2.0/24",), "X-Forwarded-For"),
+        proxies=TrustedProxies(("192.0.2.0/24",), "X-Forwarded-For"),
     )
     producer = behind.connect()
     for client in (b"203.0.113.5", b"203.0.113.6", b"203.0.113.5"):

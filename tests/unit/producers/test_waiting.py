@@ -8,9 +8,9 @@ from hashlib import sha256
 import pytest
 
 from crowd.config.policy import CertificatePolicy, CorsPolicy, KeyPolicy, Policy, RatePolicy
-from crowd.delivery.awaited import Ending
+from crowd.delivery.awaited import WaitResult
 from crowd.model.errors import NoQuorumError
-from crowd.model.idempotency import Replayed
+from crowd.model.idempotency import DuplicateResult
 from crowd.model.message import Position
 from crowd.producers.waiting import CONDITIONAL_S, GONE_S
 
@@ -19,7 +19,7 @@ SHOWN = b"Authorization: Bearer crowd_one"
 PAGE = b"Origin: https://shop.example"
 CORS = CorsPolicy(("https://shop.example",), ("Authorization",), ("Location",), False, 600)
 ID = b"0123abcd-%016x"
-CREATED = Ending(
+CREATED = WaitResult(
     "delivered", 201, ((b"Content-Type", b"a/b"), (b"Location", b"/made"), (b"Via", b"1.1 crowd")),
     b"made",
 )  # fmt: skip
@@ -78,7 +78,7 @@ def test_waiting_producer_gets_consumer_response(waiting, post):
 
 def test_dead_letter_response_is_returned_unchanged(waiting, post):
     producer = accepted(waiting, post, b"Prefer: wait=10")
-    waiting.waits.asked[0][3].callback(Ending("dead", 422, ((b"A", b"b"),), b"no"))
+    waiting.waits.asked[0][3].callback(WaitResult("dead", 422, ((b"A", b"b"),), b"no"))
     (answer,) = producer.answers
     assert (answer.status, answer.body) == (422, b"no")
     assert answer.fields[b"crowd-state"] == b"dead"
@@ -88,7 +88,7 @@ def test_dead_letter_response_is_returned_unchanged(waiting, post):
 def test_204_and_304_have_no_content_length(waiting, post, status):
     """RFC 9110, 8.6 and 15.4.5: a 204 must not have one, and 0 would be wrong for a 304."""
     producer = accepted(waiting, post, b"Prefer: wait=10")
-    waiting.waits.asked[0][3].callback(Ending("delivered", status, ((b"ETag", b'"a"'),), b""))
+    waiting.waits.asked[0][3].callback(WaitResult("delivered", status, ((b"ETag", b'"a"'),), b""))
     (answer,) = producer.answers
     assert answer.status == status
     assert b"content-length" not in answer.fields
@@ -98,7 +98,7 @@ def test_204_and_304_have_no_content_length(waiting, post, status):
 def test_205_has_empty_body(waiting, post):
     """RFC 9110, 15.3.6: this holds regardless of what the consumer sends."""
     producer = accepted(waiting, post, b"Prefer: wait=10")
-    waiting.waits.asked[0][3].callback(Ending("delivered", 205, (), b"made"))
+    waiting.waits.asked[0][3].callback(WaitResult("delivered", 205, (), b"made"))
     (answer,) = producer.answers
     assert (answer.status, answer.body) == (205, b"")
     assert answer.fields[b"content-length"] == b"0"
@@ -108,8 +108,8 @@ def test_205_has_empty_body(waiting, post):
     ("ending", "state"),
     [
         (None, b"accepted"),
-        (Ending("delivered"), b"delivered"),
-        (Ending("settled"), b"settled"),
+        (WaitResult("delivered"), b"delivered"),
+        (WaitResult("settled"), b"settled"),
     ],
 )
 def test_wait_without_response_returns_200_with_status_location(waiting, post, ending, state):
@@ -164,7 +164,7 @@ def test_conditional_write_waits_without_prefer(door, post, condition):
     assert producer.answers == []
     ((_, _, within_s, ended),) = door.waits.asked
     assert within_s == CONDITIONAL_S
-    ended.callback(Ending("dead", 412, (), b"changed"))
+    ended.callback(WaitResult("dead", 412, (), b"changed"))
     (answer,) = producer.answers
     assert (answer.status, answer.body) == (412, b"changed")
     assert answer.fields[b"crowd-state"] == b"dead"
@@ -178,9 +178,9 @@ def test_conditional_write_waits_without_prefer(door, post, condition):
     ("ending", "status", "state"),
     [
         (None, 202, b"accepted"),
-        (Ending("dead", 0, (), b""), 202, b"dead"),
-        (Ending("settled", 0, (), b""), 202, b"settled"),
-        (Ending("delivered", 0, (), b""), 200, b"delivered"),
+        (WaitResult("dead", 0, (), b""), 202, b"dead"),
+        (WaitResult("settled", 0, (), b""), 202, b"settled"),
+        (WaitResult("delivered", 0, (), b""), 200, b"delivered"),
     ],
 )
 def test_conditional_write_gets_200_only_if_delivered(door, post, ending, status, state):
@@ -225,7 +225,7 @@ def test_rejected_message_does_not_start_wait(waiting, post):
 def test_repeated_key_waits_for_original_message(waiting, post):
     producer = waiting.connect()
     producer.send(post(b"/leads", b"x", b"Prefer: wait=10", b"Idempotency-Key: k"))
-    waiting.message_log.offered[0][2].callback(Replayed(Position(4)))
+    waiting.message_log.offered[0][2].callback(DuplicateResult(Position(4)))
     assert waiting.waits.asked[0][0] == 4
     waiting.waits.asked[0][3].callback(CREATED)
     (answer,) = producer.answers
@@ -309,7 +309,7 @@ def test_route_cors_headers_replace_consumer_cors_headers(make_door, post):
     door = make_door(policies=[Policy("/leads", ("POST",), cors=CORS, wait_s=9.0)])
     producer = accepted(door, post, b"Prefer: wait=5", PAGE)
     headers = ((b"Access-Control-Allow-Origin", b"*"), (b"X-A", b"b"))
-    door.waits.asked[0][3].callback(Ending("delivered", 200, headers, b""))
+    door.waits.asked[0][3].callback(WaitResult("delivered", 200, headers, b""))
     (answer,) = producer.answers
     origins = [v for name, v in answer.headers if name == b"Access-Control-Allow-Origin"]
     assert origins == [b"https://shop.example"]
@@ -325,7 +325,7 @@ def fronted(make_door):
     return make_door(policies=[Policy("/leads", wait_s=10.0, answer="upstream")])
 
 
-@pytest.mark.parametrize("ending", [CREATED, Ending("delivered", 422, ((b"A", b"b"),), b"no")])
+@pytest.mark.parametrize("ending", [CREATED, WaitResult("delivered", 422, ((b"A", b"b"),), b"no")])
 def test_upstream_response_is_returned_without_prefer(fronted, post, ending):
     producer = accepted(fronted, post)
     assert producer.answers == []
@@ -343,7 +343,7 @@ def test_upstream_response_is_returned_without_prefer(fronted, post, ending):
     assert b"Preference-Applied" not in fields
 
 
-@pytest.mark.parametrize("ending", [None, Ending("delivered")])
+@pytest.mark.parametrize("ending", [None, WaitResult("delivered")])
 def test_fallback_response_has_no_location(fronted, post, ending):
     """A client could mistake `Location` for the URL of the resource it created."""
     producer = accepted(fronted, post)
@@ -371,7 +371,7 @@ def test_unconfirmed_conditional_write_gets_202_on_upstream_response_route(front
 def test_repeated_key_gets_retained_upstream_response(fronted, post):
     producer = fronted.connect()
     producer.send(post(b"/leads", b"x", b"Idempotency-Key: k"))
-    fronted.message_log.offered[0][2].callback(Replayed(Position(4)))
+    fronted.message_log.offered[0][2].callback(DuplicateResult(Position(4)))
     fronted.waits.asked[0][3].callback(CREATED)
     (answer,) = producer.answers
     assert (answer.status, answer.fields[b"idempotent-replayed"]) == (201, b"true")
@@ -380,7 +380,7 @@ def test_repeated_key_gets_retained_upstream_response(fronted, post):
 def test_all_set_cookie_headers_are_returned(fronted, post):
     producer = accepted(fronted, post)
     cookies = ((b"Set-Cookie", b"a=b"), (b"Set-Cookie", b"c=d"))
-    fronted.waits.asked[0][3].callback(Ending("delivered", 303, cookies, b""))
+    fronted.waits.asked[0][3].callback(WaitResult("delivered", 303, cookies, b""))
     (answer,) = producer.answers
     assert tuple(field for field in answer.headers if field[0] == b"Set-Cookie") == cookies
 

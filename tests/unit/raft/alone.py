@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from crowd.model.errors import DamagedEntryError
 from crowd.raft import guard
 from crowd.raft.guard import GuardedRaft
-from crowd.raft.wire import AppendEntries, NextIndex, PreVote, PreVoteAnswer, ResponseVote
+from crowd.raft.wire import AppendEntries, NextIndex, PreVote, PreVoteResponse, ResponseVote
 
 
 class FakeJournal:
@@ -231,7 +231,7 @@ class Member:
         """Win the pre-vote and become a candidate whose own vote is durable."""
         self.wait(2)
         for name, question in self.take(PreVote):
-            answer = PreVoteAnswer(question.term, granted=True, commit_index=1, commit_term=0)
+            answer = PreVoteResponse(question.term, granted=True, commit_index=1, commit_term=0)
             self.raft.receive(name, answer)
         return self.wait(0.01).sync()
 

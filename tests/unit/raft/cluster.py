@@ -14,24 +14,24 @@ from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 
 from crowd.model.command import (
-    Burial,
-    Bury,
+    AddMember,
     Define,
     Demote,
-    Enroll,
-    Expel,
+    LetterPayload,
+    MakeLetters,
     Promote,
+    RemoveMember,
     Settle,
     read_command,
     split_entry,
 )
 from crowd.model.definition import ConsumerDefinition, Retry, RouteDefinition
 from crowd.raft import guard
-from crowd.raft.compaction import Pace
+from crowd.raft.compaction import CheckpointInterval
 from crowd.raft.engine import Engine
 from crowd.raft.letters import LetterStore
 from crowd.raft.ports import REGULAR
-from crowd.raft.seams import Bounds, Identity, Seams, Space
+from crowd.raft.seams import EngineDependencies, EngineLimits, Identity, Space
 from crowd.raft.storage import open_storage
 from crowd.raft.wire import objection
 from tests.unit.raft.journal.fakes import FaultyFileSystem, ManualWriter
@@ -43,9 +43,9 @@ REST_API = ConsumerDefinition(
     timeout_us=1_000_000, order="none", from_="now", retry=Retry(1, 2.0, 10, 100),
     backlog_bytes=1 << 30, when_full="refuse",
 )  # fmt: skip
-BRISK = Pace(entries=10, size_bytes=1 << 20)
+BRISK = CheckpointInterval(entries=10, size_bytes=1 << 20)
 """Checkpoint frequency that is high enough for a short test."""
-CHANGES = (Enroll, Promote, Demote, Expel)
+CHANGES = (AddMember, Promote, Demote, RemoveMember)
 
 
 class FakeLinks:
@@ -181,7 +181,15 @@ class Cluster:
     The first `size` members bootstrap the cluster and list each other in their configuration files.
     """
 
-    def __init__(self, size=3, seed=1, *, pace=Pace(), retention_us=0, segment_bytes=1 << 14):  # noqa: B008
+    def __init__(
+        self,
+        size=3,
+        seed=1,
+        *,
+        pace=CheckpointInterval(),  # noqa: B008
+        retention_us=0,
+        segment_bytes=1 << 14,
+    ):
         self.clock = Clock()
         self.clock.advance(1000)
         self.chance = random.Random(seed)
@@ -223,7 +231,7 @@ class Cluster:
             )  # fmt: skip
 
         alone = list(peers) == [name]
-        seams = Seams(
+        seams = EngineDependencies(
             open_storage=open_disk,
             make_links=None if alone else partial(FakeLinks, self.wires),
             space=lambda: self.space,
@@ -236,7 +244,7 @@ class Cluster:
             self.chance,
             Identity(name, "leads", files_members),
             seams,
-            Bounds(5.0, 1 << 30, self.retention_us, checkpoints=self.pace),
+            EngineLimits(5.0, 1 << 30, self.retention_us, checkpoints=self.pace),
         )
         define = Define(name, b"f" * 32, *self.definitions)
         engine.want("file", lambda ledger: name in ledger.file_hashes, lambda: define)
@@ -340,8 +348,10 @@ class Cluster:
         for position in positions:
             place = leader.ledger.place(position)
             message = leader.message(place.index, place.offset)
-            letter_payloads.append(Burial(position, "dead", "answer", 400, "no", 1, 0, 0, message))
-        assert leader.propose(Bury(consumer=1, letters=tuple(letter_payloads)))
+            letter_payloads.append(
+                LetterPayload(position, "dead", "answer", 400, "no", 1, 0, 0, message)
+            )
+        assert leader.propose(MakeLetters(consumer=1, letters=tuple(letter_payloads)))
         return self
 
     def make_new_letters(self, count, body=b"letter" * 50, *, wait=True):

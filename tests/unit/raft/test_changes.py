@@ -4,9 +4,9 @@ import itertools
 
 import pytest
 
-from crowd.model.command import Enroll, Expel, Promote
+from crowd.model.command import AddMember, Promote, RemoveMember
 from crowd.raft.ports import Role
-from crowd.raft.wire import PreVote, PreVoteAnswer, RequestVote, ResponseVote, TimeoutNow
+from crowd.raft.wire import PreVote, PreVoteResponse, RequestVote, ResponseVote, TimeoutNow
 from tests.unit.raft.alone import FakeJournal, Member
 from tests.unit.raft.cluster import BRISK, Cluster
 
@@ -117,7 +117,7 @@ def test_leader_transfers_leadership_before_its_removal(cluster):
     assert handed[0] == leader
     assert voters(cluster) == set(cluster.names) - {leader}
     ((_, expelled),) = cluster.changes(cluster.leader)
-    assert (type(expelled), expelled.name) == (Expel, leader)
+    assert (type(expelled), expelled.name) == (RemoveMember, leader)
     cluster.run(3)
     all_accepted([h for h in outcomes if h and isinstance(h[0], int)])
     cluster.crash(leader)
@@ -181,7 +181,7 @@ def steps(cluster):
             continue
         if isinstance(change, Promote):
             now.add(change.name)
-        elif not isinstance(change, Enroll):
+        elif not isinstance(change, AddMember):
             now.discard(change.name)
         effective = index
         found.append(set(now))
@@ -226,7 +226,7 @@ def test_d14_next_change_waits_until_majority_has_previous_one(cluster):
     leader, (one, two) = cluster.leader, cluster.followers
     kept = stall_config_writes(cluster, (one, two))
     add(cluster, "d").run(4)
-    assert {type(change) for _, change in cluster.changes(leader)} == {Enroll}
+    assert {type(change) for _, change in cluster.changes(leader)} == {AddMember}
     assert not cluster.engines[leader].raft.config_is_committed
     kept.pop()()
     cluster.run(4)
@@ -356,7 +356,7 @@ def test_d14_prevote_is_refused_to_candidate_with_older_configuration():
     member.roster = 9
     for roster, granted in ((8, False), (9, True)):
         member.raft.receive("b", PreVote(term=9, last_index=20, last_term=2, roster=roster))
-        ((_, response),) = member.take(PreVoteAnswer)
+        ((_, response),) = member.take(PreVoteResponse)
         assert response.granted is granted
 
 
@@ -369,7 +369,7 @@ def test_d14_refused_candidate_learns_commit_index():
     journal.term = 2
     member = Member(journal=journal).wait(2)
     assert member.raft.commit_index == 1
-    member.raft.receive("b", PreVoteAnswer(term=2, granted=False, commit_index=4, commit_term=2))
+    member.raft.receive("b", PreVoteResponse(term=2, granted=False, commit_index=4, commit_term=2))
     assert member.raft.commit_index == 4
     member.raft.tick()
     assert member.applied == [2, 3, 4]
@@ -381,7 +381,7 @@ def test_d14_commit_index_from_divergent_log_is_ignored(index, term):
     for place in range(2, 6):
         journal.add(b"\x00change", place, 2)
     member = Member(journal=journal)
-    response = PreVoteAnswer(term=2, granted=False, commit_index=index, commit_term=term)
+    response = PreVoteResponse(term=2, granted=False, commit_index=index, commit_term=term)
     member.raft.receive("b", response)
     assert member.raft.commit_index == 1
 
@@ -417,7 +417,7 @@ def test_d14_candidate_restarts_prevote_after_configuration_change():
         ("b", term + 1, 1), ("c", term + 1, 1),
     ]  # fmt: skip
     for name, request in requests:
-        response = PreVoteAnswer(request.term, granted=True, commit_index=1, commit_term=0)
+        response = PreVoteResponse(request.term, granted=True, commit_index=1, commit_term=0)
         member.raft.receive(name, response)
     member.wait(0.01).sync()
     member.raft.receive("b", ResponseVote(term=term + 1))
@@ -428,7 +428,7 @@ def test_d14_candidate_restarts_prevote_after_configuration_change():
 def test_d14_configuration_change_discards_collected_prevotes(gone):
     member = Member(("b", "c", "d")).wait(2)
     ((_, request), *_) = member.take(PreVote)
-    response = PreVoteAnswer(request.term, granted=True, commit_index=1, commit_term=0)
+    response = PreVoteResponse(request.term, granted=True, commit_index=1, commit_term=0)
     member.raft.receive("d", response)
     member.expel(gone).wait(0.01)
     assert member.raft.role is Role.FOLLOWER

@@ -3,7 +3,7 @@
 import pytest
 
 from crowd.model.errors import PeerRejectedError
-from crowd.raft.membership import Roster, Seat, encode_raft_config
+from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
 from tests.unit.raft.test_membership import hello, member
 
 
@@ -13,8 +13,11 @@ def journal(text):
 
 def roster(index, **seats):
     """Build a roster from name=(journal, joining index); an empty journal is a learner's."""
-    made = (Seat(n, "", journal(j) if j else b"", since) for n, (j, since) in sorted(seats.items()))
-    return encode_raft_config("leads", Roster(index, 1, tuple(made)))
+    made = (
+        ConfiguredMember(n, "", journal(j) if j else b"", since)
+        for n, (j, since) in sorted(seats.items())
+    )
+    return encode_raft_config("leads", RaftConfiguration(index, 1, tuple(made)))
 
 
 BORN = roster(3, a=("a1", 3), b=("b1", 3), c=("c1", 3))

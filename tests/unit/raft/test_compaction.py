@@ -13,8 +13,8 @@ from crowd.raft.compaction import (
     IDLE_S,
     ROUNDS_MAX,
     SIZE_FACTOR,
+    CheckpointInterval,
     Compaction,
-    Pace,
 )
 from crowd.raft.seams import Space
 from tests.unit.raft.cluster import BRISK, Cluster
@@ -64,7 +64,7 @@ class Log:
         return b"\x00command", index, 1
 
 
-def compaction(*checkpoints, pace=Pace(10, 1000), retention_us=0):  # noqa: B008
+def compaction(*checkpoints, pace=CheckpointInterval(10, 1000), retention_us=0):  # noqa: B008
     return Compaction(State(), Log(), Store(*checkpoints), pace=pace, retention_us=retention_us)
 
 
@@ -237,7 +237,11 @@ def test_i7_log_and_ledger_size_are_independent_of_message_count(cluster):
 
 def test_i5_checkpoint_timing_does_not_affect_ledger_digest():
     cluster = Cluster()
-    for name, pace in (("a", BRISK), ("b", Pace(17, 1 << 20)), ("c", Pace())):
+    for name, pace in (
+        ("a", BRISK),
+        ("b", CheckpointInterval(17, 1 << 20)),
+        ("c", CheckpointInterval()),
+    ):
         cluster.pace = pace
         cluster.start(name)
     cluster.run(4).fill(70).converge()

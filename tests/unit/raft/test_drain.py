@@ -15,8 +15,8 @@ from crowd.raft.drain import (
     STALLED_S,
     WAIT_MAX_S,
     WAIT_MIN_S,
+    BacklogLevel,
     DrainRate,
-    Level,
     wait_s,
     with_jitter,
 )
@@ -73,7 +73,7 @@ def test_retry_after_equals_stall_duration_up_to_60s(figures, still_s, wait):
     drain = drained(*figures)
     assert drain.rate == 0
     assert drain.still_s == still_s
-    assert Level(10, 10, drain.rate, 1, drain.still_s).wait_s == wait
+    assert BacklogLevel(10, 10, drain.rate, 1, drain.still_s).wait_s == wait
 
 
 def test_idle_time_does_not_lower_drain_rate():
@@ -110,16 +110,19 @@ def test_frequent_samples_keep_rate_accurate_and_memory_limited():
     ],
 )
 def test_retry_after_is_excess_plus_margin_divided_by_rate(held, bound, rate, least, wait):
-    level = Level(held, bound, rate, least)
+    level = BacklogLevel(held, bound, rate, least)
     assert level.is_full
     assert level.wait_s == wait
 
 
 def test_retry_after_is_longest_wait_among_full_backlogs():
     """A limit of 0 means unlimited."""
-    assert wait_s([Level(9, 10, 1.0), Level(10**9, 0, 0.0)]) == 0
+    assert wait_s([BacklogLevel(9, 10, 1.0), BacklogLevel(10**9, 0, 0.0)]) == 0
     assert wait_s([]) == 0
-    assert wait_s([Level(10, 10, 0.1), Level(10, 10, 1.0), Level(9, 10, 0.0)]) == 10
+    assert (
+        wait_s([BacklogLevel(10, 10, 0.1), BacklogLevel(10, 10, 1.0), BacklogLevel(9, 10, 0.0)])
+        == 10
+    )
 
 
 @given(
@@ -129,7 +132,7 @@ def test_retry_after_is_longest_wait_among_full_backlogs():
     st.integers(1, 1 << 24),
 )
 def test_retry_after_is_within_limits_and_covers_excess(held, bound, rate, least):
-    level = Level(held, bound, rate, least)
+    level = BacklogLevel(held, bound, rate, least)
     wait = level.wait_s
     assert WAIT_MIN_S <= wait <= WAIT_MAX_S
     if rate and wait < WAIT_MAX_S:

@@ -17,7 +17,14 @@ from crowd.raft.engine import DELIVERY_LEASE_S, LEASE_S
 from crowd.raft.ports import Role
 from crowd.raft.proposer import IN_FLIGHT_MAX
 from crowd.raft.seams import Space
-from crowd.raft.wire import AppendEntries, NextIndex, Offer, RequestVote, ResponseVote, TimeoutNow
+from crowd.raft.wire import (
+    AppendEntries,
+    ForwardedProposal,
+    NextIndex,
+    RequestVote,
+    ResponseVote,
+    TimeoutNow,
+)
 from tests.unit.raft.cluster import LEADS, REST_API, Cluster
 
 
@@ -141,7 +148,7 @@ def test_duplicate_proposal_is_accepted_once(cluster):
     send = cluster.wires.send
 
     def doubled(one, two, message):
-        if isinstance(message, Offer):
+        if isinstance(message, ForwardedProposal):
             send(one, two, message)
             cluster.engines[cluster.leader]._appended.clear()
         return send(one, two, message)
@@ -491,7 +498,7 @@ def test_malformed_forwarded_proposal_is_not_appended(cluster):
     """D13: the leader disconnects the sender and keeps running."""
     leader, peer = cluster.leader, cluster.followers[0]
     before = cluster.journals[leader].last_index
-    cluster.engines[leader].peer_message(peer, Offer(command=b"\xff\x00garbage"))
+    cluster.engines[leader].peer_message(peer, ForwardedProposal(command=b"\xff\x00garbage"))
     assert frozenset((leader, peer)) not in cluster.wires.up
     assert cluster.journals[leader].last_index == before
     cluster.converge()

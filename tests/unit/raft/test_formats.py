@@ -9,10 +9,10 @@ from crowd.ledger import Ledger
 from crowd.model.command import (
     FORMAT,
     NO_FILE,
-    Birth,
+    BootstrapCluster,
     Define,
     Member,
-    Once,
+    OperatorRequest,
     RaiseFormat,
     Settle,
     decode_command,
@@ -21,9 +21,9 @@ from crowd.model.command import (
     split_entry,
 )
 from crowd.model.definition import ROUTES_MAX, RouteDefinition
-from crowd.raft.formats import Formats, needs
+from crowd.raft.formats import FormatGate, needs
 from crowd.raft.ports import REGULAR
-from crowd.raft.wire import Offer
+from crowd.raft.wire import ForwardedProposal
 from tests.unit.raft.cluster import REST_API
 
 LATER = FORMAT + 1
@@ -33,7 +33,7 @@ def using(*names):
     """Return an operator's command that defines a consumer with these options."""
     given = tuple((name, "true") for name in names)
     consumer = msgspec.structs.replace(REST_API, name="audit", options=given)
-    return Once(b"o" * 16, Define("a", NO_FILE, (), (consumer,)))
+    return OperatorRequest(b"o" * 16, Define("a", NO_FILE, (), (consumer,)))
 
 
 @pytest.fixture
@@ -41,13 +41,13 @@ def ledger():
     ledger = Ledger()
     ledger.skip(1, 0)
     members = tuple(Member(name, f"{name}:1", name.encode() * 16) for name in "abc")
-    ledger.apply(2, 1, 5, Birth("leads", "0123abcd", members, 1))
+    ledger.apply(2, 1, 5, BootstrapCluster("leads", "0123abcd", members, 1))
     return ledger
 
 
 @pytest.fixture
 def formats(ledger):
-    formats = Formats("a", ledger)
+    formats = FormatGate("a", ledger)
     formats.heard("b", FORMAT)
     formats.heard("c", FORMAT)
     return formats
@@ -199,7 +199,7 @@ def test_old_member_receives_no_unsupported_command_until_upgraded(cluster):
     cluster.run(3)
     ask(cluster, requester)
     leader = cluster.engines[cluster.leader]
-    leader.peer_message(requester, Offer(b"\x82\x08\x02"))
+    leader.peer_message(requester, ForwardedProposal(b"\x82\x08\x02"))
     cluster.converge()
     assert not known(cluster, old)
     assert f"{old} runs an older crowd" in cluster.engines[requester].formats.waiting

@@ -17,7 +17,7 @@ from crowd.raft.wire import (
     AppendEntries,
     NextIndex,
     PreVote,
-    PreVoteAnswer,
+    PreVoteResponse,
     RequestVote,
     ResponseVote,
     TimeoutNow,
@@ -252,11 +252,11 @@ def test_l5_stale_leader_is_rejected_with_current_term():
 def test_l5_a_follower_with_a_live_leader_grants_no_pre_vote():
     member = Member().append(term=5).sync()
     member.raft.receive("c", PreVote(term=6, last_index=9, last_term=5, roster=0))
-    ((_, response),) = member.take(PreVoteAnswer)
+    ((_, response),) = member.take(PreVoteResponse)
     assert not response.granted
     member.wait(guard.ELECTION_MIN_S + 0.01)
     member.raft.receive("c", PreVote(term=6, last_index=9, last_term=5, roster=0))
-    assert member.take(PreVoteAnswer)[-1][1].granted
+    assert member.take(PreVoteResponse)[-1][1].granted
 
 
 def test_l5_a_leader_without_a_majority_steps_down():
@@ -327,7 +327,7 @@ def impossible(term):
             RequestVote(far, 9, 1, 0),
             ResponseVote(far),
             PreVote(far, 9, 1, 0),
-            PreVoteAnswer(far, False, 1, 0),
+            PreVoteResponse(far, False, 1, 0),
             TimeoutNow(far),
         ],
         "a log of a later term": [

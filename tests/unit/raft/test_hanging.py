@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 from crowd.model.errors import StorageFailedError
 from crowd.raft.engine import LEASE_S
 from crowd.raft.guard import DEFERRED_MAX
-from crowd.raft.lag import Lag
+from crowd.raft.lag import SlowDiskDetector
 from crowd.raft.room import PENDING_BYTES_MAX
 from crowd.raft.wire import AppendEntries, Fetch
 from tests.unit.raft.alone import Member
@@ -61,7 +61,7 @@ def test_leader_stays_when_one_follower_is_also_stalled():
 
 
 def test_slow_disk_that_makes_progress_is_not_stalled():
-    lag = Lag()
+    lag = SlowDiskDetector()
     assert not any(lag.look(durable, durable + 5) for durable in range(20))
     assert [lag.look(19, 24) for _ in range(3)] == [False, True, True]
     assert not lag.look(19, 19)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from crowd.model.command import Define
-from crowd.model.definition import KeyBounds
-from crowd.model.idempotency import DIGESTS_BYTES, Replayed
+from crowd.model.definition import KeyLimits
+from crowd.model.idempotency import DIGESTS_BYTES, DuplicateResult
 from crowd.raft.guard import LEADER_FALLBACK_S
 from crowd.raft.ports import Role
 from crowd.raft.wire import ResponseVote
@@ -19,7 +19,7 @@ WINDOW_S = 60
 @pytest.fixture
 def cluster():
     cluster = Cluster().start().run(3)
-    bounds = KeyBounds(WINDOW_S * 1_000_000, 100_000)
+    bounds = KeyLimits(WINDOW_S * 1_000_000, 100_000)
     define = Define("a", b"g" * 32, (LEADS,), (REST_API,), bounds)
     cluster.engines["a"].want(
         "keys", lambda ledger: ledger.file_hashes.get("a") == b"g" * 32, lambda: define
@@ -42,7 +42,7 @@ def is_remembered_for_its_window(cluster):
     cluster.run(WINDOW_S * 2, 0.1)
     cluster.fill(1)
     cluster.fill(1)
-    return again == Replayed(first) and not isinstance(post(cluster), Replayed)
+    return again == DuplicateResult(first) and not isinstance(post(cluster), DuplicateResult)
 
 
 def test_key_window_is_correct_after_days_of_downtime(cluster):
@@ -50,7 +50,7 @@ def test_key_window_is_correct_after_days_of_downtime(cluster):
     cluster.crash("a", "b", "c")
     cluster.clock.advance(3 * 86_400)
     cluster.start().run(3)
-    assert not isinstance(post(cluster), Replayed), "that was three days ago"
+    assert not isinstance(post(cluster), DuplicateResult), "that was three days ago"
     cluster.run(WINDOW_S * 2, 0.1)
     assert is_remembered_for_its_window(cluster)
 

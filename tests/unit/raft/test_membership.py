@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 from crowd.model.command import FORMAT, Demote, Promote
 from crowd.model.errors import DamagedError, MalformedError
 from crowd.raft.membership import (
+    ConfiguredMember,
     Membership,
     MembershipState,
-    Roster,
-    Seat,
+    RaftConfiguration,
     decode_raft_config,
     encode_raft_config,
 )
@@ -21,10 +21,12 @@ FILE = {name: f"{name}.example:2107" for name in "abc"}
 
 
 def seat(name, *, votes=True, journal_id=None, since=0):
-    return Seat(name, FILE.get(name, ""), (journal_id or ID[name]) if votes else b"", since)
+    return ConfiguredMember(
+        name, FILE.get(name, ""), (journal_id or ID[name]) if votes else b"", since
+    )
 
 
-ROSTER = Roster(0, 0, tuple(seat(name) for name in "abc"))
+ROSTER = RaftConfiguration(0, 0, tuple(seat(name) for name in "abc"))
 
 
 def member(name, memory=b"", *, journal_id=None):
@@ -114,7 +116,7 @@ def test_hello_with_configuration_of_other_cluster_is_rejected():
 def test_bootstrapped_node_ignores_configuration_in_hello():
     """Newer configurations arrive through the log, once committed."""
     b = born("b")
-    newer = Roster(9, 0, ROSTER.seats[1:])
+    newer = RaftConfiguration(9, 0, ROSTER.seats[1:])
     assert not b.arrived("a", hello("a", encode_raft_config("leads", newer)))
     b.remembered()
     assert b.roster == ROSTER
@@ -132,7 +134,7 @@ def test_d8_a_new_journal_under_an_old_name_is_a_learner_until_promoted():
     a.arrived("b", hello("b", journal_id=ID["d"]))
     assert not a.is_voter("b")
     assert "b" in a.voters  # the quorum size is unchanged, but b does not count towards it
-    promoted = Roster(9, 0, (seat("a"), seat("b", journal_id=ID["d"]), seat("c")))
+    promoted = RaftConfiguration(9, 0, (seat("a"), seat("b", journal_id=ID["d"]), seat("c")))
     for one in (a, wiped):
         assert one.follow(promoted)
         one.remembered()
@@ -161,23 +163,29 @@ def test_node_absent_from_configuration_is_outsider():
 
 def test_removed_member_is_outsider():
     c = born("c")
-    assert c.follow(Roster(9, 0, (seat("a"), seat("b"))))
+    assert c.follow(RaftConfiguration(9, 0, (seat("a"), seat("b"))))
     c.remembered()
     assert c.standing is MembershipState.OUTSIDER
     assert not c.is_voter("c")
 
 
 def test_configuration_that_is_not_newer_is_ignored():
-    a = born("a", Roster(9, 0, ROSTER.seats))
-    assert not a.follow(Roster(9, 0, ROSTER.seats[:1]))
-    assert not a.follow(Roster(8, 0, ROSTER.seats[:1]))
+    a = born("a", RaftConfiguration(9, 0, ROSTER.seats))
+    assert not a.follow(RaftConfiguration(9, 0, ROSTER.seats[:1]))
+    assert not a.follow(RaftConfiguration(8, 0, ROSTER.seats[:1]))
     a.remembered()
     assert a.voters == {"a", "b", "c"}
 
 
 def test_address_in_config_file_overrides_replicated_address():
-    moved = Roster(
-        9, 0, (seat("a"), Seat("b", "elsewhere:1", ID["b"], 0), Seat("d", "d:1", b"", 9))
+    moved = RaftConfiguration(
+        9,
+        0,
+        (
+            seat("a"),
+            ConfiguredMember("b", "elsewhere:1", ID["b"], 0),
+            ConfiguredMember("d", "d:1", b"", 9),
+        ),
     )
     a = born("a", moved)
     assert a.addresses == {"b": FILE["b"], "d": "d:1"}
@@ -204,8 +212,8 @@ def test_empty_node_dials_all_peers_in_config_file():
 
 
 def test_exactly_one_of_two_voters_dials_the_other():
-    seats = (seat("a", since=9), seat("b"), seat("c"), Seat("d", "d:1", ID["d"], 12))
-    roster = Roster(12, 0, seats)
+    seats = (seat("a", since=9), seat("b"), seat("c"), ConfiguredMember("d", "d:1", ID["d"], 12))
+    roster = RaftConfiguration(12, 0, seats)
     calls = {one: born(one, roster).dialled for one in "abcd"}
     for one in "abcd":
         for two in "abcd":
@@ -215,21 +223,21 @@ def test_exactly_one_of_two_voters_dials_the_other():
 
 def test_newer_member_dials_older_members():
     """They may not know about it yet."""
-    roster = Roster(12, 0, (seat("a", since=9), seat("b"), seat("c")))
+    roster = RaftConfiguration(12, 0, (seat("a", since=9), seat("b"), seat("c")))
     assert born("a", roster).dialled == {"b", "c"}
     assert born("b", roster).dialled == {"c"}
 
 
 def test_learner_is_dialed_by_all_members():
     """It may not know that it was added."""
-    roster = Roster(12, 0, (seat("a"), seat("b"), Seat("d", "d:1", b"", 12)))
+    roster = RaftConfiguration(12, 0, (seat("a"), seat("b"), ConfiguredMember("d", "d:1", b"", 12)))
     assert "d" in born("a", roster).dialled
     assert "d" in born("b", roster).dialled
 
 
 def test_removed_member_dials_all_members():
     """This lets it inform members that missed the removal."""
-    assert born("c", Roster(9, 0, (seat("a"), seat("b")))).dialled == {"a", "b"}
+    assert born("c", RaftConfiguration(9, 0, (seat("a"), seat("b")))).dialled == {"a", "b"}
 
 
 # --- Next configuration change ---
@@ -244,31 +252,35 @@ def test_no_change_while_all_journal_ids_match():
 
 
 def test_a_voter_with_another_journal_is_demoted_and_then_promoted():
-    a = born("a", Roster(5, 0, ROSTER.seats), present="c")
+    a = born("a", RaftConfiguration(5, 0, ROSTER.seats), present="c")
     a.arrived("b", hello("b", journal_id=ID["d"]))
     assert a.next_change(caught_up("b")) == Demote(name="b", after=5)
-    a.follow(Roster(9, 0, (seat("a"), seat("b", votes=False), seat("c"))))
+    a.follow(RaftConfiguration(9, 0, (seat("a"), seat("b", votes=False), seat("c"))))
     a.remembered()
     assert a.next_change(caught_up("b")) == Promote(name="b", journal_id=ID["d"], after=9)
-    a.follow(Roster(11, 0, (seat("a"), seat("b", journal_id=ID["d"]), seat("c"))))
+    a.follow(RaftConfiguration(11, 0, (seat("a"), seat("b", journal_id=ID["d"]), seat("c"))))
     a.remembered()
     assert a.next_change(caught_up("b")) is None
 
 
 def test_learner_is_promoted_only_when_caught_up():
-    a = born("a", Roster(9, 0, (seat("a"), seat("b"), seat("c"), seat("d", votes=False))))
+    a = born(
+        "a", RaftConfiguration(9, 0, (seat("a"), seat("b"), seat("c"), seat("d", votes=False)))
+    )
     a.arrived("d", hello("d"))
     assert a.next_change(caught_up("b", "c")) is None
     assert a.next_change(caught_up("d")) == Promote(name="d", journal_id=ID["d"], after=9)
 
 
 def test_disconnected_learner_is_not_promoted():
-    a = born("a", Roster(9, 0, (seat("a"), seat("b"), seat("d", votes=False))))
+    a = born("a", RaftConfiguration(9, 0, (seat("a"), seat("b"), seat("d", votes=False))))
     assert a.next_change(lambda _: True) is None
 
 
 def test_only_one_of_two_pending_changes_is_chosen():
-    a = born("a", Roster(9, 0, (seat("a"), seat("b"), seat("c", votes=False))), present="")
+    a = born(
+        "a", RaftConfiguration(9, 0, (seat("a"), seat("b"), seat("c", votes=False))), present=""
+    )
     a.arrived("b", hello("b", journal_id=ID["d"]))
     a.arrived("c", hello("c"))
     assert a.next_change(lambda _: True) == Demote(name="b", after=9)
@@ -285,14 +297,14 @@ def test_no_demotion_before_bootstrap_entry_is_applied():
 # --- Encoding ---
 
 seats = st.builds(
-    Seat,
+    ConfiguredMember,
     st.text(min_size=1, max_size=8),
     st.text(max_size=20),
     st.sampled_from([b"", *ID.values()]),
     st.integers(0, 2**53),
 )
 rosters = st.builds(
-    Roster,
+    RaftConfiguration,
     st.integers(0, 2**53),
     st.integers(0, 2**53),
     st.lists(seats, max_size=6, unique_by=lambda one: one.name).map(
@@ -336,9 +348,9 @@ def test_configuration_of_other_cluster_is_rejected():
 def test_rebootstrap_index_is_known_before_log_is_read():
     """Other nodes' old data must not be mistaken for entries missing from this log."""
     learners = [seat(name, votes=False, since=7) for name in "bc"]
-    restored = Roster(7, 1, (seat("a", since=7), *learners))
+    restored = RaftConfiguration(7, 1, (seat("a", since=7), *learners))
     assert born("a", restored).solo_bootstrap_index == 7
     assert born("b", restored, journal_id=b"").solo_bootstrap_index == 0
-    grown = Roster(7, 1, (seat("a", since=2), *learners))
-    for other in (ROSTER, Roster(2, 1, (seat("a", since=2),)), grown):
+    grown = RaftConfiguration(7, 1, (seat("a", since=2), *learners))
+    for other in (ROSTER, RaftConfiguration(2, 1, (seat("a", since=2),)), grown):
         assert born("a", other).solo_bootstrap_index == 0

@@ -12,7 +12,7 @@ from crowd.model.errors import (
     OutcomeUnknownError,
     RefusedError,
 )
-from crowd.model.idempotency import Grouped, Replayed, key_records, keyed, pack_left_out
+from crowd.model.idempotency import DuplicateResult, GroupResult, key_records, keyed, pack_left_out
 from crowd.raft.proposer import (
     BATCH_BYTES_MAX,
     BATCH_DELAY_S,
@@ -357,7 +357,10 @@ def test_stop_gives_every_producer_an_outcome(session):
 
 def kinds_of(heard):
     """Return each producer's outcome: its value, or the type of its error."""
-    return [one if isinstance(one, int | Replayed | Grouped) else type(one) for (one,) in heard]
+    return [
+        one if isinstance(one, int | DuplicateResult | GroupResult) else type(one)
+        for (one,) in heard
+    ]
 
 
 def test_each_message_in_batch_gets_its_own_outcome():
@@ -374,7 +377,7 @@ def test_each_message_in_batch_gets_its_own_outcome():
         node.accept(b"four"),
     ]
     node.pump().commit()
-    assert kinds_of(outcomes) == [2, Replayed(1), 3, KeyReusedError, 4]
+    assert kinds_of(outcomes) == [2, DuplicateResult(1), 3, KeyReusedError, 4]
     assert node.proposer.waiting_count == 0
 
 
@@ -385,7 +388,7 @@ def test_the_same_key_twice_in_one_batch_is_stored_once():
     (accept,) = node.offered
     assert [place for place, *_ in key_records(accept.keys)] == [0, 1, 2]
     node.commit()
-    assert kinds_of(outcomes) == [1, Replayed(1), Replayed(1)]
+    assert kinds_of(outcomes) == [1, DuplicateResult(1), DuplicateResult(1)]
 
 
 def test_a_batch_of_known_keys_alone_stores_nothing():
@@ -394,7 +397,7 @@ def test_a_batch_of_known_keys_alone_stores_nothing():
     node.pump().commit()
     outcomes = [node.accept(b"x", b"k"), node.accept(b"x", b"k", "s")]
     node.pump().commit()
-    assert kinds_of(outcomes) == [Replayed(1), KeyReusedError]
+    assert kinds_of(outcomes) == [DuplicateResult(1), KeyReusedError]
     assert node.ledger.tip == 1
 
 
@@ -407,7 +410,7 @@ def test_resent_proposal_has_same_outcomes():
     first, second = node.offered
     assert first == second
     node.commit()
-    assert kinds_of(outcomes) == [1, Replayed(1), 2]
+    assert kinds_of(outcomes) == [1, DuplicateResult(1), 2]
     assert node.ledger.tip == 2
 
 
@@ -425,7 +428,7 @@ def test_keys_stay_with_their_messages_after_older_messages_expire():
     (accept,) = node.offered
     assert [place for place, *_ in key_records(accept.keys)] == [0, 2]
     node.commit()
-    assert kinds_of(late) == [1, 2, Replayed(1)]
+    assert kinds_of(late) == [1, 2, DuplicateResult(1)]
 
 
 def test_expired_message_gets_one_outcome_and_rest_of_batch_succeeds():
@@ -444,7 +447,7 @@ def test_expired_message_gets_one_outcome_and_rest_of_batch_succeeds():
     node.pump(4.5)
     assert kinds_of([old]) == [OutcomeUnknownError]
     node.commit()
-    assert kinds_of(young) == [Replayed(IN_FLIGHT_MAX + 1), IN_FLIGHT_MAX + 2]
+    assert kinds_of(young) == [DuplicateResult(IN_FLIGHT_MAX + 1), IN_FLIGHT_MAX + 2]
 
 
 REFUSALS = [BacklogFullError("full", retry_after_s=9), DrainingError("stopping")]
@@ -461,7 +464,7 @@ def test_i2_already_stored_message_is_not_rejected(refusal):
         node.accept(b"x", b"k"), node.accept(b"y", b"k", "s"), node.accept(b"z", b"new"),
         node.accept(b"x"),
     ]  # fmt: skip
-    assert kinds_of(outcomes) == [Replayed(1), KeyReusedError, type(refusal), type(refusal)]
+    assert kinds_of(outcomes) == [DuplicateResult(1), KeyReusedError, type(refusal), type(refusal)]
     assert node.proposer.refused == 2
     node.pump()
     assert (node.offered, node.proposer.waiting) == ([], False)
@@ -473,7 +476,7 @@ def test_i2_blocked_route_replays_already_stored_message():
     node.pump().commit()
     node.proposer.refusals = {1: BacklogFullError("full")}
     outcomes = [node.accept(b"x", b"k"), node.accept(b"x", b"new")]
-    assert kinds_of(outcomes) == [Replayed(1), BacklogFullError]
+    assert kinds_of(outcomes) == [DuplicateResult(1), BacklogFullError]
 
 
 def test_keyed_message_is_rejected_before_ledger_is_available():
@@ -496,7 +499,7 @@ def test_group_is_contiguous_in_one_entry_and_gets_one_outcome():
     assert accept.messages == (b"a", b"b", b"c", b"d", b"e")
     assert accept.routes == (1,) * 5
     node.commit()
-    assert outcomes == [[1], [Grouped(2, 3)], [5]]
+    assert outcomes == [[1], [GroupResult(2, 3)], [5]]
     assert node.proposer.waiting_count == 0
 
 
@@ -528,7 +531,7 @@ def test_group_keys_are_offset_by_position_in_batch():
         (1, 3), (4, 1), (5, 1),
     ]  # fmt: skip
     node.commit()
-    assert outcomes == [[1], [Grouped(2, 3)], [Grouped(5, 2)]]
+    assert outcomes == [[1], [GroupResult(2, 3)], [GroupResult(5, 2)]]
     outcomes = [
         node.accept(b"7"),
         node.accept_group(b"2", b"3", b"4", keys=whole),
@@ -538,7 +541,7 @@ def test_group_keys_are_offset_by_position_in_batch():
     ]
     node.pump().commit()
     assert kinds_of(outcomes) == [
-        7, Grouped(8, 3, ((0, 3, 2),)), Grouped(8, 3, ((1, 1, 6),)), KeyReusedError, 10,
+        7, GroupResult(8, 3, ((0, 3, 2),)), GroupResult(8, 3, ((1, 1, 6),)), KeyReusedError, 10,
     ]  # fmt: skip
     assert outcomes[2][0].positions() == [8, 6, 9]
 
@@ -654,7 +657,7 @@ def test_i2_accept_many_does_not_reject_already_stored_messages():
     node.pump().commit()
     node.proposer.refusals = {1: BacklogFullError("full")}
     first, second, new = wanted(node, places)
-    assert first == [Replayed(1)]
+    assert first == [DuplicateResult(1)]
     assert second[0].positions() == [2, 3]
     assert kinds_of([new]) == [BacklogFullError]
     assert not node.proposer.waiting
@@ -693,10 +696,10 @@ def test_accept_many_supports_keys_and_groups():
     assert accept.messages == (b"a", b"b", b"c", b"d")
     assert [(place, count) for place, count, *_ in key_records(accept.keys)] == [(0, 1), (1, 2)]
     node.commit()
-    assert outcomes == [[1], [Grouped(2, 2)], [4]]
+    assert outcomes == [[1], [GroupResult(2, 2)], [4]]
     again = wanted(node, [(b"a", b"j" * 32), group, (b"a", b"j" * 16 + b"x" * 16)])
     node.pump().commit()
-    assert kinds_of(again) == [Replayed(1), Grouped(5, 2, ((0, 2, 2),)), KeyReusedError]
+    assert kinds_of(again) == [DuplicateResult(1), GroupResult(5, 2, ((0, 2, 2),)), KeyReusedError]
     assert node.proposer.waiting_count == 0
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from crowd.raft.read_index import PendingPreVotes, ReadRound
-from crowd.raft.wire import PreVoteAnswer
+from crowd.raft.wire import PreVoteResponse
 from tests.unit.raft.cluster import Cluster
 
 
@@ -14,7 +14,7 @@ def started(size):
 
 
 def response(term, commit_index=9, commit_term=None):
-    return PreVoteAnswer(term, False, commit_index, term if commit_term is None else commit_term)
+    return PreVoteResponse(term, False, commit_index, term if commit_term is None else commit_term)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.admin.oldest import Oldest
-from crowd.model.command import Erase, Once, RaiseFormat, Relocate, Settle
+from crowd.admin.oldest import BacklogAges
+from crowd.model.command import Erase, OperatorRequest, RaiseFormat, Relocate, Settle
 from crowd.raft.journal.memory import read_slots
 from crowd.raft.losses import Salvage, Snapshot
 from crowd.raft.seams import Space
@@ -46,7 +46,7 @@ def test_the_log_stays_small_behind_pending_messages():
         assert len(engine.journal) < 150
         assert engine.journal.first_index > 400
         assert pending(engine) == [FIRST, SECOND]
-        assert Oldest(engine).ages_s()["rest-api"] > 48
+        assert BacklogAges(engine).ages_s()["rest-api"] > 48
 
 
 def test_copies_survive_a_power_cut_and_reach_a_node_with_an_empty_disk():
@@ -103,7 +103,7 @@ def test_a_full_disk_is_freed_although_no_message_is_accepted():
 
 def test_erasure_removes_the_copies():
     cluster = traffic(started(), 8)
-    assert cluster.engines[cluster.leader].propose(Once(bytes(16), Erase((1,))))
+    assert cluster.engines[cluster.leader].propose(OperatorRequest(bytes(16), Erase((1,))))
     for engine in cluster.converge().engines.values():
         assert not is_in_log(engine, FIRST)
         assert pending(engine) == [SECOND]
@@ -113,7 +113,7 @@ def test_erasure_removes_the_copies():
 def test_erasure_removes_a_copy_that_was_in_flight(rounds):
     cluster = traffic(started(), rounds)
     leader = cluster.engines[cluster.leader]
-    assert leader.propose(Once(bytes(16), Erase((1,))))
+    assert leader.propose(OperatorRequest(bytes(16), Erase((1,))))
     assert leader.propose(Relocate(0, 2, (1, 2), (0, 0), (FIRST, SECOND)))
     for engine in cluster.run(1).fill(1).converge().engines.values():
         assert not is_in_log(engine, FIRST)

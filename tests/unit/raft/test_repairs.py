@@ -4,7 +4,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from crowd.model.errors import DamagedEntryError, PeerRejectedError
-from crowd.raft.repairs import ASKED_AT_ONCE, READ_AGAIN_S, REQUEST_TIMEOUT_S, Repairs
+from crowd.raft.repairs import ASKED_AT_ONCE, READ_AGAIN_S, REQUEST_TIMEOUT_S, PeerRepair
 from crowd.raft.status import describe
 from crowd.raft.wire import AppendEntries, Fetch, Fetched, PreVote
 from tests.unit.raft.alone import FakeJournal, Member
@@ -261,7 +261,7 @@ def test_member_with_corrupt_entry_sends_no_prevote():
 
 
 class Node:
-    """`Repairs` over a log of entries 5 to 60, with peers simulated by the test."""
+    """`PeerRepair` over a log of entries 5 to 60, with peers simulated by the test."""
 
     def __init__(self, *peers):
         self.clock, self.peers, self.sent, self.mended, self.written = Clock(), peers, [], 0, []
@@ -271,7 +271,7 @@ class Node:
             self.journal.add(b"entry %d" % index, index, 3)
         self.journal.cut_below(5)
         self.journal.repair = lambda entry, done: self.written.append((entry, done))
-        self.repairs = Repairs(
+        self.repairs = PeerRepair(
             self.clock,
             self.journal,
             self.send,

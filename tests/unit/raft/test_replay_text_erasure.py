@@ -6,7 +6,7 @@ import pytest
 
 from crowd.config import options
 from crowd.config.replays import has_erased_text, new_replay, without_text
-from crowd.model.command import NO_FILE, Define, Dismiss, Once, encode_command
+from crowd.model.command import NO_FILE, Define, OperatorRequest, RemoveConsumer, encode_command
 from tests.unit.raft.cluster import BRISK, REST_API
 from tests.unit.raft.test_erasing import begin, erase, files_containing, settled
 
@@ -15,7 +15,7 @@ NAME = f"{REST_API.name}.replay-1"
 
 
 def request(text=TEXT, order=b"o" * 16):
-    return Once(
+    return OperatorRequest(
         order, Define("a", NO_FILE, (), (new_replay(REST_API, NAME, (), "1/s", 1, 3, text),))
     )
 
@@ -33,7 +33,7 @@ def propose(cluster, command):
 
 def cancel(cluster):
     replay = cluster.engines[cluster.leader].ledger.consumer_id(NAME)
-    propose(cluster, Dismiss(consumer=replay, backlog="drop"))
+    propose(cluster, RemoveConsumer(consumer=replay, backlog="drop"))
 
 
 @pytest.fixture

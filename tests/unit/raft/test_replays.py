@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.replays import new_replay
-from crowd.model.command import Dismiss, Purge, RaiseFormat, Replay
+from crowd.model.command import Purge, RaiseFormat, RemoveConsumer, Replay
 from crowd.raft.replays import ended_replays
 from tests.unit.ledger.history import History, consumer, route
 
@@ -33,7 +33,7 @@ def test_replay_is_removed_when_no_messages_or_letters_remain(history):
     history.apply(Replay(3, (1,)))
     assert ended_replays(ledger, tight=True) == []
     history.apply(Purge("operator", (1,)))
-    assert ended_replays(ledger, tight=False) == [Dismiss(3, "refuse")]
+    assert ended_replays(ledger, tight=False) == [RemoveConsumer(3, "refuse")]
 
 
 def test_replay_is_kept_while_other_consumers_letters_are_replayed_to_it(history):
@@ -46,4 +46,4 @@ def test_replay_is_kept_while_other_consumers_letters_are_replayed_to_it(history
 
 
 def test_replay_is_dropped_when_disk_space_is_tight(history):
-    assert ended_replays(history.ledger, tight=True) == [Dismiss(3, "drop")]
+    assert ended_replays(history.ledger, tight=True) == [RemoveConsumer(3, "drop")]

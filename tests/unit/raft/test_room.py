@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 from twisted.internet.task import Clock
 
-from crowd.model.command import Dismiss
+from crowd.model.command import RemoveConsumer
 from crowd.model.errors import BacklogFullError
 from crowd.raft.drain import STALLED_S
-from crowd.raft.room import DISK_RETRY_AFTER_S, Room
-from crowd.raft.seams import Bounds, Space
+from crowd.raft.room import DISK_RETRY_AFTER_S, NodeCapacity
+from crowd.raft.seams import EngineLimits, Space
 from tests.unit.ledger.history import History, consumer, route
 
 GIB = 1 << 30
@@ -19,7 +19,7 @@ ROOMY = Space(100 * GIB, 200 * GIB)
 
 
 class Rig:
-    """A `Room` with a real ledger, a fake clock and fake disk space."""
+    """A `NodeCapacity` with a real ledger, a fake clock and fake disk space."""
 
     def __init__(self, *consumers, backlog_bytes=0, backlog_messages=0):
         self.clock, self.space = Clock(), ROOMY
@@ -27,8 +27,10 @@ class Rig:
         self.history = History()
         self.history.define(route("/x"), route("/y"), *(consumers or [consumer("c")]))
         self.session = self.history.open()
-        bounds = Bounds(5.0, backlog_bytes, backlog_messages=backlog_messages)
-        self.room = Room(self.clock, self.journal, self.history.ledger, bounds, lambda: self.space)
+        bounds = EngineLimits(5.0, backlog_bytes, backlog_messages=backlog_messages)
+        self.room = NodeCapacity(
+            self.clock, self.journal, self.history.ledger, bounds, lambda: self.space
+        )
 
     def accept(self, count, *, on=1):
         """Accept `count` messages of 100 bytes on route `on`."""
@@ -129,7 +131,7 @@ def test_rejections_follow_consumer_removal_and_addition():
         1: ("the backlog of c is full", 6),
         2: ("the backlog of c is full", 6),
     }
-    rig.history.apply(Dismiss(consumer=1, backlog="drop"))
+    rig.history.apply(RemoveConsumer(consumer=1, backlog="drop"))
     assert rig.route_rejections == {}
     rig.history.define(consumer("d", from_="beginning", backlog_messages=10))
     assert {after_s for _, after_s in rig.route_rejections.values()} == {1}, (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from crowd.raft.wire import AppendEntries, SnapshotPiece, SnapshotWanted
+from crowd.raft.wire import AppendEntries, SnapshotAck, SnapshotChunk
 from tests.unit.raft.cluster import BRISK, Cluster
 
 
@@ -25,7 +25,7 @@ def leave_behind(cluster, *, wiped=False):
 
 
 def pieces(cluster):
-    return [m for _, _, m in cluster.wires.sent if isinstance(m, SnapshotPiece)]
+    return [m for _, _, m in cluster.wires.sent if isinstance(m, SnapshotChunk)]
 
 
 def hold(cluster, kind, *, after=0):
@@ -82,7 +82,7 @@ def test_d11_follower_catches_up_after_leader_crash_during_transfer(cluster):
     """The next leader sends its own base checkpoint."""
     away = leave_behind(cluster)
     leader = cluster.leader
-    lost = hold(cluster, SnapshotPiece)
+    lost = hold(cluster, SnapshotChunk)
     cluster.start(away).run_until(lambda: lost)
     release(cluster)
     cluster.crash(leader)
@@ -90,7 +90,7 @@ def test_d11_follower_catches_up_after_leader_crash_during_transfer(cluster):
     cluster.start(leader).converge()
 
 
-@pytest.mark.parametrize("kind", [SnapshotPiece, SnapshotWanted])
+@pytest.mark.parametrize("kind", [SnapshotChunk, SnapshotAck])
 def test_d11_transfer_restarts_after_disconnection(cluster, kind):
     away = leave_behind(cluster)
     lost = hold(cluster, kind)
@@ -102,7 +102,7 @@ def test_d11_transfer_restarts_after_disconnection(cluster, kind):
     cluster.converge()
 
 
-@pytest.mark.parametrize("kind", [SnapshotPiece, SnapshotWanted])
+@pytest.mark.parametrize("kind", [SnapshotChunk, SnapshotAck])
 def test_a_lost_message_is_sent_again(cluster, kind):
     away = leave_behind(cluster)
     lost = hold(cluster, kind)
@@ -117,7 +117,7 @@ def test_new_leader_sends_snapshot_needed_for_its_first_commit(cluster):
     away = leave_behind(cluster)
     leader = cluster.leader
     cluster.crash(*cluster.engines)
-    lost = hold(cluster, SnapshotPiece)
+    lost = hold(cluster, SnapshotChunk)
     cluster.start(leader, away).run_until(lambda: lost)
     assert not cluster.engines[leader].raft.is_ready_leader
     release(cluster)
@@ -188,7 +188,7 @@ def test_d5_follower_converges_after_crash_at_any_transfer_step(seed):
 def test_heartbeats_continue_during_transfer(cluster):
     away = leave_behind(cluster)
     leader, term = cluster.leader, cluster.engines[cluster.leader].raft.term
-    lost = hold(cluster, SnapshotPiece)
+    lost = hold(cluster, SnapshotChunk)
     cluster.start(away).run(5)
     assert lost
     before = len(cluster.wires.sent)
@@ -207,7 +207,7 @@ def test_heartbeats_continue_during_transfer(cluster):
 def test_i3_base_checkpoint_is_pinned_during_transfer(cluster):
     away = leave_behind(cluster)
     leader = cluster.engines[cluster.leader]
-    lost = hold(cluster, SnapshotPiece)
+    lost = hold(cluster, SnapshotChunk)
     cluster.start(away).run_until(lambda: lost)
     floor, first = leader.store.floor.index, leader.journal.first_index
     for _ in range(2):
@@ -226,7 +226,7 @@ def test_d10_snapshot_older_than_applied_index_is_ignored():
     engine, leader = cluster.engines[away], cluster.engines[cluster.leader]
     old = pieces(cluster)[0]
     before = (engine.journal.first_index, engine.journal.last_index, engine.raft.applied_index)
-    again = SnapshotPiece(
+    again = SnapshotChunk(
         leader.raft.term, old.index, old.index_term, old.digest, old.total, 0, old.data
     )
     cluster.fill(3)
@@ -262,7 +262,7 @@ def test_snapshot_corrupt_on_leader_is_never_installed(cluster):
 
 def test_snapshot_from_non_leader_is_ignored(cluster):
     away = leave_behind(cluster)
-    lost = hold(cluster, SnapshotPiece)
+    lost = hold(cluster, SnapshotChunk)
     cluster.start(away).run_until(lambda: lost)
     engine, other = cluster.engines[away], next(n for n in cluster.followers if n != away)
     for piece in lost:

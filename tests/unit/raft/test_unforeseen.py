@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from crowd.model.errors import FatalError, StorageFailedError
-from crowd.raft.checkpoints.taking import Taking
-from crowd.raft.journal.ballot import Ballot
-from crowd.raft.journal.holdings import Holdings
-from crowd.raft.journal.upkeep import Upkeep
+from crowd.raft.checkpoints.taking import CheckpointWriter
+from crowd.raft.journal.ballot import HardState
+from crowd.raft.journal.holdings import EntryStore
+from crowd.raft.journal.upkeep import SegmentMaintenance
 from crowd.raft.letters.store import LetterStore
 from tests.unit.raft.cluster import BRISK, Cluster
 
@@ -30,11 +30,11 @@ def make_letters(cluster):
 @pytest.mark.parametrize(
     ("kind", "name", "trigger"),
     [
-        (Holdings, "take", post),
-        (Ballot, "_stored", depose),
+        (EntryStore, "take", post),
+        (HardState, "_stored", depose),
         (LetterStore, "_settle", make_letters),
-        (Taking, "_wrote", post),
-        (Upkeep, "_indexed", post),
+        (CheckpointWriter, "_wrote", post),
+        (SegmentMaintenance, "_indexed", post),
     ],
 )
 def test_i8_unexpected_error_in_disk_callback_is_fatal(monkeypatch, kind, name, trigger):

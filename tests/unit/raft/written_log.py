@@ -7,7 +7,7 @@ import random
 from crowd.ledger import Ledger
 from crowd.model.command import (
     Accept,
-    Birth,
+    BootstrapCluster,
     Define,
     Member,
     OpenSession,
@@ -21,7 +21,7 @@ from crowd.model.message import Message, encode_message
 from crowd.raft.journal import open_journal
 from crowd.raft.journal.memory import read_slots
 from crowd.raft.losses import Salvage, Snapshot
-from crowd.raft.membership import Roster, Seat, encode_raft_config
+from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
 from crowd.raft.ports import REGULAR
 from tests.unit.raft.cluster import LEADS, REST_API
 from tests.unit.raft.journal.fakes import FaultyFileSystem, ManualWriter
@@ -40,14 +40,16 @@ class Log:
             self.directory, cluster="leads", node="a", filesystem=self.disk, writer=self.writer,
             segment_bytes=SEGMENT_BYTES, seconds=lambda: 0.0,
         )  # fmt: skip
-        seat = Seat("a", "", self.journal.journal_id, 0)
-        self.journal.remember(encode_raft_config("leads", Roster(1, 0, (seat,))), lambda: None)
+        seat = ConfiguredMember("a", "", self.journal.journal_id, 0)
+        self.journal.remember(
+            encode_raft_config("leads", RaftConfiguration(1, 0, (seat,))), lambda: None
+        )
         self.ledger = Ledger()
         self.ledger.skip(1, 0)
         self.messages = {}
         """Accepted messages by position."""
         self.checkpoints = []
-        self.put(Birth("leads", "0000000a", (Member("a", "", bytes(16)),), 2))
+        self.put(BootstrapCluster("leads", "0000000a", (Member("a", "", bytes(16)),), 2))
         self.put(Define("a", b"f" * 32, (LEADS,), (REST_API,)))
         self.session = None
 

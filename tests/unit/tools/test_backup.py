@@ -11,12 +11,12 @@ import msgspec
 import pytest
 
 from crowd.cli import main
-from crowd.model.command import Birth, Member, Refound, encode_command, stamp
+from crowd.model.command import BootstrapCluster, ForkCluster, Member, encode_command, stamp
 from crowd.model.errors import CrowdError, DamagedError
 from crowd.raft.frames import encode_frame
 from crowd.raft.journal import DiskFileSystem
 from crowd.raft.ports import REGULAR
-from crowd.tools.admin_port import AnsweredError
+from crowd.tools.admin_port import AdminResponseError
 from crowd.tools.backup import take
 from crowd.tools.backup_file import frames, is_intact, open_file
 from crowd.tools.backup_folder import DAY_US, Folder, Retention, read_retention
@@ -58,7 +58,7 @@ class FakeNode:
     def download(self, query):
         is_stale_allowed = "stale=allow" in query
         if not self.is_current and not is_stale_allowed:
-            raise AnsweredError("no quorum", status=503)
+            raise AdminResponseError("no quorum", status=503)
         after = int(query.partition("&")[0].removeprefix("after="))
         continues = max(1, self.floor) <= after <= self.last
         yield stream(
@@ -153,10 +153,16 @@ def test_ambiguous_folder_from_0_2_needs_a_tag_and_keeps_the_other_cluster(tmp_p
 
 
 def test_folder_from_0_2_with_a_restored_cluster_is_not_ambiguous(tmp_path):
-    birth = entry(2, Birth("crowd", A, (FOUNDER,), 1))
+    birth = entry(2, BootstrapCluster("crowd", A, (FOUNDER,), 1))
     put(tmp_path, "full", 2, 90, at=2, entries=[birth])
     put(
-        tmp_path, "full", 2, 3, at=1, tag=B, entries=[birth, entry(3, Refound("crowd", B, FOUNDER))]
+        tmp_path,
+        "full",
+        2,
+        3,
+        at=1,
+        tag=B,
+        entries=[birth, entry(3, ForkCluster("crowd", B, FOUNDER))],
     )
     assert restored(tmp_path) == ["full 2-3"]
 

@@ -10,7 +10,7 @@ import pytest
 from crowd.tools.load import Load, LoadPlan, LoadTarget, parse_target, request_parts
 from crowd.tools.loop import READ, Loop
 from crowd.tools.sink import Sink, SinkPlan
-from crowd.tools.tally import Answer, Tally, report_lines
+from crowd.tools.tally import LoadStats, RequestOutcome, report_lines
 
 
 def run(plan_of, sink_plan, *, log=None, sink_log=None):
@@ -182,10 +182,10 @@ def test_unsupported_url_is_rejected(url):
 
 
 def test_the_longest_pause_is_the_longest_time_without_a_success():
-    tally = Tally(["http://a"])
+    tally = LoadStats(["http://a"])
     tally.begin(10.0)
     for now_s, status in ((10.5, 200), (11.0, 503), (13.0, 200), (13.1, 200)):
-        tally.add(0, Answer(now_s, 0.001, status, None, None))
+        tally.add(0, RequestOutcome(now_s, 0.001, status, None, None))
     tally.end(14.0)
     report = tally.report(99.0)
     assert report.longest_pause_s == 2.5

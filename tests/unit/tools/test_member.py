@@ -13,7 +13,7 @@ from crowd.model.errors import ConfigurationError, CrowdError, DirectoryError
 from crowd.tools.admin_port import AdminPort, NotChangedError, ports_of
 from crowd.tools.change_wait import ChangeWait
 from crowd.tools.init import ClusterPlan, write_cluster
-from crowd.tools.member import Change, change_members, member_lines, members
+from crowd.tools.member import MemberChange, change_members, member_lines, members
 from crowd.tools.status import gather
 
 TOKEN = "5e" * 32
@@ -170,7 +170,7 @@ def test_a_member_is_added_and_waited_for_until_it_votes(nodes, doors, ledger):
             ledger["d"] = member(2135)
 
     nodes[1].on_look = look
-    output = change(doors, Change("d", "127.0.0.1:2135"))
+    output = change(doors, MemberChange("d", "127.0.0.1:2135"))
     assert nodes[0].asked == []
     assert nodes[1].asked == [
         ("POST", {"name": "d", "address": "127.0.0.1:2135"}, f"Bearer {TOKEN}")
@@ -182,11 +182,11 @@ def test_a_member_is_added_and_waited_for_until_it_votes(nodes, doors, ledger):
 
 def test_add_fails_if_the_member_is_not_a_voter_in_time(doors, ledger):
     ledger["d"] = member(2135, votes=False)
-    *_, last = change(doors, Change("d", "127.0.0.1:2135"), wait_s=3)
+    *_, last = change(doors, MemberChange("d", "127.0.0.1:2135"), wait_s=3)
     assert str(last).startswith("not done within 3 s: d is a learner")
-    *_, last = change(doors, Change("d", "127.0.0.1:9"), wait_s=0)
+    *_, last = change(doors, MemberChange("d", "127.0.0.1:9"), wait_s=0)
     assert str(last) == "not done within 0 s: d is still at 127.0.0.1:2135"
-    *_, last = change(doors, Change("e", "127.0.0.1:9"), wait_s=0)
+    *_, last = change(doors, MemberChange("e", "127.0.0.1:9"), wait_s=0)
     assert "e is no member yet" in str(last)
 
 
@@ -194,7 +194,7 @@ def test_removal_is_not_sent_to_the_member_being_removed(nodes, doors, ledger):
     """The removed member would not learn of its removal, so another is used even if it leads."""
     looks = iter(range(100))
     nodes[0].on_look = lambda: next(looks) == 3 and ledger.pop("b")
-    output = change(doors, Change("b", None))
+    output = change(doors, MemberChange("b", None))
     assert nodes[0].asked == [("DELETE", "/api/members/b", f"Bearer {TOKEN}")]
     assert nodes[1].asked == []
     assert output[0] == "asked a to remove b"
@@ -203,15 +203,15 @@ def test_removal_is_not_sent_to_the_member_being_removed(nodes, doors, ledger):
 
 def test_rejection_by_the_node_is_reported(nodes, doors):
     nodes[1].refusal = (409, {"title": "Not so", "detail": "found 32 members"})
-    (output,) = change(doors, Change("d", "127.0.0.1:2135"))
+    (output,) = change(doors, MemberChange("d", "127.0.0.1:2135"))
     assert str(output) == f"{nodes[1].admin}: Not so: found 32 members"
     nodes[1].refusal = (500, [])
-    (output,) = change(doors, Change("d", "127.0.0.1:2135"))
+    (output,) = change(doors, MemberChange("d", "127.0.0.1:2135"))
     assert str(output).endswith("answered 500")
 
 
 def test_no_change_is_sent_without_a_reachable_node_or_a_token(nodes, tmp_path):
-    change = Change("d", "127.0.0.1:2135")
+    change = MemberChange("d", "127.0.0.1:2135")
     nowhere = AdminPort("http://127.0.0.1:1", tmp_path / "token")
     with pytest.raises(CrowdError, match="no node answered: http"):
         change_members([nowhere], change, ChangeWait(0))

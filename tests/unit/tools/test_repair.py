@@ -12,8 +12,8 @@ from crowd.cli import main
 from crowd.model.errors import DamagedError
 from crowd.raft.checkpoints import CapturePoint
 from crowd.raft.journal import DiskFileSystem, open_journal
-from crowd.raft.letters import LetterStore, SqliteShelf
-from crowd.raft.membership import Roster, Seat, encode_raft_config
+from crowd.raft.letters import LetterStore, SqliteLetterBackend
+from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
 from crowd.raft.storage import open_storage
 from crowd.tools.init import ClusterPlan, write_cluster
 from tests.unit.raft.journal.fakes import ManualWriter
@@ -23,9 +23,9 @@ SEGMENT_BYTES = 4096
 
 
 def roster(*voters, learners=()):
-    seats = [Seat(name, f"{name}:2105", bytes([7]) * 16, 0) for name in voters]
-    seats += [Seat(name, f"{name}:2105", b"", 0) for name in learners]
-    return encode_raft_config("leads", Roster(1, 0, tuple(seats)))
+    seats = [ConfiguredMember(name, f"{name}:2105", bytes([7]) * 16, 0) for name in voters]
+    seats += [ConfiguredMember(name, f"{name}:2105", b"", 0) for name in learners]
+    return encode_raft_config("leads", RaftConfiguration(1, 0, tuple(seats)))
 
 
 class Stopped:
@@ -55,7 +55,7 @@ class Stopped:
             filesystem=DiskFileSystem(),
             writer=self.writers[0],
             background=self.writers[1],
-            letters=lambda: LetterStore(SqliteShelf(self.directory), self.writers[2]),
+            letters=lambda: LetterStore(SqliteLetterBackend(self.directory), self.writers[2]),
             segment_bytes=SEGMENT_BYTES,
         )
         self.settle()
@@ -251,7 +251,7 @@ def test_journal_without_membership_is_not_quarantined(tmp_path, capsys):
 
 def test_corrupt_letters_are_reported_and_quarantined_with_the_log(stopped, capsys):
     """A node can start with corrupt letters and fetch them from its peers."""
-    backend = SqliteShelf(stopped.directory)
+    backend = SqliteLetterBackend(stopped.directory)
     backend.write([(number, b"letter %d " % number * 400) for number in (1, 2, 3)], [])
     backend.close()
     file = stopped.path / "letters.sqlite"

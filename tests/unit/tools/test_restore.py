@@ -12,17 +12,17 @@ import pytest
 from crowd.cli import main
 from crowd.model.command import (
     Accept,
-    Birth,
-    Burial,
-    Bury,
+    BootstrapCluster,
     Define,
+    LetterPayload,
+    MakeLetters,
     Member,
     OpenSession,
     Purge,
     Settle,
 )
 from crowd.raft.journal import DiskFileSystem
-from crowd.raft.membership import Roster, Seat, encode_raft_config
+from crowd.raft.membership import ConfiguredMember, RaftConfiguration, encode_raft_config
 from crowd.raft.offline import OfflineNode
 from crowd.tools import restore
 from crowd.tools.backup_file import open_file
@@ -32,13 +32,17 @@ from tests.unit.tools.test_backup import A, entry, put
 
 MEMBERS = tuple(Member(name, f"{name}.example:1", name.encode() * 16) for name in "abd")
 LOG = [
-    entry(2, Birth("crowd", A, MEMBERS, 1)),
+    entry(2, BootstrapCluster("crowd", A, MEMBERS, 1)),
     entry(3, Define("a", b"f" * 32, (LEADS,), (REST_API,))),
     entry(4, OpenSession("a", bytes(16))),
     entry(5, Accept(4, 1, 1, (1,) * 7, (b"message",) * 7)),
     entry(6, Settle(1, ((1, 2),))),
     entry(
-        7, Bury(1, tuple(Burial(n, "dead", "answer", 400, "", 1, 1, 1, b"message") for n in (3, 4)))
+        7,
+        MakeLetters(
+            1,
+            tuple(LetterPayload(n, "dead", "answer", 400, "", 1, 1, 1, b"message") for n in (3, 4)),
+        ),
     ),
     entry(8, Purge("operator", (1,))),
     entry(9, Accept(4, 2, 1, (1,), (b"message",))),
@@ -138,8 +142,13 @@ def survivor(directory, commit_index, voters="abd"):
     """Write `LOG` as node a of a cluster with these voters."""
     with OfflineNode(str(directory), cluster="crowd", node="a") as node:
         node.journal.setRaftCommitIndex(commit_index)
-        seats = [Seat(n, "", node.journal.journal_id if n == "a" else b"other", 2) for n in voters]
-        node.journal.remember(encode_raft_config("crowd", Roster(2, 1, tuple(seats))), lambda: None)
+        seats = [
+            ConfiguredMember(n, "", node.journal.journal_id if n == "a" else b"other", 2)
+            for n in voters
+        ]
+        node.journal.remember(
+            encode_raft_config("crowd", RaftConfiguration(2, 1, tuple(seats))), lambda: None
+        )
         node.add((command, index, term) for _, index, term, command in LOG)
 
 

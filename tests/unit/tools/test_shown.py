@@ -8,8 +8,8 @@ import pytest
 
 from crowd.model.errors import CrowdError, UsageError
 from crowd.tools import shown
-from crowd.tools.admin_port import AnsweredError, NotChangedError
-from crowd.tools.shown import Shown, show
+from crowd.tools.admin_port import AdminResponseError, NotChangedError
+from crowd.tools.shown import CommandOutput, show
 
 
 def options(*, json=False, watch=None):
@@ -31,7 +31,7 @@ def looks(monkeypatch):
             fact = left.pop(0)
             if isinstance(fact, Exception):
                 raise fact
-            return Shown({"n": fact}, [f"n is {fact}", "."], status=1)
+            return CommandOutput({"n": fact}, [f"n is {fact}", "."], status=1)
 
         return look
 
@@ -57,11 +57,11 @@ def test_watch_continues_through_connection_errors_until_ctrl_c(looks, capsys):
     assert capsys.readouterr().out == '{"n":1}\n{"n":2}\n'
 
 
-@pytest.mark.parametrize("error", [AnsweredError("no token", status=401), UsageError("wrong")])
+@pytest.mark.parametrize("error", [AdminResponseError("no token", status=401), UsageError("wrong")])
 def test_watch_stops_on_a_permanent_error(looks, error):
     with pytest.raises(type(error)):
         show(options(watch=5.0), looks(error, 1))
 
 
 def test_watch_retries_after_503(looks):
-    assert show(options(watch=5.0), looks(AnsweredError("not here", status=503), 1)) == 0
+    assert show(options(watch=5.0), looks(AdminResponseError("not here", status=503), 1)) == 0

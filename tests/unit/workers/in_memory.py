@@ -6,9 +6,9 @@ from twisted.internet.task import Clock
 
 from crowd.config.file import from_text
 from crowd.model.message import MessageIds
-from crowd.workers.crew import Crew
+from crowd.workers.crew import WorkerSupervisor
 from crowd.workers.link import WorkerLink
-from crowd.workers.station import Station
+from crowd.workers.station import WorkerService
 from crowd.workers.wire import State, refusal_of
 from crowd.workers.worker import EngineSide
 from tests.unit.producers.conftest import FakeStandings
@@ -36,7 +36,7 @@ class Process:
         self.node, self.number, self.ended = node, number, ended
         self.pid = 1000 + len(node.processes)
         self.port, self.killed, self.over = Port(), False, False
-        self.station = Station(node.clock, [self.port], lambda: self.end("exit status 0"))
+        self.station = WorkerService(node.clock, [self.port], lambda: self.end("exit status 0"))
         worker.link = WorkerLink(worker)
         self.ours, self.theirs = join(node.clock, worker.link, self.station.link)
 
@@ -59,7 +59,7 @@ class Node:
         self.clock, self.proposer, self.port = Clock(), Proposer(), Port()
         self.processes, self.refusal, self.fails = [], None, False
         self.waits = Waits()
-        self.supervisor = Crew(
+        self.supervisor = WorkerSupervisor(
             self.clock, given or configuration(workers), [self.port],
             spawn=self.spawn, state=self.state, name=b"thisnode",
             engine=EngineSide(self.proposer.accept_many, FakeStandings(), self.waits),

@@ -10,9 +10,9 @@ import pytest
 from twisted.logger import capturedLogs
 
 from crowd.config.file import from_text
-from crowd.delivery.awaited import Ending
+from crowd.delivery.awaited import WaitResult
 from crowd.model.errors import BacklogFullError, ConfigurationError, KeyReusedError, NoQuorumError
-from crowd.model.idempotency import Replayed
+from crowd.model.idempotency import DuplicateResult
 from crowd.model.message import decode_message
 from crowd.model.metrics import parse_sample
 from crowd.producers.ingress import DRAIN_S
@@ -333,7 +333,7 @@ def test_idempotency_key_works_through_worker(guarded):
     first = ask(guarded, b"POST /leads", b'Idempotency-Key: "k"', body=b"x")
     ((_, _, waiter, digests),) = guarded.proposer.offers
     assert len(digests) == 32
-    waiter.callback(Replayed(7))
+    waiter.callback(DuplicateResult(7))
     settle(guarded.clock)
     (answer,) = first.answers
     assert answer.fields[b"crowd-message-id"] == b"0123abcd-%016x" % 7
@@ -391,7 +391,7 @@ def test_producer_can_wait_for_consumer_through_worker(guarded):
     ((position, consumer, within_s, ended),) = guarded.waits.asked
     assert (position, consumer, within_s) == (1, 4, 9.0)
     assert producer.statuses == []
-    ended.callback(Ending("delivered", 201, ((b"Location", b"/made"),), b"made"))
+    ended.callback(WaitResult("delivered", 201, ((b"Location", b"/made"),), b"made"))
     settle(guarded.clock)
     (answer,) = producer.answers
     assert (answer.status, answer.body) == (201, b"made")

@@ -14,7 +14,7 @@ from crowd.model.errors import (
     OutcomeUnknownError,
     RefusedError,
 )
-from crowd.model.idempotency import Grouped, Replayed, keyed
+from crowd.model.idempotency import DuplicateResult, GroupResult, keyed
 from crowd.model.message import MessageIds
 from crowd.raft.proposer import BATCH_MESSAGES_MAX, GROUPS_BYTES_MAX
 from crowd.workers.message_log import (
@@ -26,11 +26,11 @@ from crowd.workers.message_log import (
 )
 from crowd.workers.wire import (
     Accepted,
+    GroupAccepted,
     KeyKnown,
     MessagesRefused,
     OfferMessages,
     State,
-    Together,
     refusal_of,
 )
 from tests.unit.workers.pair import pass_s
@@ -230,8 +230,8 @@ def test_i2_keyed_message_is_forwarded_while_engine_rejects(worker):
     assert [offer.messages for offer in worker.link.offers] == [(b"a", b"b", b"c", b"d")]
     worker.message_log.known(KeyKnown(1, 0, 3))
     worker.message_log.refused(MessagesRefused(1, 1, 1, full))
-    worker.message_log.together(Together(1, 2, 4, 2, ((0, 2, 4),)))
-    assert (results[0], results[2]) == ([Replayed(3)], [Grouped(4, 2, ((0, 2, 4),))])
+    worker.message_log.together(GroupAccepted(1, 2, 4, 2, ((0, 2, 4),)))
+    assert (results[0], results[2]) == ([DuplicateResult(3)], [GroupResult(4, 2, ((0, 2, 4),))])
     assert isinstance(results[1][0], BacklogFullError)
     assert worker.message_log.refused_count == 2  # the engine counts its own rejections
     worker.tell(refusal=refusal_of(DrainingError("stops")))
@@ -282,7 +282,7 @@ def test_known_key_returns_original_position(worker):
     worker.message_log.refused(
         MessagesRefused(1, 2, 1, refusal_of(KeyReusedError("another request")))
     )
-    assert results[:2] == [[Replayed(3)], [9]]
+    assert results[:2] == [[DuplicateResult(3)], [9]]
     assert isinstance(results[2][0], KeyReusedError)
     assert not worker.message_log.waiting
 
@@ -295,9 +295,9 @@ def test_group_occupies_one_slot_and_has_one_result(worker):
         OfferMessages(1, 0, (1, 1, 1), (b"a", b"b", b"c", b"d"), (0, 2, 0), (b"", keys, b""))
     ]
     worker.message_log.accepted(Accepted(1, 0, 1, 5))
-    worker.message_log.together(Together(1, 1, 6, 2, ((0, 1, 2),)))
+    worker.message_log.together(GroupAccepted(1, 1, 6, 2, ((0, 1, 2),)))
     worker.message_log.accepted(Accepted(1, 2, 1, 7))
-    assert results == [[5], [Grouped(6, 2, ((0, 1, 2),))], [7]]
+    assert results == [[5], [GroupResult(6, 2, ((0, 1, 2),))], [7]]
     assert not worker.message_log.waiting
 
 

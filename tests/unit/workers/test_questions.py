@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from crowd.delivery.awaited import Ending
-from crowd.ledger.standings import Standing, WithConsumer
+from crowd.delivery.awaited import WaitResult
+from crowd.ledger.standings import MessageStatus, PerConsumerStatus
 from crowd.model.errors import DrainingError, MalformedFrameError, RefusedError
 from crowd.model.message import MessageIds
 from crowd.producers.messages import Absence
-from crowd.workers.questions import QUERIES_MAX, LinkQuestions
+from crowd.workers.questions import QUERIES_MAX, EngineQueryClient
 from crowd.workers.wire import (
     AwaitConsumer,
-    Ended,
-    Leave,
-    Look,
+    CancelWait,
+    FindMessage,
     MessageFound,
     State,
+    WaitEnded,
     decode_from_worker,
     encode,
 )
@@ -32,7 +32,7 @@ class Link:
 
 @pytest.fixture
 def questions():
-    asked = LinkQuestions(Link())
+    asked = EngineQueryClient(Link())
     asked.state(State(MessageIds("0123abcd"), (("/leads", 1, 7), ("/x", 2, 0)), None, ()))
     return asked
 
@@ -46,13 +46,19 @@ def heard(deferred):
 def test_replies_are_matched_to_their_queries(questions):
     first, second = heard(questions.find(5)), heard(questions.find(6))
     waits = heard(questions.wait(5, 7, 2.5))
-    assert questions._link.asked == [Look(1, 5), Look(2, 6), AwaitConsumer(3, 5, 7, 2500)]
-    questions.ended(Ended(3, "dead", 422, ((b"A", b"b"),), b"no"))
+    assert questions._link.asked == [
+        FindMessage(1, 5),
+        FindMessage(2, 6),
+        AwaitConsumer(3, 5, 7, 2500),
+    ]
+    questions.ended(WaitEnded(3, "dead", 422, ((b"A", b"b"),), b"no"))
     questions.found(MessageFound(2, None, "released", ()))
     questions.found(MessageFound(1, "/leads", "retrying", (("api", "retrying", 2),)))
-    assert first == [Standing(5, "/leads", "retrying", (WithConsumer("api", "retrying", 2),))]
+    assert first == [
+        MessageStatus(5, "/leads", "retrying", (PerConsumerStatus("api", "retrying", 2),))
+    ]
     assert second == [Absence.RELEASED]
-    assert waits == [Ending("dead", 422, ((b"A", b"b"),), b"no")]
+    assert waits == [WaitResult("dead", 422, ((b"A", b"b"),), b"no")]
 
 
 @pytest.mark.parametrize("position", [0, 2**63, 2**64 - 1])
@@ -70,7 +76,7 @@ def test_largest_valid_position_is_queried(questions):
 
 def test_timed_out_wait_returns_none(questions):
     results = heard(questions.wait(5, 7, 2.5))
-    questions.ended(Ended(1, "unknown", 0, (), b""))
+    questions.ended(WaitEnded(1, "unknown", 0, (), b""))
     assert results == [None]
 
 
@@ -79,10 +85,10 @@ def test_leave_cancels_pending_wait_once(questions):
     results = heard(ended)
     questions.leave(5, 7, ended)
     questions.leave(5, 7, ended)
-    assert questions._link.asked[1:] == [Leave(1)]
-    questions.ended(Ended(1, "dead", 0, (), b""))
+    assert questions._link.asked[1:] == [CancelWait(1)]
+    questions.ended(WaitEnded(1, "dead", 0, (), b""))
     over = questions.wait(5, 7, 2.5)
-    questions.ended(Ended(2, "dead", 0, (), b""))
+    questions.ended(WaitEnded(2, "dead", 0, (), b""))
     questions.leave(5, 7, over)
     assert questions._link.asked[2:] == [AwaitConsumer(2, 5, 7, 2500)]
     assert results == []
@@ -114,7 +120,7 @@ def test_i7_pending_queries_are_limited(questions):
 
 def test_unexpected_reply_is_ignored_and_unknown_reason_is_malformed(questions):
     questions.found(MessageFound(9, None, "nonsense", ()))
-    questions.ended(Ended(9, "dead", 0, (), b""))
+    questions.ended(WaitEnded(9, "dead", 0, (), b""))
     questions.find(5)
     with pytest.raises(MalformedFrameError):
         questions.found(MessageFound(1, None, "nonsense", ()))

@@ -29,17 +29,17 @@ from crowd.workers.wire import (
     AwaitConsumer,
     Configure,
     Drain,
-    Ended,
+    FindMessage,
+    GroupAccepted,
     KeyKnown,
-    Look,
     MessageFound,
     MessagesRefused,
     MetricSamples,
     OfferMessages,
     Refusal,
-    Renew,
+    RenewTLSFiles,
     State,
-    Together,
+    WaitEnded,
     configuration_of,
     configure,
     decode_from_worker,
@@ -56,13 +56,13 @@ FROM = (
     MetricSamples((("crowd_http_connections", 3.0), ("crowd_http_requests_total", 0.0))),
     MetricSamples(()),
     OfferMessages(3, 0, (1, 2), (b"a", b"b", b"c"), (0, 2), (b"k" * 32, keyed(0, b"k" * 32, 2))),
-    Look(1, 2**62),
+    FindMessage(1, 2**62),
     AwaitConsumer(2, 1, 3, 30_000),
 )
 TO = (
     Configure(2, b"node", b"{}"),
     Configure(1, b"node", b"{}", (("/a.pem", b"x"),)),
-    Renew((("/a.pem", b"x"), ("/a.key", b"y"))),
+    RenewTLSFiles((("/a.pem", b"x"), ("/a.key", b"y"))),
     State(MessageIds(), (), None, ()),
     State(
         MessageIds("0123abcd"), (("/leads", 1, 0), ("/<path:rest>", 2, 3)), REFUSAL, ((1, REFUSAL),)
@@ -70,10 +70,10 @@ TO = (
     Accepted(1, 0, 4096, 1),
     MessagesRefused(1, 4095, 1, REFUSAL),
     KeyKnown(1, 4095, 7),
-    Together(1, 0, 9, 4096, ((0, 2, 5), (7, 1, 1))),
+    GroupAccepted(1, 0, 9, 4096, ((0, 2, 5), (7, 1, 1))),
     MessageFound(1, "/leads", "dead", (("api", "dead", 3),)),
     MessageFound(2, None, "unknown", ()),
-    Ended(3, "delivered", 201, ((b"A", b"\xff"),), b"made"),
+    WaitEnded(3, "delivered", 201, ((b"A", b"\xff"),), b"made"),
     Drain(),
 )
 
@@ -207,7 +207,7 @@ def test_i7_configuration_too_large_for_frame_is_rejected():
 
 def test_private_key_does_not_appear_in_repr():
     frame = configure(single_node("http://h"), 2, b"node", {"/a.key": b"secret"})
-    assert "secret" not in repr(frame) + repr(Renew(frame.files))
+    assert "secret" not in repr(frame) + repr(RenewTLSFiles(frame.files))
 
 
 @pytest.mark.parametrize("data", [b"", b"{}", b"[]", b"\xff", b'{"node": 1}'])

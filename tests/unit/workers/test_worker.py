@@ -6,29 +6,29 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
-from crowd.delivery.awaited import Ending
+from crowd.delivery.awaited import WaitResult
 from crowd.model.errors import BacklogFullError, KeyReusedError, MalformedFrameError, NoQuorumError
-from crowd.model.idempotency import Grouped, Replayed, keyed
+from crowd.model.idempotency import DuplicateResult, GroupResult, keyed
 from crowd.model.message import MessageIds
 from crowd.workers.link import WorkerLink
 from crowd.workers.wire import (
     Accepted,
     AwaitConsumer,
-    Ended,
+    CancelWait,
+    FindMessage,
+    GroupAccepted,
     KeyKnown,
-    Leave,
-    Look,
     MessageFound,
     MessagesRefused,
     MetricSamples,
     OfferMessages,
     State,
-    Together,
+    WaitEnded,
     decode_to_worker,
     encode,
     refusal_of,
 )
-from crowd.workers.worker import IN_FLIGHT_BYTES_MAX, EngineSide, Worker, counted, total
+from crowd.workers.worker import IN_FLIGHT_BYTES_MAX, EngineSide, WorkerHandle, counted, total
 from tests.unit.producers.conftest import FakeStandings
 from tests.unit.workers.pair import FULL_BYTES, Proposer, Waits, join, settle
 
@@ -54,7 +54,7 @@ class Stage:
         self.clock, self.proposer, self.other = Clock(), Proposer(), Other()
         self.waits = Waits()
         engine = EngineSide(self.proposer.accept_many, FakeStandings(), self.waits)
-        self.worker = Worker(self.clock, engine)
+        self.worker = WorkerHandle(self.clock, engine)
         self.worker.link = WorkerLink(self.worker)
         self.link = WorkerLink(self.other)
         self.ours, self.theirs = join(self.clock, self.worker.link, self.link)
@@ -213,13 +213,13 @@ def test_replayed_keys_and_groups_get_separate_reply_frames(stage):
     fates = [offer[2] for offer in stage.proposer.offers]
     reused = KeyReusedError("another request")
     fates[0].callback(4)
-    fates[1].callback(Replayed(5))
-    fates[2].callback(Grouped(5, 2, ((1, 1, 2),)))
+    fates[1].callback(DuplicateResult(5))
+    fates[2].callback(GroupResult(5, 2, ((1, 1, 2),)))
     fates[3].callback(6)
     fates[4].callback(7)
     fates[5].errback(reused)
     assert stage.heard() == [
-        Accepted(1, 0, 1, 4), KeyKnown(1, 1, 5), Together(1, 2, 5, 2, ((1, 1, 2),)),
+        Accepted(1, 0, 1, 4), KeyKnown(1, 1, 5), GroupAccepted(1, 2, 5, 2, ((1, 1, 2),)),
         Accepted(1, 3, 2, 6), MessagesRefused(1, 5, 1, refusal_of(reused)),
     ]  # fmt: skip
 
@@ -232,7 +232,7 @@ def test_group_too_large_for_one_entry_closes_link(stage):
 
 
 def test_status_query_gets_reply(stage):
-    stage.say(Look(1, 5), Look(2, 1), Look(3, 99))
+    stage.say(FindMessage(1, 5), FindMessage(2, 1), FindMessage(3, 99))
     known = (("rest-api", "dead", 3), ("audit", "delivered", 0))
     assert stage.heard() == [
         MessageFound(1, "/leads", "dead", known), MessageFound(2, None, "released", ()),
@@ -246,9 +246,9 @@ def test_wait_query_gets_consumer_response(stage):
     assert first[:3] == (5, 2, 1.5)
     assert stage.heard() == []
     second[3].callback(None)
-    first[3].callback(Ending("delivered", 201, ((b"A", b"b"),), b"made"))
+    first[3].callback(WaitResult("delivered", 201, ((b"A", b"b"),), b"made"))
     assert stage.heard() == [
-        Ended(8, "unknown", 0, (), b""), Ended(7, "delivered", 201, ((b"A", b"b"),), b"made"),
+        WaitEnded(8, "unknown", 0, (), b""), WaitEnded(7, "delivered", 201, ((b"A", b"b"),), b"made"),
     ]  # fmt: skip
 
 
@@ -266,7 +266,7 @@ def test_abandoned_waits_are_released(stage):
         AwaitConsumer(7, 5, 2, 1500), AwaitConsumer(8, 6, 3, 1500), AwaitConsumer(9, 7, 3, 1500)
     )
     stage.waits.asked[2][3].callback(None)
-    stage.say(Leave(7), Leave(7), Leave(9), Leave(99))
+    stage.say(CancelWait(7), CancelWait(7), CancelWait(9), CancelWait(99))
     assert stage.waits.left == [(5, 2, stage.waits.asked[0][3])]
     stage.link.close("crash")
     settle(stage.clock)

@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 
 from crowd.delivery.forms.batch import batch_body, batch_id
 from crowd.delivery.forms.bulk import answer_bytes_max
-from crowd.delivery.forms.form import Form
+from crowd.delivery.forms.form import RequestEncoder
 from crowd.delivery.planning.outcome import Answered, Failed, Outcome, is_shared, outcome_of
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.request import Naming, parse_destination
-from crowd.model.definition import BatchBounds, ConsumerDefinition, Retry
+from crowd.http.client.request import DeliveryMetadata, parse_destination
+from crowd.model.definition import BatchLimits, ConsumerDefinition, Retry
 from crowd.model.message import EVENT_MARK, Message, Position, message_id
 from tests.bulk_format import read_bulk
 
@@ -34,7 +34,9 @@ def items(*bodies, content_type=b"application/json", extra=()):
             Message(
                 b"POST", b"/leads", headers, body, 1_700_000_000_000_000, b"192.0.2.1", b"http"
             ),
-            Naming(message_id("0123abcd", Position(number)), Position(number), number % 3 + 1),
+            DeliveryMetadata(
+                message_id("0123abcd", Position(number)), Position(number), number % 3 + 1
+            ),
         )
         for number, body in enumerate(bodies, 1)
     ]
@@ -45,8 +47,8 @@ def form(kind, *, url="http://es:9200", path=None, **fields):
     definition = ConsumerDefinition(
         "c", url, path, (), 4, None, 10**6, "none", "now", retry, 10**9, "refuse"
     )
-    definition = msgspec.structs.replace(definition, batch=BatchBounds(kind), **fields)
-    return Form(definition, parse_destination(url, path))
+    definition = msgspec.structs.replace(definition, batch=BatchLimits(kind), **fields)
+    return RequestEncoder(definition, parse_destination(url, path))
 
 
 def one_of_each():

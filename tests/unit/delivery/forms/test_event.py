@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from crowd.delivery.forms.event import as_binary, as_structured, attributes, event_json
-from crowd.http.client.request import Naming
+from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position
 
-NAMING = Naming("0123abcd-0000000000000007", Position(7), 2)
+NAMING = DeliveryMetadata("0123abcd-0000000000000007", Position(7), 2)
 JSON = ((b"Host", b"leads.example:2104"), (b"Content-Type", b"application/json"))
 
 

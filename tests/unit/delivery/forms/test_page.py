@@ -9,8 +9,8 @@ import pytest
 from crowd.delivery.forms.batch import MEDIA_TYPES, batch_body, batch_head
 from crowd.delivery.forms.event import as_binary, attributes, event_json
 from crowd.delivery.forms.signing import Secret, parse_key, signature_headers
-from crowd.http.client.request import Naming, parse_destination
-from crowd.model.definition import BatchBounds
+from crowd.http.client.request import DeliveryMetadata, parse_destination
+from crowd.model.definition import BatchLimits
 from crowd.model.message import Message, Position, message_id
 
 PAGE = (Path(__file__).parents[4] / "docs/reference/forms.md").read_text("utf-8")
@@ -24,11 +24,11 @@ MESSAGE = Message(
     b"PUT", b"/leads?x=1", ((b"Host", b"leads.example:2104"), JSON), b'{"a": 1}',
     1_700_000_000_000_001, b"192.0.2.1", b"https",
 )  # fmt: skip
-NAMING = Naming(message_id("0123abcd", Position(7)), Position(7), 1)
+NAMING = DeliveryMetadata(message_id("0123abcd", Position(7)), Position(7), 1)
 ITEMS = [
     (
         Message(b"POST", b"/", (JSON,), body, 1, b"", b"http"),
-        Naming(message_id("0123abcd", Position(number)), Position(number), 1),
+        DeliveryMetadata(message_id("0123abcd", Position(number)), Position(number), 1),
     )
     for number, body in enumerate((b'{ "a": 1 }', b"[2, 3]", b"plain"), 1)
 ]
@@ -49,7 +49,7 @@ def test_documented_batch_bodies_match_encoder(form):
 
 def test_documented_batch_headers_match_encoder():
     destination = parse_destination("http://es:9200/in", None)
-    head = batch_head(BatchBounds("ndjson"), destination, ITEMS, 6, ())
+    head = batch_head(BatchLimits("ndjson"), destination, ITEMS, 6, ())
     assert head.decode().splitlines()[:-1] in BLOCKS
     for form, media_type in MEDIA_TYPES.items():
         assert f'\n| `"{form}"` | `{media_type.decode()}` | ' in PAGE

@@ -17,10 +17,10 @@ from cloudevents.core.v1.event import CloudEvent
 
 from crowd.delivery.forms.event import as_binary, as_structured, event_json
 from crowd.delivery.forms.posted import DECODED_BYTES_MAX
-from crowd.http.client.request import Naming
+from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import EVENT_MARK, Message, Position
 
-NAMING = Naming("0123abcd-0000000000000007", Position(7), 2)
+NAMING = DeliveryMetadata("0123abcd-0000000000000007", Position(7), 2)
 ATTRIBUTES = {
     "specversion": "1.0", "id": "A 1", "source": "/shop/é", "type": "com.example.order.paid",
     "subject": '100% "sure"', "time": "2024-01-02T03:04:05Z", "traceparent": "00-4bf9-01", "tier": "7",

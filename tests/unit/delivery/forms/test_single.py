@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from standardwebhooks import Webhook
 
 from crowd.delivery.forms.compression import BYTES_MAX, as_gzipped, gzipped
-from crowd.delivery.forms.form import Form
+from crowd.delivery.forms.form import RequestEncoder
 from crowd.delivery.forms.signing import Secret, parse_key
-from crowd.http.client.request import Naming, parse_destination, request_head
+from crowd.http.client.request import DeliveryMetadata, parse_destination, request_head
 from crowd.model.definition import ConsumerDefinition, Retry
 from crowd.model.message import Message, Position
 
-NAMING = Naming("0123abcd-0000000000000007", Position(7), 2)
+NAMING = DeliveryMetadata("0123abcd-0000000000000007", Position(7), 2)
 DESTINATION = parse_destination("http://api.internal", None)
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 
@@ -34,7 +34,7 @@ def form(**fields):
     definition = ConsumerDefinition(
         "c", "http://api.internal", None, (), 4, None, 10**6, "none", "now", retry, 10**9, "refuse"
     )
-    return Form(msgspec.structs.replace(definition, **fields), DESTINATION)
+    return RequestEncoder(msgspec.structs.replace(definition, **fields), DESTINATION)
 
 
 def parsed(outgoing):

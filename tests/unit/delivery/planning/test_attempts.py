@@ -8,8 +8,8 @@ from crowd.delivery.planning.attempts import (
     PER_MESSAGE_MAX,
     PIECE_BYTES_MAX,
     SPAN_S,
-    Attempts,
-    Lately,
+    AttemptHistory,
+    RecentActivity,
     make_attempt_record,
 )
 from crowd.delivery.planning.outcome import Answered
@@ -24,7 +24,7 @@ def delivered(at_s):
 
 
 def test_attempts_are_listed_per_consumer_in_order():
-    attempts = Attempts()
+    attempts = AttemptHistory()
     attempts.note(1, 7, failed(1.0))
     attempts.note(1, 7, failed(2.0))
     attempts.note(2, 7, failed(2.5))
@@ -38,7 +38,7 @@ def test_attempts_are_listed_per_consumer_in_order():
 
 
 def test_i7_attempts_are_bounded():
-    attempts = Attempts()
+    attempts = AttemptHistory()
     for number in range(PER_MESSAGE_MAX + 3):
         attempts.note(1, 1, failed(number))
     assert [each.at_s for each in attempts.at(1)[1]] == [3, 4, 5, 6, 7]
@@ -60,7 +60,7 @@ def test_only_a_prefix_of_a_long_response_is_kept():
 
 
 def test_delivery_rate_reflects_only_recent_seconds():
-    activity = Lately(100.0)
+    activity = RecentActivity(100.0)
     for second in range(100, 200):
         activity.look(second, (second - 100) * 5)
     assert activity.per_s(200.0, 500) == 5.0

@@ -8,13 +8,13 @@ from hypothesis.stateful import initialize, invariant, rule
 
 from crowd.delivery.planning.backlog import WINDOW
 from crowd.delivery.planning.backoff import Backoff
-from crowd.delivery.planning.batch_plan import BatchPlan
+from crowd.delivery.planning.batch_plan import BatchScheduler
 from crowd.delivery.planning.order import Order
-from crowd.delivery.planning.outcome import Answered, Meanings, Outcome
+from crowd.delivery.planning.outcome import Answered, Outcome, StatusOverrides
 from crowd.delivery.planning.pace import AttemptRate
-from crowd.delivery.planning.rules import Rules
+from crowd.delivery.planning.rules import SchedulerSettings
 from crowd.delivery.planning.trial import letter_place
-from crowd.model.definition import BatchBounds
+from crowd.model.definition import BatchLimits
 from crowd.model.definition import Breaker as BreakerDefinition
 from crowd.model.message import Position
 from tests.unit.delivery.planning.test_plan import (
@@ -27,13 +27,15 @@ from tests.unit.delivery.planning.test_plan import (
     positions,
 )
 
-BATCH = BatchBounds("bulk", 4, 100, 1_000_000)
+BATCH = BatchLimits("bulk", 4, 100, 1_000_000)
 BACKOFF = Backoff(1.0, 2.0, 300.0)
 
 
 def plan_of(concurrency=4, batch=BATCH, rate=None, *, backoff=BACKOFF, **rules):
-    rules = {"answers": Meanings(retry=("422",), dead=("400",))} | rules
-    return BatchPlan(Rules(backoff, concurrency, batch=batch, **rules), Position(0), rate)
+    rules = {"answers": StatusOverrides(retry=("422",), dead=("400",))} | rules
+    return BatchScheduler(
+        SchedulerSettings(backoff, concurrency, batch=batch, **rules), Position(0), rate
+    )
 
 
 def gathered(plan, now_s=0.0, size=1):
@@ -65,7 +67,7 @@ def test_next_batch_fills_while_requests_are_in_flight():
 
 def test_batch_is_sent_when_next_message_is_past_the_window():
     """A message past the window cannot be loaded until the batch completes, so waiting is futile."""
-    plan = plan_of(batch=BatchBounds("bulk", 4, 100, 0))
+    plan = plan_of(batch=BatchLimits("bulk", 4, 100, 0))
     plan.take([*positions(1, 2), Position(WINDOW + 1)])
     assert gathered(plan) == [1, 2]
     assert not plan.wants()
@@ -73,7 +75,9 @@ def test_batch_is_sent_when_next_message_is_past_the_window():
 
 
 def test_message_does_not_age_while_waiting_in_a_batch():
-    plan = BatchPlan(Rules(Backoff(1.0, 2.0, 300.0, for_s=10.0), 1, batch=BATCH), Position(0))
+    plan = BatchScheduler(
+        SchedulerSettings(Backoff(1.0, 2.0, 300.0, for_s=10.0), 1, batch=BATCH), Position(0)
+    )
     plan.take(positions(1, 8))
     assert gathered(plan) == [1, 2, 3, 4]
     assert sent(plan) == [1, 2, 3, 4]
@@ -140,7 +144,7 @@ def test_partly_accepted_batch_keeps_the_breaker_closed():
 
 def test_bulk_response_rejecting_all_items_makes_no_dead_letters():
     """If every item is rejected, the index may be at fault."""
-    plan = plan_of(answers=Meanings())
+    plan = plan_of(answers=StatusOverrides())
     plan.take(positions(1, 4))
     gathered(plan)
     sent(plan)
@@ -150,7 +154,7 @@ def test_bulk_response_rejecting_all_items_makes_no_dead_letters():
 
 
 def test_item_status_in_answers_hold_is_the_breaker_reason():
-    plan = plan_of(answers=Meanings(hold=("401",)))
+    plan = plan_of(answers=StatusOverrides(hold=("401",)))
     plan.take(positions(1, 2))
     gathered(plan)
     sent(plan, 1.0)
@@ -177,7 +181,7 @@ def test_letters_are_sent_singly_between_batches():
 
 def test_letter_in_batch_plan_ages_from_its_first_attempt():
     backoff = Backoff(1.0, 2.0, 60.0, for_s=3_600.0)
-    plan = plan_of(backoff=backoff, answers=Meanings(retry=("422",)))
+    plan = plan_of(backoff=backoff, answers=StatusOverrides(retry=("422",)))
     plan.sync_letters([3], 0.0)
     assert plan.next_letter(7_200.0).position == letter_place(3)
     plan.answered(letter_place(3), REFUSED, 7_200.0, 0.5)
@@ -215,21 +219,23 @@ class BatchMachine(PlanMachine):
         self.settled, self.ended = set(settled), set(settled)
         self.letters, self.attempted = set(), set()
         self.keys, self.rate, self.counted = keys, rate, {}
-        self.rules = Rules(
+        self.rules = SchedulerSettings(
             Backoff(1.0, 2.0, 300.0, attempts_max=attempts, is_bounded=bool(attempts)),
             concurrency,
             breaker=BreakerDefinition(4, 0.9),
-            answers=Meanings(retry=("422",), dead=("400",)),
+            answers=StatusOverrides(retry=("422",), dead=("400",)),
             order=Order("none" if keys is None else "path"),
             holds_dead=holds,
-            batch=BatchBounds("bulk", count, 100, 1_000_000),
+            batch=BatchLimits("bulk", count, 100, 1_000_000),
         )
         self.lead(None)
 
     def lead(self, remembered):
         self.log, self.in_flight = [], {}
         rate = None if self.rate is None else AttemptRate(self.rate, 2, self.now_s)
-        self.plan = BatchPlan(self.rules, Position(self.watermark()), rate, self.now_s, remembered)
+        self.plan = BatchScheduler(
+            self.rules, Position(self.watermark()), rate, self.now_s, remembered
+        )
         if self.keys is not None and self.rules.holds_dead:
             for position in sorted(self.letters):
                 self.plan.block_key(position, self.key(position))

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from crowd.delivery.planning.concurrency import Concurrency
+from crowd.delivery.planning.concurrency import ConcurrencyLimiter
 
 
 def succeed(pace, count, took_s=0.01, now_s=1_000.0):
@@ -45,12 +45,12 @@ def run(pace, succeeds, seconds, *, rejects_in_s=0.1, chance=None, from_s=2_000.
 
 
 def test_limit_starts_at_configured_concurrency():
-    assert Concurrency(32, adaptive=True).limit == 32
+    assert ConcurrencyLimiter(32, adaptive=True).limit == 32
 
 
 def test_overload_halves_limit_once_per_round_of_requests():
     """Thirty 429s for concurrent requests are one overload signal, not thirty."""
-    pace = Concurrency(32, adaptive=True)
+    pace = ConcurrencyLimiter(32, adaptive=True)
     for _ in range(30):
         asks(pace, 10.0, 9.9)
     assert pace.limit == 16
@@ -62,7 +62,7 @@ def test_overload_halves_limit_once_per_round_of_requests():
 
 
 def test_limit_grows_by_one_per_successful_window():
-    pace = Concurrency(16, adaptive=True)
+    pace = ConcurrencyLimiter(16, adaptive=True)
     asks(pace, 1.0, 0.5)
     limits = []
     for _ in range(20):
@@ -73,7 +73,7 @@ def test_limit_grows_by_one_per_successful_window():
 
 def test_unused_limit_does_not_grow():
     """Low traffic is no evidence of the consumer's capacity."""
-    pace = Concurrency(16, adaptive=True)
+    pace = ConcurrencyLimiter(16, adaptive=True)
     asks(pace, 1.0, 0.5)
     for _ in range(1_000):
         pace.succeeded(1_000.01, 1_000.0, 0)
@@ -81,7 +81,7 @@ def test_unused_limit_does_not_grow():
 
 
 def test_rising_latency_lowers_limit_but_steady_latency_does_not():
-    pace = Concurrency(32, adaptive=True)
+    pace = ConcurrencyLimiter(32, adaptive=True)
     succeed(pace, 320, took_s=0.3)
     assert pace.limit == 32
     succeed(pace, 100, took_s=2.0)
@@ -90,7 +90,7 @@ def test_rising_latency_lowers_limit_but_steady_latency_does_not():
 
 def test_limit_converges_for_a_consumer_that_queues_requests():
     """The simulated consumer serves one request at a time, in 20 ms."""
-    pace = Concurrency(32, adaptive=True)
+    pace = ConcurrencyLimiter(32, adaptive=True)
     succeed(pace, 1, took_s=0.02)
     asks(pace, 1.0, 0.5)
     for second in range(2, 9):
@@ -104,7 +104,7 @@ def test_limit_converges_for_a_consumer_that_queues_requests():
 
 
 def test_limit_recovers_after_a_permanent_latency_increase():
-    pace = Concurrency(16, adaptive=True)
+    pace = ConcurrencyLimiter(16, adaptive=True)
     succeed(pace, 200, took_s=0.1)
     limits = []
     for _ in range(2_000):
@@ -115,7 +115,7 @@ def test_limit_recovers_after_a_permanent_latency_increase():
 
 
 def test_limit_slow_starts_after_an_outage():
-    pace = Concurrency(32, adaptive=True)
+    pace = ConcurrencyLimiter(32, adaptive=True)
     pace.restart(10.0)
     limits = [pace.limit]
     for _ in range(6):
@@ -127,7 +127,7 @@ def test_limit_slow_starts_after_an_outage():
 
 
 def test_slow_start_also_applies_when_adaptive_is_off():
-    pace = Concurrency(10, adaptive=False)
+    pace = ConcurrencyLimiter(10, adaptive=False)
     asks(pace, 1.0, 0.9)
     succeed(pace, 100, took_s=9.0)
     assert pace.limit == 10
@@ -140,7 +140,7 @@ def test_slow_start_also_applies_when_adaptive_is_off():
 
 
 def test_changed_concurrency_applies_immediately():
-    pace = Concurrency(10, adaptive=True)
+    pace = ConcurrencyLimiter(10, adaptive=True)
     pace.follow(20, adaptive=True)
     assert pace.limit == 20
     pace.follow(4, adaptive=True)
@@ -154,7 +154,7 @@ def test_changed_concurrency_applies_immediately():
 @settings(max_examples=30, deadline=None)
 @given(seed=st.integers(0, 10**6), bound=st.integers(2, 64), share=st.floats(0.05, 0.4))
 def test_random_failures_do_not_reduce_the_limit(seed, bound, share):
-    pace = Concurrency(bound, adaptive=True)
+    pace = ConcurrencyLimiter(bound, adaptive=True)
     limits = run(pace, lambda _, chance: chance.random() > share, 120, chance=random.Random(seed))
     assert mean(limits) >= 0.75 * bound
 
@@ -164,7 +164,7 @@ def test_random_failures_do_not_reduce_the_limit(seed, bound, share):
 @given(seed=st.integers(0, 10**6), bound=st.integers(2, 64), data=st.data())
 def test_overload_lowers_limit_to_consumer_capacity(seed, bound, data):
     takes = data.draw(st.integers(max(1, bound // 8), bound))
-    pace = Concurrency(bound, adaptive=True)
+    pace = ConcurrencyLimiter(bound, adaptive=True)
     limits = run(pace, lambda now, _: now < takes, 120, chance=random.Random(seed))
     settled = limits[len(limits) // 2 :]
     assert 0.6 * takes <= mean(settled) <= 1.4 * takes + 1
@@ -173,14 +173,14 @@ def test_overload_lowers_limit_to_consumer_capacity(seed, bound, data):
 
 def test_overload_is_detected_despite_fast_rejections():
     """Rejections return ten times faster than successes, so they dominate the responses."""
-    pace = Concurrency(16, adaptive=True)
+    pace = ConcurrencyLimiter(16, adaptive=True)
     limits = run(pace, lambda now, _: now < 8, 120, rejects_in_s=0.01)
     assert 5 <= mean(limits[len(limits) // 2 :]) <= 11
 
 
 @pytest.mark.parametrize("share", [0.3, 0.5])
 def test_overload_is_detected_on_top_of_random_failures(share):
-    pace = Concurrency(32, adaptive=True)
+    pace = ConcurrencyLimiter(32, adaptive=True)
     run(pace, lambda _, chance: chance.random() > share, 60)
     assert pace.limit == 32
     limits = run(pace, lambda now, chance: now < 8 and chance.random() > share, 240, from_s=3_000.0)
@@ -188,7 +188,7 @@ def test_overload_is_detected_on_top_of_random_failures(share):
 
 
 def test_limit_returns_to_maximum_soon_after_failures_end():
-    pace = Concurrency(32, adaptive=True)
+    pace = ConcurrencyLimiter(32, adaptive=True)
     run(pace, lambda now, _: now < 4, 60)
     assert pace.limit <= 8
     run(pace, lambda *_: True, 10, from_s=3_000.0)
@@ -208,7 +208,7 @@ def test_limit_returns_to_maximum_soon_after_failures_end():
     ),
 )
 def test_limit_stays_between_one_and_configured_concurrency(bound, adaptive, events):
-    pace, now_s = Concurrency(bound, adaptive=adaptive), 0.0
+    pace, now_s = ConcurrencyLimiter(bound, adaptive=adaptive), 0.0
     for event, seconds, number in events:
         now_s += seconds
         if event == "ok":

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from crowd.delivery.planning.flood import SPAN_S, Flood
+from crowd.delivery.planning.flood import SPAN_S, DeadLetterBurst
 
 
 def test_ten_dead_letters_within_a_minute_are_a_burst():
-    burst = Flood()
+    burst = DeadLetterBurst()
     counts = []
     for second in range(12):
         burst.died(1, float(second), "answered 422")
@@ -16,14 +16,14 @@ def test_ten_dead_letters_within_a_minute_are_a_burst():
 
 
 def test_occasional_dead_letters_are_not_a_burst():
-    burst = Flood()
+    burst = DeadLetterBurst()
     for number in range(100):
         burst.died(1, 10.0 * number, "answered 422")
     assert (burst.count, burst.due_s()) == (0, None)
 
 
 def test_burst_ends_a_minute_after_the_last_dead_letter():
-    burst = Flood()
+    burst = DeadLetterBurst()
     burst.died(500, 5.0, "answered 422")
     assert burst.due_s() == 5.0 + SPAN_S
     burst.look(64.0)

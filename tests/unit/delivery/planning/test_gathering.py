@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.delivery.planning.gathering import Gathering
-from crowd.model.definition import BatchBounds
+from crowd.delivery.planning.gathering import Batcher
+from crowd.model.definition import BatchLimits
 
 
 def gathering(count=3, bytes_max=100, linger_us=50_000):
-    return Gathering(BatchBounds("ndjson", count, bytes_max, linger_us))
+    return Batcher(BatchLimits("ndjson", count, bytes_max, linger_us))
 
 
 def test_batch_is_ready_at_its_count_limit():
@@ -61,11 +61,11 @@ def test_byte_limit_closes_batch_and_oversized_message_goes_alone():
 
 @given(st.lists(st.integers(0, 150), max_size=30), st.integers(1, 5))
 def test_batches_respect_limits_and_are_not_closed_early(sizes, count):
-    batch = BatchBounds("json", count, 100, 10**6)
-    made, batches = Gathering(batch), [[]]
+    batch = BatchLimits("json", count, 100, 10**6)
+    made, batches = Batcher(batch), [[]]
     for size in sizes:
         if not made.add(size, 1.0):
-            made = Gathering(batch)
+            made = Batcher(batch)
             assert made.add(size, 1.0)
             batches.append([])
         batches[-1].append(size)

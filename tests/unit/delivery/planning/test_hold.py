@@ -6,7 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.delivery.planning.hold import EVICT_HEAD_REJECTIONS, SACRIFICED_S, Blame, Hold
+from crowd.delivery.planning.hold import (
+    EVICT_HEAD_REJECTIONS,
+    SACRIFICED_S,
+    CircuitBreaker,
+    ProbeFailureCause,
+)
 from crowd.model.definition import Breaker
 
 USUAL = Breaker()
@@ -17,20 +22,20 @@ def fail(hold, position, now_s=0.0, *, for_any=False, at_once=False):
 
 
 def test_ten_distinct_consecutive_failures_open_the_breaker():
-    hold = Hold(USUAL)
+    hold = CircuitBreaker(USUAL)
     assert [fail(hold, position) for position in range(1, 11)] == [False] * 9 + [True]
     assert (hold.held, hold.why, hold.state) == (True, "so it is", "open")
 
 
 def test_repeated_rejections_of_one_message_count_once():
-    hold = Hold(USUAL)
+    hold = CircuitBreaker(USUAL)
     assert not any(fail(hold, 1) for _ in range(100))
     assert fail(hold, 1, for_any=True) is False
     assert any(fail(hold, 1, for_any=True) for _ in range(9)), "but what any would have met"
 
 
 def test_one_delivery_resets_the_failure_count():
-    hold = Hold(USUAL)
+    hold = CircuitBreaker(USUAL)
     for start in range(0, 90, 9):
         assert not any(fail(hold, position) for position in range(start, start + 9))
         assert hold.record_delivery(0.0) is False
@@ -39,20 +44,20 @@ def test_one_delivery_resets_the_failure_count():
 
 def test_total_order_opens_the_breaker_on_the_second_failure():
     """No other message can be tried, so further failures would add no evidence."""
-    hold = Hold(USUAL, is_totally_ordered=True)
+    hold = CircuitBreaker(USUAL, is_totally_ordered=True)
     assert (fail(hold, 1), fail(hold, 1)) == (False, True)
 
 
 def test_configured_failure_threshold_counts_every_failure():
-    hold = Hold(Breaker(failures=3))
+    hold = CircuitBreaker(Breaker(failures=3))
     assert [fail(hold, 1) for _ in range(3)] == [False, False, True]
 
 
 def test_configured_failure_ratio_opens_breaker_despite_deliveries():
-    hold = Hold(Breaker(failures=4, ratio=0.5))
+    hold = CircuitBreaker(Breaker(failures=4, ratio=0.5))
     hold.record_delivery(0.0)
     assert [fail(hold, 1), hold.record_delivery(0.0), fail(hold, 2)] == [False, False, True]
-    unset = Hold(USUAL)
+    unset = CircuitBreaker(USUAL)
     for position in range(200):
         fail(unset, position)
         unset.record_delivery(0.0)
@@ -60,7 +65,7 @@ def test_configured_failure_ratio_opens_breaker_despite_deliveries():
 
 
 def test_probe_interval_grows_with_the_outage_and_not_with_the_number_of_probes():
-    hold = Hold(USUAL)
+    hold = CircuitBreaker(USUAL)
     fail(hold, 1, 100.0, at_once=True)
     for outage_s, pause_s in [(1, 1), (1, 1), (2, 1), (10, 2.5), (10, 2.5), (100, 25), (900, 60)]:
         hold.probe_failed(100.0 + outage_s, "still")
@@ -73,20 +78,20 @@ def test_probe_interval_grows_with_the_outage_and_not_with_the_number_of_probes(
 @pytest.mark.parametrize(
     ("blames", "asked_s", "outage_s", "second_in_s"),
     [
-        (Blame.CONSUMER, None, 600, None),
-        (Blame.SILENCE, None, 10, None),
-        (Blame.SILENCE, None, 600, 0),
-        (Blame.OVERLOAD, None, 10, 0),
-        (Blame.OVERLOAD, 30, 10, None),
-        (Blame.OVERLOAD, 30, 600, 0),
-        (Blame.CLIENT, 30, 10, 30),
-        (Blame.MESSAGE, None, 10, 0),
+        (ProbeFailureCause.CONSUMER, None, 600, None),
+        (ProbeFailureCause.SILENCE, None, 10, None),
+        (ProbeFailureCause.SILENCE, None, 600, 0),
+        (ProbeFailureCause.OVERLOAD, None, 10, 0),
+        (ProbeFailureCause.OVERLOAD, 30, 10, None),
+        (ProbeFailureCause.OVERLOAD, 30, 600, 0),
+        (ProbeFailureCause.CLIENT, 30, 10, 30),
+        (ProbeFailureCause.MESSAGE, None, 10, 0),
     ],
 )
 def test_second_probe_follows_if_the_oldest_message_may_be_at_fault(
     blames, asked_s, outage_s, second_in_s
 ):
-    hold = Hold(USUAL)
+    hold = CircuitBreaker(USUAL)
     hold.failed(1, 0.0, "down", asked_s, at_once=True)
     hold.probe_failed(outage_s, "down", asked_s, blames=blames, has_other=True)
     assert (hold.new_s - outage_s if hold.skips_ahead else None) == second_in_s
@@ -95,7 +100,7 @@ def test_second_probe_follows_if_the_oldest_message_may_be_at_fault(
 
 
 def test_head_is_evicted_once_after_ten_rejections_and_five_minutes():
-    hold = Hold(USUAL, is_totally_ordered=True)
+    hold = CircuitBreaker(USUAL, is_totally_ordered=True)
     given_up = [hold.evicts_head(now_s, refused=True) for now_s in range(0, 3_000, 20)]
     assert given_up.index(True) * 20 == SACRIFICED_S
     assert given_up.count(True) == 1
@@ -107,7 +112,7 @@ def test_head_is_evicted_once_after_ten_rejections_and_five_minutes():
 
 def test_outage_never_evicts_the_head_message():
     """A connection failure or a proxy error resets the rejection count."""
-    hold = Hold(USUAL, is_totally_ordered=True)
+    hold = CircuitBreaker(USUAL, is_totally_ordered=True)
     for now_s in range(10_000):
         assert not hold.evicts_head(now_s, refused=now_s % 9 != 0)
 
@@ -115,7 +120,7 @@ def test_outage_never_evicts_the_head_message():
 @pytest.mark.parametrize("failures", [1, 3, 7])
 @given(heard=st.lists(st.tuples(st.booleans(), st.integers(1, 12), st.floats(0, 100)), max_size=60))
 def test_breaker_opens_only_after_consecutive_failures(failures, heard):
-    hold, run, now_s = Hold(Breaker(failures=failures)), 0, 0.0
+    hold, run, now_s = CircuitBreaker(Breaker(failures=failures)), 0, 0.0
     for lives, position, later_s in heard:
         now_s += later_s
         if lives:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.delivery.planning.order import ALL, KEY_BYTES, Lines, Order
+from crowd.delivery.planning.order import ALL, KEY_BYTES, KeyQueues, Order
 from crowd.model.message import Message, Position
 
 
@@ -85,7 +85,7 @@ def test_invalid_order_is_rejected(text):
 
 @given(st.lists(st.tuples(st.sampled_from([None, b"a", b"b", b"c"]), st.booleans()), max_size=60))
 def test_each_key_releases_one_message_at_a_time_in_order(steps):
-    lines, heads, queued, seen = Lines(), [], {}, {}
+    lines, heads, queued, seen = KeyQueues(), [], {}, {}
     for number, (key, leaves) in enumerate(steps, 1):
         position = Position(number)
         queued.setdefault(key, []).append(position)

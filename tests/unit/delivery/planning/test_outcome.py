@@ -13,8 +13,8 @@ from crowd.delivery.planning.outcome import (
     REFUSALS,
     Answered,
     Failed,
-    Meanings,
     Outcome,
+    StatusOverrides,
     in_words,
     is_final,
     is_overload,
@@ -51,7 +51,7 @@ TABLE = """
     busy                     retry       retry
     undeliverable refused    dead        dead
 """
-CONFIGURED = Meanings(
+CONFIGURED = StatusOverrides(
     retry=("3xx", "403", "408", "425", "503"), hold=("404", "429"), dead=("4xx", "5xx")
 )
 
@@ -61,7 +61,7 @@ def table():
         *happened, default, configured = line.split()
         for what in happened:
             answer = Answered(int(what)) if what.isdigit() else Failed(FailureKind(what), "why")
-            yield pytest.param(answer, Meanings(), Outcome(default), id=f"{what}-default")
+            yield pytest.param(answer, StatusOverrides(), Outcome(default), id=f"{what}-default")
             yield pytest.param(answer, CONFIGURED, Outcome(configured), id=f"{what}-configured")
 
 
@@ -95,14 +95,15 @@ def test_manual_documents_handling_of_each_error_status(status):
     (row,) = exact or [row for row in rows if f"{status // 100}xx" in row[0]]
     answer = Answered(status)
     kind, _ = cause_of(answer, "shop")
-    assert row[2] == TRIED[refused_for_s(answer, Meanings(), letter=False)]
+    assert row[2] == TRIED[refused_for_s(answer, StatusOverrides(), letter=False)]
     assert row[4] == LOOK_AT[kind] + " |"
 
 
 @given(
     st.integers(200, 999),
     st.builds(
-        Meanings, *[st.lists(st.sampled_from(["3xx", "4xx", "5xx", "404", "503"])).map(tuple)] * 3
+        StatusOverrides,
+        *[st.lists(st.sampled_from(["3xx", "4xx", "5xx", "404", "503"])).map(tuple)] * 3,
     ),
 )
 def test_only_2xx_counts_as_delivered(status, answers):
@@ -114,7 +115,7 @@ def test_same_site_redirect_is_delivered_unless_configured_otherwise():
     """Post/Redirect/Get: the form was accepted, and the redirect names the result page."""
     done = Answered(303, leads_to="http://shop.example/thanks", is_done=True)
     assert outcome_of(done) is Outcome.DELIVERED
-    assert outcome_of(done, Meanings(dead=("303",))) is Outcome.DEAD
+    assert outcome_of(done, StatusOverrides(dead=("303",))) is Outcome.DEAD
     elsewhere = Answered(302, leads_to="http://login.example/")
     assert outcome_of(elsewhere) is Outcome.RETRY
     assert in_words(elsewhere) == "answered 302, which leads to http://login.example/"
@@ -122,22 +123,24 @@ def test_same_site_redirect_is_delivered_unless_configured_otherwise():
 
 def test_answers_done_marks_a_status_as_delivered():
     """Example: a consumer returns 409 for an order that it already has."""
-    answers = Meanings(retry=("429",), dead=("4xx",), done=("409",))
+    answers = StatusOverrides(retry=("429",), dead=("4xx",), done=("409",))
     assert outcome_of(Answered(409), answers) is Outcome.DELIVERED
     assert outcome_of(Answered(404), answers) is Outcome.DEAD
-    assert outcome_of(Answered(429), Meanings(retry=("429",), done=("4xx",))) is Outcome.RETRY
+    assert (
+        outcome_of(Answered(429), StatusOverrides(retry=("429",), done=("4xx",))) is Outcome.RETRY
+    )
     assert not is_final(Answered(409), answers)
 
 
 def test_answers_done_does_not_apply_to_a_rejected_bulk_request():
     """`done = ["404"]` applies to a single message, not to a missing index."""
     refused = Answered(404, takes_none=True)
-    assert outcome_of(refused, Meanings(done=("4xx",))) is Outcome.RETRY
-    assert outcome_of(refused, Meanings(dead=("4xx",))) is Outcome.DEAD
+    assert outcome_of(refused, StatusOverrides(done=("4xx",))) is Outcome.RETRY
+    assert outcome_of(refused, StatusOverrides(dead=("4xx",))) is Outcome.DEAD
 
 
 def test_exact_status_takes_precedence_over_its_class():
-    answers = Meanings(retry=("409",), dead=("4xx",))
+    answers = StatusOverrides(retry=("409",), dead=("4xx",))
     assert outcome_of(Answered(409), answers) is Outcome.RETRY
     assert outcome_of(Answered(404), answers) is Outcome.DEAD
 
@@ -145,15 +148,15 @@ def test_exact_status_takes_precedence_over_its_class():
 @pytest.mark.parametrize(
     ("answer", "answers", "message_s", "letter_s"),
     [
-        (Answered(400), Meanings(), 60, 0),
-        (Answered(422), Meanings(), 60, 0),
-        (Answered(422), Meanings(retry=("4xx",)), None, None),
-        (Answered(404), Meanings(), 3_600, 60),
-        (Answered(301), Meanings(), 3_600, 60),
-        (Answered(402), Meanings(), None, None),
-        (Answered(429), Meanings(), None, None),
-        (Answered(500), Meanings(), None, None),
-        (Failed(FailureKind.TIMEOUT, ""), Meanings(), None, None),
+        (Answered(400), StatusOverrides(), 60, 0),
+        (Answered(422), StatusOverrides(), 60, 0),
+        (Answered(422), StatusOverrides(retry=("4xx",)), None, None),
+        (Answered(404), StatusOverrides(), 3_600, 60),
+        (Answered(301), StatusOverrides(), 3_600, 60),
+        (Answered(402), StatusOverrides(), None, None),
+        (Answered(429), StatusOverrides(), None, None),
+        (Answered(500), StatusOverrides(), None, None),
+        (Failed(FailureKind.TIMEOUT, ""), StatusOverrides(), None, None),
     ],
 )
 def test_retry_duration_of_a_rejected_message_by_status(answer, answers, message_s, letter_s):
@@ -169,12 +172,12 @@ def test_only_non_retryable_responses_are_final_for_a_waiting_producer():
     final = [
         status
         for status in (302, 400, 401, 404, 402, 451)
-        if is_final(Answered(status), Meanings())
+        if is_final(Answered(status), StatusOverrides())
     ]
     assert final == [302, 400, 401, 404, 402, 451]
     again = (Answered(408), Answered(429), Answered(500), Failed(FailureKind.TIMEOUT, ""))
-    assert not any(is_final(answer, Meanings()) for answer in again)
-    assert not is_final(Answered(409), Meanings(retry=("409",)))
+    assert not any(is_final(answer, StatusOverrides()) for answer in again)
+    assert not is_final(Answered(409), StatusOverrides(retry=("409",)))
 
 
 def test_batch_is_split_only_for_content_related_failures():

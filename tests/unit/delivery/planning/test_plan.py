@@ -23,14 +23,14 @@ from crowd.delivery.planning.backlog import (
 from crowd.delivery.planning.backoff import Backoff
 from crowd.delivery.planning.endings import DEAD_MAX, ranges_of
 from crowd.delivery.planning.order import Order
-from crowd.delivery.planning.outcome import REFUSALS, Answered, Failed, Meanings, Outcome
+from crowd.delivery.planning.outcome import REFUSALS, Answered, Failed, Outcome, StatusOverrides
 from crowd.delivery.planning.pace import AttemptRate
-from crowd.delivery.planning.plan import Plan
-from crowd.delivery.planning.rules import Rules
+from crowd.delivery.planning.plan import DeliveryScheduler
+from crowd.delivery.planning.rules import SchedulerSettings
 from crowd.delivery.planning.trial import letter_place
 from crowd.http.client.failure import FailureKind
 from crowd.model.definition import Breaker as BreakerDefinition
-from crowd.model.message import Passed, Position
+from crowd.model.message import Position, SkippedPositions
 
 BACKOFF = Backoff(1.0, 2.0, 300.0)
 OK = Answered(200)
@@ -43,8 +43,10 @@ FENCED = Failed(FailureKind.FENCED, "")
 
 
 def plan_of(concurrency, watermark=0, rate=None, *, backoff=BACKOFF, **rules):
-    rules = {"answers": Meanings(retry=("422",), dead=("400",))} | rules
-    return Plan(Rules(backoff, concurrency, **rules), Position(watermark), rate)
+    rules = {"answers": StatusOverrides(retry=("422",), dead=("400",))} | rules
+    return DeliveryScheduler(
+        SchedulerSettings(backoff, concurrency, **rules), Position(watermark), rate
+    )
 
 
 def positions(first, last):
@@ -430,7 +432,9 @@ def test_overflow_messages_wait_without_blocking_others():
 def test_poison_message_is_dead_lettered_after_enough_rejections_and_time():
     """422: eight attempts and a minute. 404 and redirects: an hour. 402: `retry.for`."""
     for status, least_s in ((422, 60), (404, 3_600), (302, 3_600), (402, 86_400)):
-        plan = plan_of(2, answers=Meanings(), backoff=Backoff(1.0, 2.0, 300.0, for_s=86_400.0))
+        plan = plan_of(
+            2, answers=StatusOverrides(), backoff=Backoff(1.0, 2.0, 300.0, for_s=86_400.0)
+        )
         plan.take(positions(1, 1))
         now_s, others = 0.0, 1
         while not plan.endings.dead:
@@ -446,7 +450,7 @@ def test_poison_message_is_dead_lettered_after_enough_rejections_and_time():
 
 def test_rejection_returned_to_the_producer_is_final():
     """The producer acts on the 404, so the message must not be resent. A 500 is retried."""
-    plan = plan_of(2, answers=Meanings())
+    plan = plan_of(2, answers=StatusOverrides())
     plan.take(positions(1, 2))
     started(plan)
     assert plan.answered(Position(1), Answered(404), 0.0, 0.5, told=True) is Outcome.DEAD
@@ -517,7 +521,7 @@ def test_letter_probes_as_soon_as_its_payload_is_available():
     plan.take(positions(1, 1))
     started(plan)
     plan.answered(Position(1), DOWN, 0.0, 0.5)
-    plan.skip_through(Passed(Position(1)))
+    plan.skip_through(SkippedPositions(Position(1)))
     plan.sync_letters([3, 7, 9], 0.0)
     assert plan.next_attempt(1.0).letter == 3
     plan.postpone(letter_place(3), 2.5)  # its payload has to be read
@@ -529,7 +533,7 @@ def test_letter_probes_as_soon_as_its_payload_is_available():
 
 
 def test_rejected_replays_keep_the_breaker_closed():
-    plan = plan_of(4, answers=Meanings())
+    plan = plan_of(4, answers=StatusOverrides())
     plan.sync_letters(range(1, 31), 0.0)
     for position in [each for _ in range(9) for each in started(plan)]:
         plan.answered(position, Answered(422), 0.0, 0.5)
@@ -588,7 +592,7 @@ def test_new_leader_retries_an_overflow_message():
         assert plan.next_attempt(0.0) is not None
         plan.answered(Position(1), REFUSED, 0.0, 0.5)
     assert [dead.attempts for dead in plan.endings.dead] == [3]
-    successor = Plan(plan.rules, Position(0), None, 5.0, plan.remember(5.0))
+    successor = DeliveryScheduler(plan.rules, Position(0), None, 5.0, plan.remember(5.0))
     successor.take(positions(1, 1))
     assert successor.next_attempt(5.0).number == 4
     successor.answered(Position(1), REFUSED, 5.0, 0.5)
@@ -816,7 +820,7 @@ def test_new_leader_resumes_attempt_counts_and_due_times():
     told = plan.remember(6.0)
     assert [trial.position for trial in told.trials] == [1]
     assert told.aged_s == 6.0
-    successor = Plan(plan.rules, Position(0), None, 6.0, told)
+    successor = DeliveryScheduler(plan.rules, Position(0), None, 6.0, told)
     successor.take(positions(1, 1) + positions(3, 5))
     assert started(successor, 6.0) == [3, 4, 5]
     assert successor.next_attempt(54.9) is None
@@ -831,7 +835,7 @@ def test_new_leader_resumes_attempt_counts_and_due_times():
 
 def test_new_leader_starts_with_a_closed_breaker():
     plan, now_s = with_open_breaker()
-    successor = Plan(plan.rules, Position(0), None, now_s, plan.remember(now_s))
+    successor = DeliveryScheduler(plan.rules, Position(0), None, now_s, plan.remember(now_s))
     successor.take(positions(1, 200))
     assert len(started(successor, now_s)) == 4
     assert not successor.hold.held
@@ -876,12 +880,12 @@ class PlanMachine(RuleBasedStateMachine):
         self.ended = set(settled)  # delivered or dead, under any leader
         self.attempted = set()
         self.counted = {}
-        self.rules = Rules(
+        self.rules = SchedulerSettings(
             Backoff(1.0, 2.0, 300.0, attempts_max=attempts, is_bounded=bool(attempts)),
             concurrency,
             adaptive,
             BreakerDefinition(4, 0.9),
-            Meanings(retry=("422",), dead=("400",)),
+            StatusOverrides(retry=("422",), dead=("400",)),
             Order("none" if keys is None else "path"),
             holds,
         )
@@ -891,7 +895,9 @@ class PlanMachine(RuleBasedStateMachine):
         self.log = []
         self.in_flight = {}
         rate = None if self.rate is None else AttemptRate(self.rate, 2, self.now_s)
-        self.plan = Plan(self.rules, Position(self.watermark()), rate, self.now_s, remembered)
+        self.plan = DeliveryScheduler(
+            self.rules, Position(self.watermark()), rate, self.now_s, remembered
+        )
         if self.keys is not None and self.rules.holds_dead:
             for position in sorted(self.letters):
                 self.plan.block_key(position, self.key(position))
@@ -996,7 +1002,9 @@ class PlanMachine(RuleBasedStateMachine):
         self.settled.update(range(1, through + 1))
         self.ended.update(range(1, through + 1))
         self.plan.applied(Position(self.watermark()), lambda p: p in self.settled)
-        self.plan.skip_through(Passed(Position(self.watermark()), frozenset(self.settled)))
+        self.plan.skip_through(
+            SkippedPositions(Position(self.watermark()), frozenset(self.settled))
+        )
 
     @rule(data=st.data())
     def erase(self, data):
@@ -1007,7 +1015,9 @@ class PlanMachine(RuleBasedStateMachine):
             self.settled |= some
             self.ended |= some
             self.plan.applied(Position(self.watermark()), lambda p: p in self.settled)
-            self.plan.skip_through(Passed(Position(self.watermark()), frozenset(self.settled)))
+            self.plan.skip_through(
+                SkippedPositions(Position(self.watermark()), frozenset(self.settled))
+            )
 
     @rule(data=st.data())
     def purge(self, data):

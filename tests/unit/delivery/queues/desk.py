@@ -6,7 +6,7 @@ import time
 
 from crowd.config.file import from_text
 from crowd.delivery.couriers import create_sender
-from crowd.http.client.request import Naming
+from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position
 
 HEADERS = ((b"Content-Type", b"application/json"), (b"Authorization", b"Bearer secret"))
@@ -59,7 +59,7 @@ class Desk:
         return [
             (
                 Message(b"POST", b"/leads", HEADERS, body, 1, b"192.0.2.1", b"http"),
-                Naming(f"0123abcd-{number:016d}", Position(number), 1, replay=replay),
+                DeliveryMetadata(f"0123abcd-{number:016d}", Position(number), 1, replay=replay),
             )
             for number, body in enumerate(bodies, first)
         ]

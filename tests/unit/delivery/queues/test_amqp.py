@@ -20,9 +20,9 @@ from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED
 from crowd.delivery.queues.amqp import properties_of
 from crowd.delivery.queues.login import AGE_S
-from crowd.delivery.queues.parcel import Parcel
-from crowd.http.client.request import Naming
-from crowd.model.definition import Reach
+from crowd.delivery.queues.parcel import QueueRecord
+from crowd.http.client.request import DeliveryMetadata
+from crowd.model.definition import EgressRules
 from crowd.model.message import Message, Position
 from tests.unit.delivery.rig import consumer
 
@@ -105,7 +105,7 @@ class Trial:
     def items(self, *bodies):
         for body in bodies:
             self.number += 1
-            naming = Naming(f"id-{self.number}", Position(self.number), 1)
+            naming = DeliveryMetadata(f"id-{self.number}", Position(self.number), 1)
             yield Message(b"POST", b"/leads", HEADERS, body, 1, b"192.0.2.1", b"https"), naming
 
     def attempt(self, body=b"{}"):
@@ -341,7 +341,7 @@ def test_abort_also_fails_attempts_on_a_draining_connection():
 
 
 def test_denied_address_is_not_connected_to():
-    trial = Trial(reach=Reach(deny=("127.0.0.0/8",)))
+    trial = Trial(reach=EgressRules(deny=("127.0.0.0/8",)))
     answers = trial.attempt()
     assert kinds(answers) == ["connect"]
     assert "reach.deny" in answers[0].words
@@ -349,7 +349,7 @@ def test_denied_address_is_not_connected_to():
 
 
 def queue_record(*headers, key=None, replay=False):
-    return Parcel("id", Position(7), key, headers, b"", replay)
+    return QueueRecord("id", Position(7), key, headers, b"", replay)
 
 
 def test_headers_carry_the_key_and_passed_headers():

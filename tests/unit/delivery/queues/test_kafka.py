@@ -18,11 +18,11 @@ from crowd.cli import main
 from crowd.config.file import read_consumer
 from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED
-from crowd.delivery.queues.kafka import KafkaCourier, record_of
-from crowd.delivery.queues.parcel import Parcel
+from crowd.delivery.queues.kafka import KafkaSender, record_of
+from crowd.delivery.queues.parcel import QueueRecord
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.request import Naming
-from crowd.model.definition import ConsumerDefinition, Proof, Reach, Retry
+from crowd.http.client.request import DeliveryMetadata
+from crowd.model.definition import ConsumerDefinition, EgressRules, Retry, TlsFiles
 from crowd.model.message import Message, Position
 from crowd.raft.certificates import make_authority, make_node
 from tests.unit.delivery.queues.kafka_brokers import Brokers, Door
@@ -54,7 +54,7 @@ def sender(reactor, brokers):
             options=tuple(sorted({"kafka.topic": '"leads"', **dict(options)}.items())),
         )  # fmt: skip
         definition = msgspec.structs.replace(definition, **fields)
-        made.append(KafkaCourier(reactor, definition, may_send, lambda _: None))
+        made.append(KafkaSender(reactor, definition, may_send, lambda _: None))
         return made[-1]
 
     yield make
@@ -63,7 +63,7 @@ def sender(reactor, brokers):
 
 
 def naming(number=9):
-    return Naming(f"0123abcd-{number:016}", Position(number), 1)
+    return DeliveryMetadata(f"0123abcd-{number:016}", Position(number), 1)
 
 
 def until(reactor, condition, seconds=15):
@@ -118,7 +118,7 @@ def test_event_attributes_follow_the_cloudevents_kafka_binding(reactor, brokers,
 
 
 def test_replayed_record_has_crowd_replay_header():
-    queue_record = Parcel("0123abcd-9", Position(9), None, (), b"", replay=True)
+    queue_record = QueueRecord("0123abcd-9", Position(9), None, (), b"", replay=True)
     assert ("crowd-replay", b"1") in record_of(queue_record).headers
 
 
@@ -196,7 +196,7 @@ def test_one_reachable_bootstrap_address_is_enough(reactor, brokers, sender):
 
 
 def test_denied_address_is_not_connected_to(reactor, sender):
-    answer = attempt(reactor, sender(reach=Reach(deny=("127.0.0.0/8",))))
+    answer = attempt(reactor, sender(reach=EgressRules(deny=("127.0.0.0/8",))))
     assert answer.kind is FailureKind.CONNECT
     assert "127.0.0.0/8 of reach.deny" in answer.words
 
@@ -341,7 +341,7 @@ def test_tls_requires_the_right_ca(reactor, sender, door, tmp_path):
     options = [("auth.user", '"alice"'), ("auth.password", f'"file:{tmp_path}/password"')]
 
     def tried(file):
-        proof = Proof(authority=str(tmp_path / file))
+        proof = TlsFiles(authority=str(tmp_path / file))
         sent = sender(address, scheme="kafka+ssl", options=options, proof=proof)
         return attempt(reactor, sent)
 

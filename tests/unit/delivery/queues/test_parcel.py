@@ -9,8 +9,8 @@ import pytest
 from crowd.config.file import from_text
 from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED, Outcome, in_words, outcome_of
-from crowd.delivery.queues.parcel import Packing
-from crowd.http.client.request import Naming
+from crowd.delivery.queues.parcel import RecordEncoder
+from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message
 
 BODY = '{"shop": "Zoë", "n": 1}'.encode()
@@ -30,8 +30,8 @@ def consumer(lines=""):
 
 
 def queue_record(lines="", **naming):
-    naming = Naming("0123abcd-0000000000000007", 7, 3, **naming)
-    return Packing(consumer(lines)).queue_record(MESSAGE, naming)
+    naming = DeliveryMetadata("0123abcd-0000000000000007", 7, 3, **naming)
+    return RecordEncoder(consumer(lines)).queue_record(MESSAGE, naming)
 
 
 def test_record_has_original_body_and_only_passed_headers():
@@ -51,7 +51,9 @@ def test_record_carries_the_ordering_key(order, key):
 
 
 def test_record_is_identical_across_attempts_and_flags_replays():
-    again = Packing(consumer()).queue_record(MESSAGE, Naming("0123abcd-0000000000000007", 7, 9))
+    again = RecordEncoder(consumer()).queue_record(
+        MESSAGE, DeliveryMetadata("0123abcd-0000000000000007", 7, 9)
+    )
     assert again == queue_record()
     assert queue_record(replay=True).replay
 
@@ -67,7 +69,7 @@ def test_record_uses_the_configured_cloudevents_mode():
 
 def test_void_destination_confirms_everything(reactor):
     sender = create_sender(reactor, consumer(), lambda: True, lambda _: None)
-    naming, answers = Naming("0123abcd-0000000000000007", 7, 1), []
+    naming, answers = DeliveryMetadata("0123abcd-0000000000000007", 7, 1), []
     sender.attempt(MESSAGE, naming).addCallback(answers.append)
     sender.attempt_batch([(MESSAGE, naming)] * 2).addCallback(answers.extend)
     assert answers == [CONFIRMED] * 3

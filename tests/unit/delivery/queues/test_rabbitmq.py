@@ -9,7 +9,7 @@ import pytest
 from crowd.config.file import from_text
 from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED
-from crowd.http.client.request import Naming
+from crowd.http.client.request import DeliveryMetadata
 from crowd.model.message import Message, Position
 from crowd.raft.certificates import make_authority, make_node
 from tests.integration.destinations.rabbitmq import RabbitMQ
@@ -56,9 +56,9 @@ class Trial:
         made = sender or self.sender(lines, url=url)
         answers = []
         message = Message(b"POST", b"/leads", (), body, 1, b"192.0.2.1", b"http")
-        made.attempt(message, Naming("0123abcd-0000000000000001", Position(1), 1)).addBoth(
-            answers.append
-        )
+        made.attempt(
+            message, DeliveryMetadata("0123abcd-0000000000000001", Position(1), 1)
+        ).addBoth(answers.append)
         self.wait(lambda: answers)
         if sender is None:
             made.abort()

@@ -14,11 +14,11 @@ from crowd.config.file import from_text
 from crowd.delivery.couriers import create_sender
 from crowd.delivery.planning.outcome import CONFIRMED, Failed
 from crowd.delivery.queues.aws import AccessKey
-from crowd.delivery.queues.parcel import Parcel
+from crowd.delivery.queues.parcel import QueueRecord
 from crowd.delivery.queues.sqs import BYTES_MAX, Entry, entry_of, failure_of, split_requests
 from crowd.delivery.secrets import READ_EVERY_S
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.request import Naming
+from crowd.http.client.request import DeliveryMetadata
 from crowd.model.errors import SecretUnreadableError
 from crowd.model.message import Message, Position
 from tests.unit.delivery.test_courier_forms import Consumer
@@ -103,7 +103,7 @@ def test_a_changed_key_is_used_a_minute_later(tmp_path):
 
 
 def entry(body=b"{}", key=None, headers=(), *, replay=False, is_fifo=True):
-    queue_record = Parcel(ID, Position(9), key, headers, body, replay)
+    queue_record = QueueRecord(ID, Position(9), key, headers, body, replay)
     made = entry_of(queue_record, is_fifo=is_fifo, replay="leads-replay")
     attributes = made.fields["MessageAttributes"]
     return made.fields, {name: value["StringValue"] for name, value in attributes.items()}
@@ -258,7 +258,7 @@ def send(reactor, sqs, *bodies, more="", may_send=lambda: True):
     definition = consumer_of(f'timeout = "1 s"\nsqs.endpoint = "{sqs.url}"\n{more}')
     sender = create_sender(reactor, definition, may_send, lambda _: None)
     items = [
-        (Message(b"POST", b"/leads", (), body, 1, b"192.0.2.1", b"http"), Naming(f"{ID}{n}", Position(9 + n), 1))
+        (Message(b"POST", b"/leads", (), body, 1, b"192.0.2.1", b"http"), DeliveryMetadata(f"{ID}{n}", Position(9 + n), 1))
         for n, body in enumerate(bodies)
     ]  # fmt: skip
     answered = []

@@ -10,19 +10,19 @@ import treq
 from twisted.internet.task import Clock
 
 from crowd.http.client.client import Client
-from crowd.http.client.delivery import Delivery
-from crowd.http.client.endpoint import ReachingEndpoint
+from crowd.http.client.delivery import BufferedExchange
+from crowd.http.client.endpoint import FilteredEndpoint
 from crowd.http.client.pool import Pool
-from crowd.http.client.reach import ReachNetworks
-from crowd.http.client.read import Read
-from crowd.model.definition import Reach
+from crowd.http.client.reach import EgressFilter
+from crowd.http.client.read import StreamingExchange
+from crowd.model.definition import EgressRules
 from tests.unit.http.client.rig import Endpoint
 
 NO_CONTENT = b"HTTP/1.1 204 No Content\r\n\r\n"
 GET = b"GET /account HTTP/1.1\r\nHost: api.example\r\n\r\n"
 EXCHANGES = pytest.mark.parametrize(
     "make_exchange",
-    [lambda head, body: Delivery(head, body, 1 << 16, awaited=True), Read],
+    [lambda head, body: BufferedExchange(head, body, 1 << 16, awaited=True), StreamingExchange],
     ids=["delivery", "proxied"],
 )
 
@@ -86,7 +86,7 @@ def test_random_targets_are_sent_unchanged():
     alphabet = [*range(0x21, 0x100), *b"/?#%[]:@" * 20]
     for _ in range(500):
         head = b"POST /%b HTTP/1.1\r\n\r\n" % bytes(rng.choices(alphabet, k=rng.randrange(12)))
-        received, response = server.round_trip(Delivery(head, b""))
+        received, response = server.round_trip(BufferedExchange(head, b""))
         assert (received, response.code) == (head, 204)
 
 
@@ -95,10 +95,10 @@ def test_random_targets_are_sent_unchanged():
     [("my_api", "my_api:81"), ("::1", "[::1]:81"), ("fe80::1%eth0", "[fe80::1%eth0]:81")],
 )
 def test_hosts_that_are_not_dns_names_are_accepted(host, authority):
-    endpoint = ReachingEndpoint(Clock(), host, 81, ReachNetworks(Reach()))
+    endpoint = FilteredEndpoint(Clock(), host, 81, EgressFilter(EgressRules()))
     assert Pool(Clock(), endpoint, 5.0, secure=True).origin == f"https://{authority}"
     server = Server(endpoint.authority)
-    assert server.round_trip(Delivery(GET, b""))[0] == GET
+    assert server.round_trip(BufferedExchange(GET, b""))[0] == GET
     assert server.pool.last_request == (b"GET", f"http://{authority}/account".encode())
 
 

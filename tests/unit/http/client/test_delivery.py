@@ -13,12 +13,12 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 from twisted.web.client import readBody
 
-from crowd.http.client.delivery import ANSWER_BYTES_MAX, PIECE_BYTES_MAX, Delivery
+from crowd.http.client.delivery import ANSWER_BYTES_MAX, PIECE_BYTES_MAX, BufferedExchange
 from crowd.http.client.endpoint import CONNECT_S
 from crowd.http.client.pool import AGE_S, AT_ONCE_MAX, IDLE_S, Pool
 from crowd.model.errors import AttemptFailedError
 
-REQUEST = Delivery(b"POST / HTTP/1.1\r\nContent-Length: 2\r\n\r\n", b"ab")
+REQUEST = BufferedExchange(b"POST / HTTP/1.1\r\nContent-Length: 2\r\n\r\n", b"ab")
 WIRE = REQUEST.head + REQUEST.body
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
@@ -318,7 +318,7 @@ def test_unsafe_connection_is_not_reused(answer):
 def test_request_with_connection_close_closes_connection():
     """The connection closes regardless of the consumer's response."""
     rig = Rig()
-    last = Delivery(b"POST / HTTP/1.1\r\nConnection: close\r\n\r\n", b"")
+    last = BufferedExchange(b"POST / HTTP/1.1\r\nConnection: close\r\n\r\n", b"")
     rig.pool.request(b"POST", b"http://h/", None, last).addCallback(rig.results.append)
     transport = rig.endpoint.succeed()
     transport.answer(OK)
@@ -569,8 +569,8 @@ def test_early_response_does_not_truncate_request():
     assert transport.at_once + transport.written[len(WIRE) :] == WIRE
 
 
-BODY_REQUIRED = Delivery(REQUEST.head, REQUEST.body, 1_000)
-AWAITED = Delivery(REQUEST.head, REQUEST.body, 1_000, awaited=True)
+BODY_REQUIRED = BufferedExchange(REQUEST.head, REQUEST.body, 1_000)
+AWAITED = BufferedExchange(REQUEST.head, REQUEST.body, 1_000, awaited=True)
 
 
 @pytest.mark.parametrize("rest", CUT)
@@ -648,7 +648,7 @@ def test_oversized_body_is_cut_off():
 
 def told(rig, answer, body_max=0):
     """Run one exchange with the given response bytes and return its result."""
-    asked = Delivery(REQUEST.head, REQUEST.body, body_max)
+    asked = BufferedExchange(REQUEST.head, REQUEST.body, body_max)
     rig.pool.request(b"POST", b"http://h/", None, asked).addBoth(rig.results.append)
     transport = rig.endpoint.succeed()
     for n in range(0, len(answer), 1_000):

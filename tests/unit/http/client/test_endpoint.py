@@ -21,12 +21,12 @@ from zope.interface import implementer
 
 from crowd.delivery.courier import make_sender
 from crowd.delivery.planning.outcome import Answered, Failed
-from crowd.http.client.endpoint import ReachingEndpoint
+from crowd.http.client.endpoint import FilteredEndpoint
 from crowd.http.client.failure import FailureKind
-from crowd.http.client.reach import ReachNetworks
-from crowd.http.client.request import Naming
+from crowd.http.client.reach import EgressFilter
+from crowd.http.client.request import DeliveryMetadata
 from crowd.http.client.tls import FILE_BYTES_MAX, RELOAD_CHECK_S
-from crowd.model.definition import ConsumerDefinition, Proof, Reach, Retry, RouteDefinition
+from crowd.model.definition import ConsumerDefinition, EgressRules, Retry, RouteDefinition, TlsFiles
 from crowd.model.message import Message, Position
 from crowd.producers.upstream import Upstreams
 from crowd.raft.certificates import make_authority, make_node
@@ -34,11 +34,11 @@ from crowd.sockets.tls import make_options, read_certificates, read_key
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 MESSAGE = Message(b"POST", b"/leads", (), b"", 1, b"192.0.2.1", b"http")
-NAMING = Naming("0123abcd-0000000000000009", Position(9), 1)
+NAMING = DeliveryMetadata("0123abcd-0000000000000009", Position(9), 1)
 HERE = "127.0.0.1"
 ELSEWHERE = "127.0.0.2"
 """A second loopback address, on which nothing listens by default."""
-DENIED = Reach(deny=("127.9.0.0/16", "::1/128"))
+DENIED = EgressRules(deny=("127.9.0.0/16", "::1/128"))
 """Denies only local addresses, so a connection made by mistake never leaves this machine."""
 
 
@@ -103,7 +103,7 @@ def create_sender(reactor, url, *, proof=None, reach=None):
     retry = Retry(1_000_000, 2.0, 300_000_000, 10**12)
     definition = ConsumerDefinition(
         "c", url, None, (), 4, None, 5_000_000, "none", "now", retry, 10**9, "refuse",
-        proof=proof or Proof(), reach=reach or Reach(),
+        proof=proof or TlsFiles(), reach=reach or EgressRules(),
     )  # fmt: skip
     return make_sender(reactor, definition, lambda: True, lambda _: None)
 
@@ -161,8 +161,8 @@ def test_error_text_is_truncated_for_many_denied_addresses(reactor, names):
 def test_allow_list_restricts_resolved_addresses(reactor, names, consumer):
     names.known["api.internal"] = [[HERE]]
     url = f"http://api.internal:{consumer.port}"
-    assert attempt(reactor, url, reach=Reach(allow=("127.0.0.1/32",))) == Answered(200)
-    answer = attempt(reactor, url, reach=Reach(allow=("10.0.0.0/8",)))
+    assert attempt(reactor, url, reach=EgressRules(allow=("127.0.0.1/32",))) == Answered(200)
+    answer = attempt(reactor, url, reach=EgressRules(allow=("10.0.0.0/8",)))
     assert answer == Failed(
         FailureKind.CONNECT, "api.internal: 127.0.0.1 is in no network of reach.allow"
     )
@@ -259,7 +259,7 @@ def test_concurrent_connections_share_one_dns_lookup(reactor, names, consumer):
 def test_cancelling_one_connect_does_not_cancel_shared_lookup(reactor, names, consumer):
     names.known["api.internal"] = [[HERE]]
     names.holding = []
-    endpoint = ReachingEndpoint(reactor, "api.internal", consumer.port, ReachNetworks(Reach()))
+    endpoint = FilteredEndpoint(reactor, "api.internal", consumer.port, EgressFilter(EgressRules()))
     first = endpoint.connect(Factory.forProtocol(Protocol))
     second = endpoint.connect(Factory.forProtocol(Protocol))
     ended = []
@@ -282,7 +282,7 @@ def test_addresses_returns_only_permitted_addresses(reactor, names, host, found)
     """Clients that open their own connections use this; it fails if no address remains."""
     names.known = {"api.internal": [["127.9.1.1", HERE]], "bad.internal": [["127.9.1.1"]]}
     ended = []
-    ReachingEndpoint(reactor, host, 1, ReachNetworks(DENIED)).addresses().addBoth(ended.append)
+    FilteredEndpoint(reactor, host, 1, EgressFilter(DENIED)).addresses().addBoth(ended.append)
     if found is None:
         assert "127.9.0.0/16 of reach.deny" in ended[0].value.words
     else:
@@ -297,9 +297,9 @@ def test_ip_literal_is_not_resolved(reactor, names, consumer):
 @pytest.mark.parametrize(
     ("url", "reach"),
     [
-        ("http://" + "a" * 64 + ".internal", Reach()),
-        ("https://2130706433", Reach()),
-        ("http://a", Reach(allow=("x",))),
+        ("http://" + "a" * 64 + ".internal", EgressRules()),
+        ("https://2130706433", EgressRules()),
+        ("http://a", EgressRules(allow=("x",))),
     ],
 )
 def test_invalid_hostname_or_network_raises_value_error(reactor, url, reach):
@@ -326,7 +326,7 @@ class Files:
 
     def client(self, authority=None):
         certificate, key = make_node(*(authority or self.ours), "ours", "crowd")
-        return Proof(
+        return TlsFiles(
             self.authority, self.write("client.pem", certificate), self.write("client.key", key)
         )
 
@@ -352,14 +352,16 @@ def test_tls_verifies_hostname_and_sends_sni(reactor, names, files, consumer):
     names.known["api.internal"] = [[HERE]]
     port = listen(reactor, consumer, files.server_options())
     url = f"https://api.internal:{port}"
-    assert attempt(reactor, url, proof=Proof(files.authority)) == Answered(200)
+    assert attempt(reactor, url, proof=TlsFiles(files.authority)) == Answered(200)
     assert consumer.called == [b"api.internal"]
     assert consumer.read.startswith(b"POST /leads HTTP/1.1\r\nHost: api.internal:")
 
 
 def test_tls_verifies_ip_address_without_sni(reactor, files, consumer):
     port = listen(reactor, consumer, files.server_options())
-    assert attempt(reactor, f"https://{HERE}:{port}", proof=Proof(files.authority)) == Answered(200)
+    assert attempt(reactor, f"https://{HERE}:{port}", proof=TlsFiles(files.authority)) == Answered(
+        200
+    )
     assert consumer.called == [None]
 
 
@@ -384,7 +386,7 @@ def test_invalid_server_certificate_fails_before_sending(
     if "authority" in options:
         options = {"authority": files.theirs}
     port = listen(reactor, consumer, files.server_options(**options))
-    answer = attempt(reactor, f"https://{host}:{port}", proof=Proof(files.authority))
+    answer = attempt(reactor, f"https://{host}:{port}", proof=TlsFiles(files.authority))
     assert answer == Failed(FailureKind.TLS, f"no TLS: {words}")
     assert consumer.read == b""
 
@@ -435,7 +437,7 @@ def test_certificate_without_usable_subject_alt_name_is_rejected(
     names.known["api.internal"] = [[HERE]]
     extensions = [x509.SubjectAlternativeName(names_in_it)] if names_in_it else []
     port = listen(reactor, consumer, signed(files, *extensions))
-    answer = attempt(reactor, f"https://{host}:{port}", proof=Proof(files.authority))
+    answer = attempt(reactor, f"https://{host}:{port}", proof=TlsFiles(files.authority))
     assert isinstance(answer, Failed)
     assert answer.kind is FailureKind.TLS
     assert "the certificate " in answer.words
@@ -448,7 +450,9 @@ def test_wildcard_certificate_matches_one_label(reactor, names, files, consumer,
     names.known[name.lower()] = [[HERE]]
     star = x509.SubjectAlternativeName([x509.DNSName("*.shop.internal")])
     port = listen(reactor, consumer, signed(files, star))
-    assert attempt(reactor, f"https://{name}:{port}", proof=Proof(files.authority)) == Answered(200)
+    assert attempt(reactor, f"https://{name}:{port}", proof=TlsFiles(files.authority)) == Answered(
+        200
+    )
     assert consumer.called == [b"api.shop.internal"]
 
 
@@ -473,7 +477,7 @@ def test_all_authorities_in_bundle_are_trusted(reactor, files, consumer):
     both = files.write("both.pem", files.theirs[0] + files.ours[0])
     for authority in (files.ours, files.theirs):
         port = listen(reactor, consumer, files.server_options(authority=authority))
-        assert attempt(reactor, f"https://{HERE}:{port}", proof=Proof(both)) == Answered(200)
+        assert attempt(reactor, f"https://{HERE}:{port}", proof=TlsFiles(both)) == Answered(200)
 
 
 def test_client_certificate_is_presented(reactor, files, consumer):
@@ -487,7 +491,7 @@ def test_client_certificate_is_presented(reactor, files, consumer):
 def test_rejected_client_certificate_is_reported_as_tls_failure(reactor, files, consumer, shown):
     """In TLS 1.3 the rejection arrives only after the client has completed its handshake."""
     port = listen(reactor, consumer, files.server_options(asks=True))
-    proof = Proof(files.authority) if shown == "none" else files.client(files.theirs)
+    proof = TlsFiles(files.authority) if shown == "none" else files.client(files.theirs)
     answer = attempt(reactor, f"https://{HERE}:{port}", proof=proof)
     assert isinstance(answer, Failed)
     assert answer.kind is FailureKind.TLS
@@ -535,7 +539,9 @@ def test_client_certificate_rejected_by_openssl_names_the_file(reactor, files):
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
     )
-    proof = Proof(files.authority, files.write("weak.pem", own), files.write("weak.key", private))
+    proof = TlsFiles(
+        files.authority, files.write("weak.pem", own), files.write("weak.key", private)
+    )
     answer = attempt(reactor, f"https://{HERE}:1", proof=proof)
     assert isinstance(answer, Failed)
     assert "weak.pem: found one that OpenSSL refuses (ee key too small)" in answer.words

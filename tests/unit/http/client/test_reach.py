@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.http.client.reach import ReachNetworks, parse_ip
-from crowd.model.definition import Reach
+from crowd.http.client.reach import EgressFilter, parse_ip
+from crowd.model.definition import EgressRules
 
-DEFAULT = ReachNetworks(Reach())
-INSIDE = ReachNetworks(Reach(allow=("10.0.0.0/8", "fd12::/16")))
+DEFAULT = EgressFilter(EgressRules())
+INSIDE = EgressFilter(EgressRules(allow=("10.0.0.0/8", "fd12::/16")))
 
 
 def refusal(bounds, text):
@@ -71,7 +71,7 @@ def test_address_outside_allow_list_is_denied(address):
 
 
 def test_allow_list_overrides_default_deny_list():
-    bounds = ReachNetworks(Reach(allow=("169.254.7.0/24",)))
+    bounds = EgressFilter(EgressRules(allow=("169.254.7.0/24",)))
     assert refusal(bounds, "169.254.7.7") is None
     assert refusal(bounds, "169.254.8.8") is not None
 
@@ -79,12 +79,12 @@ def test_allow_list_overrides_default_deny_list():
 @pytest.mark.parametrize("address", ["0.0.0.0", "::", "127.0.0.1", "::1", "::ffff:0.0.0.0"])
 def test_denying_loopback_also_denies_unspecified_address(address):
     """The unspecified address also connects to the local machine."""
-    bounds = ReachNetworks(Reach(deny=("127.0.0.0/8", "::1/128")))
+    bounds = EgressFilter(EgressRules(deny=("127.0.0.0/8", "::1/128")))
     assert refusal(bounds, address) is not None
 
 
 def test_empty_deny_list_allows_everything():
-    assert refusal(ReachNetworks(Reach(deny=())), "169.254.169.254") is None
+    assert refusal(EgressFilter(EgressRules(deny=())), "169.254.169.254") is None
 
 
 def test_denial_names_address_and_rule():
@@ -102,15 +102,15 @@ def test_nonstandard_ip_notation_is_treated_as_hostname(host):
 def test_invalid_network_raises_value_error():
     """A definition may not have come from a validated configuration file."""
     with pytest.raises(ValueError, match="network"):
-        ReachNetworks(Reach(deny=("not-a-network",)))
+        EgressFilter(EgressRules(deny=("not-a-network",)))
 
 
 @given(st.integers(0, 2**32 - 1).map(IPv4Address), st.integers(0, 32))
 def test_denied_ipv4_address_is_denied_in_every_ipv6_encoding(address, length):
     network = ip_network((address, length), strict=False)
     denying, allowing = (
-        ReachNetworks(Reach(deny=(str(network),))),
-        ReachNetworks(Reach(allow=(str(network),))),
+        EgressFilter(EgressRules(deny=(str(network),))),
+        EgressFilter(EgressRules(allow=(str(network),))),
     )
     encodings = [
         address,

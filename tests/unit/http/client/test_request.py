@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from crowd.http.client.request import Naming, parse_destination, request_head, target_at
+from crowd.http.client.request import DeliveryMetadata, parse_destination, request_head, target_at
 from crowd.model.message import HTTP_1_0_MARK, Message, Position
 
-NAMING = Naming("0123abcd-0000000000000007", Position(7), 2)
+NAMING = DeliveryMetadata("0123abcd-0000000000000007", Position(7), 2)
 
 
 def message(headers=(), *, method=b"POST", target=b"/leads", body=b"x", client=b"192.0.2.1"):
@@ -59,7 +59,7 @@ def test_reference_request_is_serialized_byte_for_byte():
 def test_replayed_message_has_crowd_replay_header():
     """A consumer may need to handle replayed messages differently."""
     destination = parse_destination("http://api.internal:8080", None)
-    naming = Naming("0123abcd-0000000000000007", Position(7), 1, replay=True)
+    naming = DeliveryMetadata("0123abcd-0000000000000007", Position(7), 1, replay=True)
     assert b"\r\nCrowd-Replay: 1\r\n" in request_head(message(), destination, naming)
     assert b"Crowd-Replay" not in request_head(message(), destination, NAMING)
 

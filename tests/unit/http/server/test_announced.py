@@ -11,9 +11,9 @@ from twisted.internet.address import IPv4Address, UNIXAddress
 
 from crowd.http.server.announced import (
     SIGNATURE,
-    Balancers,
     MalformedHeaderError,
     ProxyHeader,
+    ProxyProtocolFactory,
     read_header,
 )
 from tests.unit.producers.conftest import Answers, Transport
@@ -106,7 +106,7 @@ class Balancer:
     """An in-memory connection from a load balancer."""
 
     def __init__(self, door: Any, address: Any = None) -> None:
-        self.factory = Balancers(
+        self.factory = ProxyProtocolFactory(
             door.producers,
             ["192.0.2.0/24", "::1/128"],
             door.clock,

@@ -17,11 +17,11 @@ from twisted.internet import defer, endpoints, protocol, reactor, task
 from twisted.trial.unittest import TestCase
 
 from crowd.config.policy import CertificatePolicy, CorsPolicy, KeyPolicy, Policy
-from crowd.delivery.awaited import Ending
+from crowd.delivery.awaited import WaitResult
 from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import ProducerListener, Producers
-from crowd.ledger.standings import Standing, WithConsumer
-from crowd.model.definition import Proof, RouteDefinition
+from crowd.http.server.listener import ProducerFactory, ProducerListener
+from crowd.ledger.standings import MessageStatus, PerConsumerStatus
+from crowd.model.definition import RouteDefinition, TlsFiles
 from crowd.model.errors import (
     BacklogFullError,
     DrainingError,
@@ -29,16 +29,16 @@ from crowd.model.errors import (
     NoQuorumError,
     OutcomeUnknownError,
 )
-from crowd.model.idempotency import Grouped, Replayed
+from crowd.model.idempotency import DuplicateResult, GroupResult
 from crowd.model.message import ConsumerId, MessageIds, Position, RouteId, decode_message
 from crowd.producers.api import ProducerAPI
-from crowd.producers.door.door import Door
-from crowd.producers.messages import Absence, MessagePages
-from crowd.producers.route_doors import RouteDoors
+from crowd.producers.door.door import RouteAdmission
+from crowd.producers.messages import Absence, MessageStatusAPI
+from crowd.producers.route_doors import AdmissionRegistry
 from crowd.producers.router import Router
-from crowd.producers.through import Through
+from crowd.producers.through import ReadProxy
 from crowd.producers.upstream import Upstreams
-from crowd.producers.waiting import Waiting
+from crowd.producers.waiting import SynchronousWrites
 from crowd.raft.certificates import make_authority, make_node
 from crowd.sockets.tls import make_options, read_certificates, read_key
 
@@ -72,7 +72,7 @@ class ContractMessageLog:
             if error.__name__.encode() == body:
                 outcome = error("as told")
         if body == b"known":
-            outcome = Replayed(Position(3))
+            outcome = DuplicateResult(Position(3))
         if body == b"a defect":
             outcome = RuntimeError("as told")
         step = accepted.errback if isinstance(outcome, Exception) else accepted.callback
@@ -81,11 +81,11 @@ class ContractMessageLog:
 
     def accept_group(
         self, _: RouteId, stored: Sequence[bytes], keys: bytes
-    ) -> defer.Deferred[Grouped]:
+    ) -> defer.Deferred[GroupResult]:
         self.stored.extend(stored)
         self.digests.append(keys)
-        accepted: defer.Deferred[Grouped] = defer.Deferred()
-        outcome: Any = Grouped(Position(7), len(stored), ((1, 1, 3),) if keys else ())
+        accepted: defer.Deferred[GroupResult] = defer.Deferred()
+        outcome: Any = GroupResult(Position(7), len(stored), ((1, 1, 3),) if keys else ())
         if decode_message(stored[0]).body == b'"KeyReusedError"':
             outcome = KeyReusedError("as told")
         step = accepted.errback if isinstance(outcome, Exception) else accepted.callback
@@ -102,11 +102,11 @@ class Waits:
     def consumer_of(self, _: RouteId) -> ConsumerId:
         return ConsumerId(3)
 
-    def wait(self, _: Position, __: ConsumerId, ___: float) -> defer.Deferred[Ending | None]:
-        ended: defer.Deferred[Ending | None] = defer.Deferred()
+    def wait(self, _: Position, __: ConsumerId, ___: float) -> defer.Deferred[WaitResult | None]:
+        ended: defer.Deferred[WaitResult | None] = defer.Deferred()
         self.late = not self.late
         headers = ((b"Content-Type", b"a/b"), (b"Location", b"/made"), (b"ETag", b"x"))
-        made = Ending("delivered", 201, headers, b"made")
+        made = WaitResult("delivered", 201, headers, b"made")
         reactor.callLater(0, ended.callback, made if self.late else None)
         return ended
 
@@ -119,13 +119,13 @@ class Standings:
 
     ids = MessageIds("0123abcd")
 
-    def find(self, position: Position) -> defer.Deferred[Standing | Absence]:
+    def find(self, position: Position) -> defer.Deferred[MessageStatus | Absence]:
         if not 0 < position <= 8:
             return defer.succeed(Absence.UNKNOWN)
         route = {7: "/leads", 8: "/keyed"}.get(position)
-        known = (WithConsumer("rest-api", "retrying", 2),)
+        known = (PerConsumerStatus("rest-api", "retrying", 2),)
         return defer.succeed(
-            Absence.RELEASED if route is None else Standing(position, route, "retrying", known)
+            Absence.RELEASED if route is None else MessageStatus(position, route, "retrying", known)
         )
 
 
@@ -350,17 +350,17 @@ async def hear(later: Callable[..., object]) -> str:
     reads = RouteDefinition("/api/<path:rest>", ("POST",), "proxy", url)
     upstreams = Upstreams(reactor, 16)
     later(upstreams.abort)
-    through = Through(upstreams, b"thisnode")
-    doors = {policy.path: Door(policy) for policy in (POLICY, MANY)}
-    admissions = RouteDoors(doors, lambda: 0, time.monotonic)
-    pages = MessagePages(Standings(), {"/leads", "/keyed"}, admissions)
+    through = ReadProxy(upstreams, b"thisnode")
+    doors = {policy.path: RouteAdmission(policy) for policy in (POLICY, MANY)}
+    admissions = AdmissionRegistry(doors, lambda: 0, time.monotonic)
+    pages = MessageStatusAPI(Standings(), {"/leads", "/keyed"}, admissions)
     producer_api = ProducerAPI(
         message_log, (*routes, reads), lambda: time.time_ns() // 1000, through, admissions, None,
-        Waiting(Waits(), {"/any/<path:rest>": 9.0}, reactor), pages,
+        SynchronousWrites(Waits(), {"/any/<path:rest>": 9.0}, reactor), pages,
     )  # fmt: skip
     endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
     router = Router(producer_api.app, (), admissions)
-    producers = Producers(reactor, router, WebLimits(), time.time)
+    producers = ProducerFactory(reactor, router, WebLimits(), time.time)
     listener = ProducerListener(reactor, [endpoint], producers, drain_s=2.0)
     listener.startService()
     later(listener.stopService)
@@ -416,14 +416,14 @@ class TestReadsOverTLS(TestCase):
             self.addCleanup(behind.stopListening)
             route = RouteDefinition(
                 "/api/<path:rest>", (), "proxy", f"https://127.0.0.1:{behind.getHost().port}",
-                proof=Proof(authority=str(authority)),
+                proof=TlsFiles(authority=str(authority)),
             )  # fmt: skip
             upstreams = Upstreams(reactor, 16)
             self.addCleanup(upstreams.abort)
             producer_api = ProducerAPI(
-                ContractMessageLog(), (route,), lambda: 0, Through(upstreams, b"thisnode")
+                ContractMessageLog(), (route,), lambda: 0, ReadProxy(upstreams, b"thisnode")
             )
-            producers = Producers(reactor, Router(producer_api.app), WebLimits(), time.time)
+            producers = ProducerFactory(reactor, Router(producer_api.app), WebLimits(), time.time)
             listener = ProducerListener(reactor, [listens()], producers, drain_s=2.0)
             listener.startService()
             self.addCleanup(listener.stopService)
@@ -464,7 +464,7 @@ class TestListener(TestCase):
                 reactor, port.getHost().port, interface="127.0.0.1"
             )
             router = Router(ProducerAPI(ContractMessageLog(), (), lambda: 0).app)
-            producers = Producers(reactor, router, WebLimits(), time.time)
+            producers = ProducerFactory(reactor, router, WebLimits(), time.time)
             listener = ProducerListener(reactor, [taken], producers, drain_s=2.0)
             listener.startService()
             failed = None
@@ -484,7 +484,7 @@ class TestListener(TestCase):
             message_log = ContractMessageLog()
             routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
             router = Router(ProducerAPI(message_log, routes, lambda: 0).app)
-            producers = Producers(reactor, router, WebLimits(), time.time)
+            producers = ProducerFactory(reactor, router, WebLimits(), time.time)
             plain = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
             context = _tls_options(*make_authority("leads"))
             endpoint = endpoints.wrapServerTLS(context, plain)
@@ -518,10 +518,12 @@ class TestListener(TestCase):
                 ("POST",),
                 certificates=(CertificatePolicy("shop", ("dns:shop.leads.crowd",)),),
             )
-            admissions = RouteDoors({"/leads": Door(policy)}, lambda: 0, time.monotonic)
+            admissions = AdmissionRegistry(
+                {"/leads": RouteAdmission(policy)}, lambda: 0, time.monotonic
+            )
             routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
             producer_api = ProducerAPI(message_log, routes, lambda: 0, None, admissions)
-            producers = Producers(
+            producers = ProducerFactory(
                 reactor, Router(producer_api.app, (), admissions), WebLimits(), time.time
             )
             plain = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
@@ -549,7 +551,7 @@ class TestListener(TestCase):
     def test_stopping_closes_idle_connections(self):
         async def run() -> None:
             router = Router(ProducerAPI(ContractMessageLog(), (), lambda: 0).app)
-            producers = Producers(reactor, router, WebLimits(), time.time)
+            producers = ProducerFactory(reactor, router, WebLimits(), time.time)
             endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
             listener = ProducerListener(reactor, [endpoint], producers, drain_s=5.0)
             listener.startService()

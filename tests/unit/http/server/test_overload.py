@@ -14,7 +14,7 @@ from twisted.trial.unittest import TestCase
 
 from crowd.http.server.connection_limit import LATE_S, ConnectionLimit
 from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import IDLE_WHEN_FULL_S, ProducerListener, Producers
+from crowd.http.server.listener import IDLE_WHEN_FULL_S, ProducerFactory, ProducerListener
 from crowd.model.definition import RouteDefinition
 from crowd.model.message import MessageIds, Position, RouteId
 from crowd.producers.api import ProducerAPI
@@ -91,7 +91,7 @@ class TestOverload(TestCase):
         self.message_log = SlowMessageLog(wait_s)
         routes = (RouteDefinition("/leads", ("POST",), "refuse", None),)
         router = Router(ProducerAPI(self.message_log, routes, lambda: 0).app)
-        self.producers = Producers(reactor, router, WebLimits(**limits), lambda: 0.0)
+        self.producers = ProducerFactory(reactor, router, WebLimits(**limits), lambda: 0.0)
         endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, backlog=200, interface="127.0.0.1")
         listener = ProducerListener(reactor, [endpoint], self.producers, drain_s=1.0)
         listener.startService()

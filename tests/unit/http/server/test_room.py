@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
-from crowd.http.server.budget import STALL_CHECKS, Standstill
+from crowd.http.server.budget import STALL_CHECKS, StalledBodyDetector
 from crowd.http.server.limits import SLICE_BYTES
 
 KIB = 1024
@@ -194,7 +194,7 @@ def test_over_budget_slot_passes_on_when_its_connection_closes(door):
 
 def test_stall_detector_counts_polls_not_elapsed_time():
     """A paused node must not evict uploads, and a progressing upload is not stalled."""
-    standstill = Standstill()
+    standstill = StalledBodyDetector()
     for number in range(STALL_CHECKS):
         assert standstill.look({"stands": 5, "comes": number * SLICE_BYTES}) == []
     assert standstill.look({"stands": 6, "comes": STALL_CHECKS * SLICE_BYTES}) == ["stands"]

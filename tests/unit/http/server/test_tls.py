@@ -21,7 +21,7 @@ from zope.interface import implementer
 
 from crowd.config.node_tables import ProducerPortTLS
 from crowd.http.server.limits import WebLimits
-from crowd.http.server.listener import ProducerListener, Producers, WrappedEndpoint
+from crowd.http.server.listener import ProducerFactory, ProducerListener, WrappedEndpoint
 from crowd.http.server.proof import certificate_names
 from crowd.http.server.reply import make_reply
 from crowd.http.server.tls import ProducerTLS
@@ -143,7 +143,7 @@ class TestHandshakes(TestCase):
 
     async def _listen(self, files: ProducerPortTLS, **limits: float) -> tuple[Seen, int]:
         seen = Seen()
-        producers = Producers(reactor, seen, WebLimits(**limits), lambda: 0.0)
+        producers = ProducerFactory(reactor, seen, WebLimits(**limits), lambda: 0.0)
         tls = ProducerTLS(files, now)
         endpoint = endpoints.TCP4ServerEndpoint(reactor, 0, interface="127.0.0.1")
         door = WrappedEndpoint(endpoint, lambda factory: tls.accepting(factory, reactor))

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from crowd.http.server.budget import Budget
 from crowd.http.server.fields import (
     PACKED_BYTES_MAX,
-    FieldKind,
+    HeaderKind,
     accepts_gzip,
     classify_headers,
     classify_next,
@@ -154,13 +154,13 @@ def test_crowd_headers_are_dropped_in_every_spelling(name, capitals, dash):
         letter - 32 if capital and 97 <= letter <= 122 else letter
         for letter, capital in zip(name, capitals, strict=False)
     ).replace(b"-", bytes([dash]))
-    assert kind_of(spelt) is FieldKind.DROPPED
+    assert kind_of(spelt) is HeaderKind.DROPPED
     assert classify_headers([(b"Host", b"h"), (spelt, b"1")]).kept == [(b"Host", b"h")]
 
 
 @pytest.mark.parametrize("name", [b"Crowd", b"Crowded-House", b"Crowd2", b"X-Crowd-Id", b"crow-d"])
 def test_headers_that_only_resemble_crowd_prefix_are_kept(name):
-    assert kind_of(name) is FieldKind.PLAIN
+    assert kind_of(name) is HeaderKind.PLAIN
 
 
 @pytest.mark.parametrize(

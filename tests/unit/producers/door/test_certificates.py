@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from crowd.config.policy import CertificatePolicy
-from crowd.producers.door.asked import Asked, KnownProducer, Reason
-from crowd.producers.door.certificates import Certificates
+from crowd.producers.door.asked import AdmissionRequest, KnownProducer, Reason
+from crowd.producers.door.certificates import CertificateAuthenticator
 
 PRODUCERS = (
     CertificatePolicy("shop-a", ("dns:a.shop.example", "cn:shop-a")),
@@ -27,8 +27,8 @@ PRODUCERS = (
     ],
 )
 def test_certificate_name_and_type_identify_producer(names, producer):
-    asked = Asked(b"POST", [], b"", b"", 0.0, 0.0, lambda: names)
-    found = Certificates(PRODUCERS).known(asked)
+    asked = AdmissionRequest(b"POST", [], b"", b"", 0.0, 0.0, lambda: names)
+    found = CertificateAuthenticator(PRODUCERS).known(asked)
     if producer is None:
         assert found.reason is Reason.CERTIFICATE
     else:
@@ -36,5 +36,7 @@ def test_certificate_name_and_type_identify_producer(names, producer):
 
 
 def test_missing_client_certificate_is_reported():
-    found = Certificates(PRODUCERS).known(Asked(b"POST", [], b"", b"", 0.0, 0.0))
+    found = CertificateAuthenticator(PRODUCERS).known(
+        AdmissionRequest(b"POST", [], b"", b"", 0.0, 0.0)
+    )
     assert "found no certificate" in found.detail

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from crowd.config.policy import ContentPolicy, Policy
 from crowd.config.schema import compile_schema, pointer
 from crowd.model.coding import TooLargeError, decode
-from crowd.producers.door.asked import Admitted, Asked, Reason
-from crowd.producers.door.content import Content
+from crowd.producers.door.asked import AdmissionRequest, Admitted, Reason
+from crowd.producers.door.content import ContentValidator
 from crowd.producers.door.document import NotJsonError, line_and_column, read_json
-from crowd.producers.door.door import Door
+from crowd.producers.door.door import RouteAdmission
 
 SCHEMA = """{
     "$defs": {"shop": {"type": "string", "pattern": "^[a-z0-9]+$"}},
@@ -32,7 +32,7 @@ ANYTHING = ContentPolicy(
 
 def verdict(body=b"{}", *headers, method=b"POST", **changes):
     policy = Policy("/leads", content=msgspec.structs.replace(ANYTHING, **changes))
-    return Door(policy).admit(Asked(method, [*headers], body, b"", 0.0, 0.0))
+    return RouteAdmission(policy).admit(AdmissionRequest(method, [*headers], body, b"", 0.0, 0.0))
 
 
 def content_type(text):
@@ -84,11 +84,11 @@ def test_delete_without_body_skips_content_checks():
 @pytest.mark.parametrize("length", [None, 0])
 def test_delete_with_possibly_empty_body_is_not_rejected_at_head(length):
     policy = msgspec.structs.replace(ANYTHING, types=TYPES)
-    door = Door(Policy("/leads", content=policy))
+    door = RouteAdmission(Policy("/leads", content=policy))
     for method, type_counts in ((b"DELETE", False), (b"POST", True)):
-        refused = door.at_head(Asked(method, [], b"", b"", 0.0, 0.0), length, waits=True)
+        refused = door.at_head(AdmissionRequest(method, [], b"", b"", 0.0, 0.0), length, waits=True)
         assert (refused is not None) is type_counts
-    refused = door.at_head(Asked(b"DELETE", [], b"", b"", 0.0, 0.0), 1, waits=True)
+    refused = door.at_head(AdmissionRequest(b"DELETE", [], b"", b"", 0.0, 0.0), 1, waits=True)
     assert refused.reason is Reason.TYPE
     assert verdict(b"x", method=b"DELETE", types=TYPES).reason is Reason.TYPE
 
@@ -414,7 +414,7 @@ def test_arbitrary_bytes_decode_within_limit_or_are_rejected(body, coding, bytes
 
 
 def test_size_limits_are_checked_at_head():
-    content = Content(ANYTHING)
+    content = ContentValidator(ANYTHING)
     assert content.head([(b"A", b"b")] * 5, 1000) is None
     assert content.head([], 1001).reason is Reason.BODY
     assert content.head([(b"A", b"b")] * 6, 0).reason is Reason.HEAD

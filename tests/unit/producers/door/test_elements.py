@@ -11,14 +11,14 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from crowd.config.policy import ContentPolicy, Policy
-from crowd.producers.door.asked import Admitted, Asked, Reason, Refused
-from crowd.producers.door.door import Door
+from crowd.producers.door.asked import AdmissionRequest, Admitted, Reason, Refused
+from crowd.producers.door.door import RouteAdmission
 from crowd.producers.door.elements import (
     BYTES_MAX,
     ELEMENTS_MAX,
     Elements,
-    NotElementsError,
-    TooManyError,
+    MalformedBulkError,
+    TooManyElementsError,
     split_array,
     split_lines,
 )
@@ -82,7 +82,7 @@ def test_arbitrary_bytes_split_into_valid_json_or_raise_known_errors(body):
     for split in (split_lines, split_array):
         try:
             values = exact(split(body))
-        except (NotElementsError, TooManyError):
+        except (MalformedBulkError, TooManyElementsError):
             continue
         for value in values:
             json.loads(value)
@@ -106,7 +106,7 @@ def test_arbitrary_bytes_split_into_valid_json_or_raise_known_errors(body):
     ],
 )
 def test_invalid_line_reports_index_and_offset(body, index, offset):
-    with pytest.raises(NotElementsError) as caught:
+    with pytest.raises(MalformedBulkError) as caught:
         split_lines(body)
     assert (caught.value.index, caught.value.offset) == (index, offset)
 
@@ -134,7 +134,7 @@ def test_invalid_line_reports_index_and_offset(body, index, offset):
     ],
 )
 def test_invalid_array_element_reports_index_and_offset(body, index, offset):
-    with pytest.raises(NotElementsError) as caught:
+    with pytest.raises(MalformedBulkError) as caught:
         split_array(body)
     assert (caught.value.index, caught.value.offset) == (index, offset)
 
@@ -148,7 +148,7 @@ def test_i7_element_count_is_limited():
         (split_array, b"[1%b]" % (b",1" * ELEMENTS_MAX)),
         (split_array, b"[1%b,x]" % (b",1" * ELEMENTS_MAX)),
     ):
-        with pytest.raises(TooManyError):
+        with pytest.raises(TooManyElementsError):
             split(body)
 
 
@@ -159,7 +159,7 @@ def test_i7_element_count_is_limited():
 def test_i7_locating_invalid_element_uses_limited_memory(element):
     tracemalloc.start()
     try:
-        with pytest.raises(NotElementsError) as caught:
+        with pytest.raises(MalformedBulkError) as caught:
             split_array(b"[%b, x]" % element)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
@@ -179,7 +179,9 @@ def admit(body, media=LINES, *fields, content=None, idempotency="header", many=T
         "/x", ("POST",), content=content, many=many, idempotency=idempotency, decoded_bytes_max=most
     )
     headers = [(b"Content-Type", media), *fields]
-    return Door(policy).admit(Asked(b"POST", headers, body, b"192.0.2.7", 0.0, 0.0))
+    return RouteAdmission(policy).admit(
+        AdmissionRequest(b"POST", headers, body, b"192.0.2.7", 0.0, 0.0)
+    )
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,8 @@ from crowd.config.policy import (
     RatePolicy,
     SignaturePolicy,
 )
-from crowd.producers.door.asked import Admitted, Asked, KnownProducer, Reason, Refused
-from crowd.producers.door.door import EARLY_BYTES, Door
+from crowd.producers.door.asked import AdmissionRequest, Admitted, KnownProducer, Reason, Refused
+from crowd.producers.door.door import EARLY_BYTES, RouteAdmission
 from crowd.producers.door.keys import ProducerKeys
 
 KEY, OTHER = b"crowd_one", b"crowd_two"
@@ -34,7 +34,7 @@ EVERYWHERE = ("bearer", "basic", "header:x-api-key")
 
 
 def asked(*headers, body=b"x"):
-    return Asked(b"POST", [(b"Host", b"h"), *headers], body, b"192.0.2.7", 0.0, 0.0)
+    return AdmissionRequest(b"POST", [(b"Host", b"h"), *headers], body, b"192.0.2.7", 0.0, 0.0)
 
 
 def basic(text):
@@ -132,12 +132,12 @@ def test_arbitrary_authorization_value_is_rejected(value, scheme):
 
 
 def test_route_without_authentication_admits_anonymously():
-    assert Door(Policy("/leads")).admit(asked()) == Admitted("", [(b"Host", b"h")])
+    assert RouteAdmission(Policy("/leads")).admit(asked()) == Admitted("", [(b"Host", b"h")])
 
 
 def test_unauthenticated_large_body_is_rejected_before_reading():
     """This protects memory. A small body is read so that the connection can stay open."""
-    door = Door(Policy("/leads", keys=PRODUCERS, key_from=("bearer",)))
+    door = RouteAdmission(Policy("/leads", keys=PRODUCERS, key_from=("bearer",)))
     stranger, producer = asked(), asked((b"Authorization", b"Bearer " + KEY))
     assert door.at_head(stranger, EARLY_BYTES, waits=False) is None
     for size, waits in ((EARLY_BYTES + 1, False), (1, True)):
@@ -149,14 +149,14 @@ def test_unauthenticated_large_body_is_rejected_before_reading():
 
 def test_key_verdict_is_cached_for_next_request_on_connection():
     """The cache applies only if keys are the sole check, and not across configurations."""
-    door = Door(Policy("/leads", keys=PRODUCERS, key_from=("bearer",)))
+    door = RouteAdmission(Policy("/leads", keys=PRODUCERS, key_from=("bearer",)))
     first = asked((b"Authorization", b"Bearer " + KEY), (b"Idempotency-Key", b"1"))
     assert door.admit_cached(first.headers, first.found) is None, "nobody has looked yet"
     verdict = door.admit(first)
     assert door.admit_cached(first.headers, first.found) == verdict
     after = [*first.headers[:-1], (b"Idempotency-Key", b"2")]
     assert door.admit_cached(after, first.found) == Admitted("shop-a", [after[0], after[2]])
-    again = Door(Policy("/leads", keys=PRODUCERS[1:], key_from=("bearer",)))
+    again = RouteAdmission(Policy("/leads", keys=PRODUCERS[1:], key_from=("bearer",)))
     assert again.admit_cached(after, first.found) is None, "another file may say otherwise"
 
 
@@ -175,7 +175,7 @@ def test_key_verdict_is_cached_for_next_request_on_connection():
     ids="-".join,
 )
 def test_verdict_is_not_cached_if_route_has_other_checks(policy):
-    door = Door(
+    door = RouteAdmission(
         Policy("/leads", keys=PRODUCERS, key_from=("bearer",), **policy), secrets=lambda: [b"s"]
     )
     first = asked((b"Authorization", b"Bearer " + KEY), (b"Content-Type", b"text/plain"))

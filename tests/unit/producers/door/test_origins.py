@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from crowd.config.policy import CorsPolicy
 from crowd.producers.door.asked import Reason, Refused
-from crowd.producers.door.origins import Origins
+from crowd.producers.door.origins import CorsChecker
 
 SHOP = CorsPolicy(
     origins=("https://shop.example", "https://*.shop.example:8443", "null"),
@@ -21,7 +21,7 @@ SHOP = CorsPolicy(
 
 
 def origins(**changes):
-    return Origins(msgspec.structs.replace(SHOP, **changes), ("POST", "PUT"))
+    return CorsChecker(msgspec.structs.replace(SHOP, **changes), ("POST", "PUT"))
 
 
 def looked(origin, host=b"crowd.test", **changes):

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from crowd.config.policy import KeyPolicy, Policy, RatePolicy
 from crowd.producers.door import rate as rates
-from crowd.producers.door.asked import Admitted, Asked, Reason
-from crowd.producers.door.door import Door
+from crowd.producers.door.asked import AdmissionRequest, Admitted, Reason
+from crowd.producers.door.door import RouteAdmission
 from crowd.producers.door.rate import ProducerRate, client_key
 
 
@@ -97,10 +97,13 @@ def test_address_limit_applies_before_authentication_credential_limit_after():
     keys = (KeyPolicy("shop", ("0" * 64,)),)
     for by, second in (("credential", Reason.NO_CREDENTIAL), ("address", Reason.RATE)):
         policy = Policy("/", keys=keys, key_from=("bearer",), rate=RatePolicy(1.0, 1, by))
-        door, asked = Door(policy), Asked(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0)
+        door, asked = (
+            RouteAdmission(policy),
+            AdmissionRequest(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0),
+        )
         assert door.admit(asked).reason is Reason.NO_CREDENTIAL
         assert door.admit(asked).reason is second
-    door = Door(Policy("/", rate=RatePolicy(1.0, 1, "address")))
+    door = RouteAdmission(Policy("/", rate=RatePolicy(1.0, 1, "address")))
     assert isinstance(door.admit(asked), Admitted)
     assert door.admit(asked).reason is Reason.RATE
     assert math.isclose(door._rate._arrival_s[b"192.0.2.7"], 1.0)
@@ -110,11 +113,11 @@ def test_guess_rejected_at_head_counts_once_against_address():
     """Covers a long body, a body of unknown length and Expect: 100-continue."""
     keys = (KeyPolicy("shop", ("0" * 64,)),)
     policy = Policy("/", keys=keys, key_from=("bearer",), rate=RatePolicy(1.0, 2, "address"))
-    asked = Asked(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0)
+    asked = AdmissionRequest(b"POST", [], b"", b"192.0.2.7", 0.0, 0.0)
     for body_bytes, waits in ((10**6, False), (None, False), (1, True)):
-        door = Door(policy)
+        door = RouteAdmission(policy)
         found = [door.at_head(asked, body_bytes, waits=waits).reason for _ in range(3)]
         assert found == [Reason.NO_CREDENTIAL, Reason.NO_CREDENTIAL, Reason.RATE]
-    door = Door(Policy("/", rate=RatePolicy(1.0, 1, "address")))
+    door = RouteAdmission(Policy("/", rate=RatePolicy(1.0, 1, "address")))
     assert door.at_head(asked, None, waits=False) is None
     assert isinstance(door.admit(asked), Admitted), "what may pass counts when it is here"

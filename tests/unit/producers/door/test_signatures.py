@@ -16,8 +16,8 @@ from standardwebhooks import Webhook
 from crowd.config.policy import FORMS, KeyPolicy, Policy, SignaturePolicy, SignatureScheme
 from crowd.delivery.forms.signing import Secret
 from crowd.model.errors import SecretUnreadableError
-from crowd.producers.door.asked import Admitted, Asked, Reason, Refused
-from crowd.producers.door.door import Door
+from crowd.producers.door.asked import AdmissionRequest, Admitted, Reason, Refused
+from crowd.producers.door.door import RouteAdmission
 from crowd.producers.door.signatures import PUBLIC_SIGNATURES_MAX, SIGNATURES_MAX, parser
 
 GITHUB_SECRET = b"It's a Secret to Everybody"
@@ -89,12 +89,12 @@ class Secrets:
 
 
 def asked(body, headers, wall_s=0.0):
-    return Asked(b"POST", list(headers), body, b"", float(wall_s), 0.0)
+    return AdmissionRequest(b"POST", list(headers), body, b"", float(wall_s), 0.0)
 
 
 def door(form, *secrets, custom=None, tolerance_s=300.0):
     policy = SignaturePolicy("shop", form, ("env:A",), tolerance_s, custom)
-    return Door(Policy("/", signature=policy), Secrets(form, *secrets))
+    return RouteAdmission(Policy("/", signature=policy), Secrets(form, *secrets))
 
 
 def refused(found, words):
@@ -347,7 +347,7 @@ def test_requests_are_rejected_while_secret_is_unreadable():
     secret, body, wall_s, headers = GOOD["github"]
     secrets = Secrets("github", secret)
     policy = SignaturePolicy("shop", "github", ("env:A",), 300.0, None)
-    closed = Door(Policy("/", signature=policy), secrets)
+    closed = RouteAdmission(Policy("/", signature=policy), secrets)
     secrets.trouble = SecretUnreadableError("env:A", "there is no such variable")
     found = closed.admit(asked(body, headers, wall_s))
     assert (found.reason, found.retry_after_s) == (Reason.UNCHECKED, 5)
@@ -371,8 +371,8 @@ def test_all_credentials_are_required_unless_require_is_any():
     policy = Policy("/", keys=PRODUCERS, key_from=("bearer",), signature=signature)
     shown = (b"Authorization", b"Bearer " + KEY)
     both, signed, keyed = [shown, *headers], headers, [shown]
-    every = Door(policy, Secrets("github", secret))
-    some = Door(msgspec.structs.replace(policy, require="any"), Secrets("github", secret))
+    every = RouteAdmission(policy, Secrets("github", secret))
+    some = RouteAdmission(msgspec.structs.replace(policy, require="any"), Secrets("github", secret))
     assert every.admit(asked(body, both, wall_s)) == Admitted("shop-a", [*headers])
     assert every.admit(asked(body, signed, wall_s)).reason is Reason.NO_CREDENTIAL
     assert every.admit(asked(body, keyed, wall_s)).reason is Reason.SIGNATURE
@@ -391,7 +391,7 @@ def test_require_any_reports_error_of_presented_credential():
     secrets = Secrets("github", secret)
     signature = SignaturePolicy("github", "github", ("env:A",), 300.0, None)
     policy = Policy("/", require="any", keys=PRODUCERS, key_from=("bearer",), signature=signature)
-    some = Door(policy, secrets)
+    some = RouteAdmission(policy, secrets)
     forged = some.admit(asked(body + b" ", headers, wall_s))
     assert refused(forged, "is not that of this body")
     wrong_key = (b"Authorization", b"Bearer another")
@@ -414,7 +414,7 @@ def test_key_headers_are_removed_when_signature_admits_request():
         "/", require="any", keys=PRODUCERS, key_from=("bearer", "header:x-api-key"),
         signature=signature,
     )  # fmt: skip
-    some = Door(policy, Secrets("github", secret))
+    some = RouteAdmission(policy, Secrets("github", secret))
     bearer, field = (b"Authorization", b"Bearer " + KEY), (b"X-Api-Key", KEY)
     for shown in ([bearer, field], [(b"authorization", b"bearer old")], [(b"x-api-key", b"")]):
         found = some.admit(asked(body, [*shown, *headers], wall_s))
@@ -451,12 +451,14 @@ def test_status_query_cannot_authenticate_by_signature(require):
     keyed = msgspec.structs.replace(
         policy, keys=(KeyPolicy("shop", (sha256(b"crowd_one").hexdigest(),)),), key_from=("bearer",)
     )
-    shown = Asked(b"GET", [(b"Authorization", b"Bearer crowd_one")], b"", b"192.0.2.7", 0.0, 0.0)
-    alone = Door(policy, NoSecrets()).admit_status_query(shown)
+    shown = AdmissionRequest(
+        b"GET", [(b"Authorization", b"Bearer crowd_one")], b"", b"192.0.2.7", 0.0, 0.0
+    )
+    alone = RouteAdmission(policy, NoSecrets()).admit_status_query(shown)
     assert isinstance(alone, Refused)
     assert alone.reason is Reason.SIGNATURE
-    assert isinstance(Door(keyed, NoSecrets()).admit_status_query(shown), Admitted)
-    unknown = Door(keyed, NoSecrets()).admit_status_query(
+    assert isinstance(RouteAdmission(keyed, NoSecrets()).admit_status_query(shown), Admitted)
+    unknown = RouteAdmission(keyed, NoSecrets()).admit_status_query(
         msgspec.structs.replace(shown, headers=[])
     )
     assert isinstance(unknown, Refused)

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import hashlib
 
-from crowd.raft.checkpoints import CapturePoint, Checkpoint, CheckpointStore, Loaded, open_store
+from crowd.raft.checkpoints import (
+    CapturePoint,
+    Checkpoint,
+    CheckpointContents,
+    CheckpointStore,
+    open_store,
+)
 from tests.unit.raft.journal.fakes import FaultyFileSystem, ManualWriter
 
 DIRECTORY = "/node"
@@ -18,9 +24,9 @@ def content(index: int) -> tuple[CapturePoint, tuple[bytes, int, int], tuple[byt
     return head, (b"command %d" % index + seed, index, head.term), sections
 
 
-def loaded(index: int) -> Loaded:
+def loaded(index: int) -> CheckpointContents:
     _, entry, sections = content(index)
-    return Loaded(entry, sections)
+    return CheckpointContents(entry, sections)
 
 
 class Rig:

@@ -14,10 +14,10 @@ from crowd.raft.transfer import (
     GIVE_UP_S,
     PROBE_S,
     RESEND_S,
-    Receiving,
-    Sending,
+    SnapshotReceiver,
+    SnapshotSender,
 )
-from crowd.raft.wire import SnapshotPiece, SnapshotWanted
+from crowd.raft.wire import SnapshotAck, SnapshotChunk
 from tests.unit.raft.checkpoints.rig import Rig, loaded
 
 PIECE_BYTES = 32
@@ -31,18 +31,18 @@ class Pair:
         self.leader.take(index)
         self.leader.release(index)
         self.now_s = 100.0
-        self.there: list[SnapshotPiece] = []
-        self.back: list[SnapshotWanted] = []
+        self.there: list[SnapshotChunk] = []
+        self.back: list[SnapshotAck] = []
         self.completed: list = []
         self.sending = self.new_sending(term)
-        self.receiving = Receiving(
+        self.receiving = SnapshotReceiver(
             self.follower.store, send=self.back.append, on_complete=self.completed.append
         )
         self.sending.start()
 
-    def new_sending(self, term: int) -> Sending:
+    def new_sending(self, term: int) -> SnapshotSender:
         store = self.leader.store
-        return Sending(store, store.floor, term, chunk_bytes=PIECE_BYTES)
+        return SnapshotSender(store, store.floor, term, chunk_bytes=PIECE_BYTES)
 
     def send(self) -> list[tuple[int, int]]:
         """Queue the chunks that are due and return their offsets and sizes."""
@@ -221,9 +221,9 @@ def test_transfer_restarts_with_same_leader_in_later_term(pair):
 def test_response_with_wrong_term_digest_or_offset_is_ignored(pair):
     pair.round()
     offset, digest = pair.sending.offset, pair.sending.checkpoint.digest
-    pair.sending.wanted(SnapshotWanted(8, digest, 0))
-    pair.sending.wanted(SnapshotWanted(9, bytes(32), 0))
-    pair.sending.wanted(SnapshotWanted(9, digest, 1 << 40))
+    pair.sending.wanted(SnapshotAck(8, digest, 0))
+    pair.sending.wanted(SnapshotAck(9, bytes(32), 0))
+    pair.sending.wanted(SnapshotAck(9, digest, 1 << 40))
     assert pair.sending.offset == offset
 
 
@@ -240,7 +240,7 @@ def test_snapshot_corrupt_on_leader_is_rejected(pair):
 def test_snapshot_corrupted_in_transit_is_resent(pair):
     pair.send()
     first = pair.there[1]
-    pair.there[1] = SnapshotPiece(
+    pair.there[1] = SnapshotChunk(
         first.term,
         first.index,
         first.index_term,
@@ -259,7 +259,7 @@ def test_snapshot_whose_index_differs_from_its_chunks_is_rejected(pair):
         due = pair.send()
         for offset, size_bytes in due:
             piece = pair.sending.piece(offset, size_bytes)
-            wrong = SnapshotPiece(9, 51, piece.index_term, *piece_rest(piece))
+            wrong = SnapshotChunk(9, 51, piece.index_term, *piece_rest(piece))
             pair.receiving.take(wrong)
         pair.there.clear()
         pair.follower.writer.finish()
@@ -269,12 +269,12 @@ def test_snapshot_whose_index_differs_from_its_chunks_is_rejected(pair):
     assert pair.sending.refusals >= 1
 
 
-def piece_rest(piece: SnapshotPiece) -> tuple:
+def piece_rest(piece: SnapshotChunk) -> tuple:
     return piece.digest, piece.total, piece.offset, piece.data
 
 
 def test_chunk_with_implausible_total_is_ignored(pair):
-    pair.receiving.take(SnapshotPiece(9, 1, 1, bytes(32), 1 << 62, 0, b"x"))
+    pair.receiving.take(SnapshotChunk(9, 1, 1, bytes(32), 1 << 62, 0, b"x"))
     assert not pair.receiving.active
     assert not pair.back
 

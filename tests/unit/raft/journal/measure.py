@@ -15,7 +15,7 @@ from time import perf_counter
 from twisted.internet import reactor
 
 from crowd.raft.journal import DiskFileSystem, ThreadWriter, open_journal
-from crowd.raft.journal.spare import Spare
+from crowd.raft.journal.spare import PreallocatedSegment
 
 BATCHES = 3000
 COMMAND = bytes(range(200)) * 2
@@ -62,8 +62,8 @@ class Run:
 
 def main() -> None:
     if "--reserved" in sys.argv:
-        Spare.is_wanted = lambda self, size_bytes: False
-        Spare.prepare = lambda self, size_bytes: None
+        PreallocatedSegment.is_wanted = lambda self, size_bytes: False
+        PreallocatedSegment.prepare = lambda self, size_bytes: None
     with tempfile.TemporaryDirectory() as directory:
         run = Run(f"{directory}/node")
         reactor.callWhenRunning(run.more)

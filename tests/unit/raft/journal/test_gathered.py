@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from crowd.raft.journal.appender import Batch
-from crowd.raft.journal.gathered import BATCH_BYTES_MAX, Gathered
-from crowd.raft.journal.shape import Cut, RecordKind
+from crowd.raft.journal.gathered import BATCH_BYTES_MAX, JournalWriteBuffer
+from crowd.raft.journal.shape import LogTruncation, RecordKind
 
 
-def gathered(first: int, last: int, size: int = 1) -> Gathered:
-    made = Gathered()
+def gathered(first: int, last: int, size: int = 1) -> JournalWriteBuffer:
+    made = JournalWriteBuffer()
     made.entries = [(bytes(size), index, 1) for index in range(first, last + 1)]
     made.size_bytes = size * len(made.entries)
     return made
@@ -25,7 +25,7 @@ def test_batch_contains_all_buffered_entries():
 def test_batch_size_is_limited_but_holds_at_least_one_entry():
     size = BATCH_BYTES_MAX // 2
     made = gathered(1, 5, size)
-    made.cut = Cut(RecordKind.CUT, 0)
+    made.cut = LogTruncation(RecordKind.CUT, 0)
     assert [len(made.take(0).entries) for _ in range(3)] == [2, 2, 1]
     assert made.size_bytes == 0
     made = gathered(1, 2, BATCH_BYTES_MAX + 1)
@@ -37,24 +37,28 @@ def test_truncation_within_buffer_needs_no_record():
     made.truncate_above(7)
     assert (made.cut, len(made.entries), made.size_bytes) == (None, 3, 3)
     made.truncate_above(4)
-    assert made.cut == Cut(RecordKind.CUT, 4)
+    assert made.cut == LogTruncation(RecordKind.CUT, 4)
     made.truncate_above(6)
-    assert made.cut == Cut(RecordKind.CUT, 4)
+    assert made.cut == LogTruncation(RecordKind.CUT, 4)
     made.truncate_above(2)
-    assert made.cut == Cut(RecordKind.CUT, 2)
+    assert made.cut == LogTruncation(RecordKind.CUT, 2)
 
 
 def test_truncation_does_not_replace_pending_reset():
-    made = Gathered()
+    made = JournalWriteBuffer()
     made.reset_to(50)
     made.entries = [(b"", 50, 1)]
     made.truncate_above(49)
-    assert made.cut == Cut(RecordKind.RESET, 50)
+    assert made.cut == LogTruncation(RecordKind.RESET, 50)
 
 
 def test_requeued_batch_keeps_order_and_lower_truncation():
     """An undone batch returns to the front, without the entries truncated in the meantime."""
-    cut, deeper, reset = Cut(RecordKind.CUT, 4), Cut(RecordKind.CUT, 2), Cut(RecordKind.RESET, 5)
+    cut, deeper, reset = (
+        LogTruncation(RecordKind.CUT, 4),
+        LogTruncation(RecordKind.CUT, 2),
+        LogTruncation(RecordKind.RESET, 5),
+    )
     entries = [(b"x", index, 1) for index in (5, 6, 7)]
     for before, after, expected in (
         (None, None, None),
@@ -71,6 +75,6 @@ def test_requeued_batch_keeps_order_and_lower_truncation():
         assert made.size_bytes == 4
         assert made.cut == expected
     made = gathered(90, 91)
-    made.cut = Cut(RecordKind.RESET, 90)
+    made.cut = LogTruncation(RecordKind.RESET, 90)
     made.put_back(Batch(None, entries, 0), 100)
-    assert (made.cut, len(made.entries)) == (Cut(RecordKind.RESET, 90), 2)
+    assert (made.cut, len(made.entries)) == (LogTruncation(RecordKind.RESET, 90), 2)

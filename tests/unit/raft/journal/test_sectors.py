@@ -8,7 +8,7 @@ import pytest
 
 from crowd.model.errors import DamagedEntryError, DamagedError
 from crowd.raft.journal import sectors
-from crowd.raft.journal.sectors import BLOCK_BYTES, MendableFileSystem
+from crowd.raft.journal.sectors import BLOCK_BYTES, RepairableFileSystem
 from tests.unit.raft.journal.fakes import FaultyFileSystem
 from tests.unit.raft.journal.rig import DIRECTORY, Rig
 
@@ -18,7 +18,7 @@ PATH = "/node/file"
 @pytest.fixture
 def disk():
     system = FaultyFileSystem()
-    file = MendableFileSystem(system).open(PATH, create=True)
+    file = RepairableFileSystem(system).open(PATH, create=True)
     file.write(b"a" * BLOCK_BYTES + b"b" * BLOCK_BYTES + b"c" * 100, 0)
     file.sync()
     system.spoil(PATH, BLOCK_BYTES)

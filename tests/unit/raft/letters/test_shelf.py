@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from crowd.model.errors import DamagedError, DirectoryError, NoSpaceError, StorageFailedError
-from crowd.raft.letters import FILE_NAME, SqliteShelf
+from crowd.raft.letters import FILE_NAME, SqliteLetterBackend
 from crowd.raft.letters.ports import Row
 from tests.unit.raft.journal.fakes import FaultyFileSystem
 from tests.unit.raft.letters.fakes import FaultyShelf
@@ -39,7 +39,7 @@ def reopen(request, tmp_path):
     def again():
         if opened:
             opened.pop().close()
-        opened.append(SqliteShelf(str(tmp_path)))
+        opened.append(SqliteLetterBackend(str(tmp_path)))
         return opened[0]
 
     return again
@@ -103,20 +103,20 @@ def test_renewed_backend_is_empty(reopen):
 
 
 def test_large_letter_numbers_are_supported(tmp_path):
-    backend = SqliteShelf(str(tmp_path))
+    backend = SqliteLetterBackend(str(tmp_path))
     backend.write([(2**62, b"far")], [])
     assert backend.read(2**62).message == b"far"
 
 
 def test_non_database_file_is_quarantined(tmp_path):
     (tmp_path / FILE_NAME).write_bytes(b"no database " * 1000)
-    backend = SqliteShelf(str(tmp_path))
+    backend = SqliteLetterBackend(str(tmp_path))
     assert backend.rows(0, 10) == []
     assert (tmp_path / f"{FILE_NAME}.damaged").read_bytes().startswith(b"no database")
 
 
 def test_corruption_is_raised_and_file_is_quarantined_on_renew(tmp_path):
-    backend = SqliteShelf(str(tmp_path))
+    backend = SqliteLetterBackend(str(tmp_path))
     for number in range(1, 40):
         backend.write([(number, os.urandom(3000))], [])
     backend.close()
@@ -124,7 +124,7 @@ def test_corruption_is_raised_and_file_is_quarantined_on_renew(tmp_path):
     content = bytearray(path.read_bytes())
     content[4096:] = os.urandom(len(content) - 4096)
     path.write_bytes(content)
-    backend = SqliteShelf(str(tmp_path))
+    backend = SqliteLetterBackend(str(tmp_path))
     with pytest.raises(DamagedError, match=FILE_NAME):
         backend.rows(0, 100)
     backend.renew()
@@ -133,21 +133,21 @@ def test_corruption_is_raised_and_file_is_quarantined_on_renew(tmp_path):
 
 
 def test_files_are_not_world_accessible(tmp_path):
-    SqliteShelf(str(tmp_path)).write(kept(1), [])
+    SqliteLetterBackend(str(tmp_path)).write(kept(1), [])
     assert {file.stat().st_mode & 0o007 for file in tmp_path.iterdir()} == {0}
 
 
 def test_unknown_format_version_is_rejected(tmp_path):
-    SqliteShelf(str(tmp_path)).close()
+    SqliteLetterBackend(str(tmp_path)).close()
     with sqlite3.connect(tmp_path / FILE_NAME) as db:
         db.execute("PRAGMA user_version = 2")
     db.close()
     with pytest.raises(DirectoryError, match="found format 2; expected 1"):
-        SqliteShelf(str(tmp_path))
+        SqliteLetterBackend(str(tmp_path))
 
 
 def test_full_disk_rolls_back_write_and_is_not_fatal(tmp_path):
-    backend = SqliteShelf(str(tmp_path))
+    backend = SqliteLetterBackend(str(tmp_path))
     backend.write(kept(1), [])
     (pages,) = backend._db.execute("PRAGMA page_count").fetchone()
     backend._db.execute(f"PRAGMA max_page_count = {pages + 2}")  # makes SQLite report a full disk
@@ -160,18 +160,18 @@ def test_full_disk_rolls_back_write_and_is_not_fatal(tmp_path):
 
 def test_opening_existing_database_writes_nothing(tmp_path):
     """A write would prevent the node from starting on a full disk."""
-    backend = SqliteShelf(str(tmp_path))
+    backend = SqliteLetterBackend(str(tmp_path))
     backend.write(kept(1), [])
     backend.close()
     file = tmp_path / FILE_NAME
     before = file.read_bytes(), file.stat().st_mtime_ns
-    backend = SqliteShelf(str(tmp_path))
+    backend = SqliteLetterBackend(str(tmp_path))
     assert (file.read_bytes(), file.stat().st_mtime_ns) == before
     assert backend._db.execute("PRAGMA auto_vacuum").fetchone() == (1,), "it stays as it was made"
 
 
 def test_deleting_letters_shrinks_file(tmp_path):
-    backend = SqliteShelf(str(tmp_path))
+    backend = SqliteLetterBackend(str(tmp_path))
     backend.write([(number, bytes(100_000)) for number in range(1, 20)], [])
     backend.write([], range(1, 20))
     assert (tmp_path / FILE_NAME).stat().st_size < 100_000
@@ -179,11 +179,11 @@ def test_deleting_letters_shrinks_file(tmp_path):
 
 def test_unusable_directory_raises_storage_error(tmp_path):
     with pytest.raises(StorageFailedError, match="could not open"):
-        SqliteShelf(str(tmp_path / "nowhere"))
+        SqliteLetterBackend(str(tmp_path / "nowhere"))
 
 
 def test_failed_write_raises_storage_error(tmp_path):
-    backend = SqliteShelf(str(tmp_path))
+    backend = SqliteLetterBackend(str(tmp_path))
     backend._db.execute("PRAGMA query_only = ON")
     with pytest.raises(StorageFailedError, match="could not write"):
         backend.write(kept(1), [])
@@ -215,7 +215,7 @@ def test_reported_writes_survive_sigkill_during_next_write(tmp_path, after):
         process.wait()
         process.stdout.close()
     reported = int(rest[-1]) if rest else reported
-    backend = SqliteShelf(str(tmp_path))
+    backend = SqliteLetterBackend(str(tmp_path))
     numbers = [number for number, _ in backend.rows(0, 1000)]
     last = numbers[-1]
     assert last in {reported, reported + 1}
@@ -228,7 +228,7 @@ def test_reported_writes_survive_sigkill_during_next_write(tmp_path, after):
 
 def test_unreadable_sector_is_corruption_and_not_fatal(tmp_path):
     """An unreadable letter is fetched from a peer; a table that cannot be listed is recreated."""
-    backend = SqliteShelf(str(tmp_path))
+    backend = SqliteLetterBackend(str(tmp_path))
     backend.write([(1, b"one")], [])
 
     class BadSector:

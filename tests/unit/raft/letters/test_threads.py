@@ -5,7 +5,7 @@ import time
 from twisted.internet.task import Clock
 
 from crowd.raft.journal import ThreadWriter
-from crowd.raft.letters import LetterStore, NodeLetters, SqliteShelf
+from crowd.raft.letters import LetterStore, NodeLetters, SqliteLetterBackend
 from tests.unit.raft.journal.test_ports import QueueReactor
 from tests.unit.raft.letters.fakes import FakeLedger
 
@@ -16,7 +16,7 @@ class Node:
     def __init__(self, directory, ledger):
         self.reactor, self.clock, self.fatal = QueueReactor(), Clock(), []
         self.writer = ThreadWriter(self.reactor, "crowd-letters")
-        self.store = LetterStore(SqliteShelf(directory), self.writer)
+        self.store = LetterStore(SqliteLetterBackend(directory), self.writer)
         self.store.on_fatal = self.fatal.append
         self.letters = NodeLetters(
             self.clock, self.store, ledger, lambda *_: False, list, lambda: None

@@ -15,11 +15,11 @@ from crowd.raft.wire import (
     AppendEntries,
     Fetch,
     Fetched,
+    ForwardedProposal,
     NextIndex,
-    Offer,
     ResponseVote,
-    SnapshotPiece,
-    SnapshotWanted,
+    SnapshotAck,
+    SnapshotChunk,
     TimeoutNow,
     encode_hello,
     encode_peer_message,
@@ -271,11 +271,11 @@ def test_i7_slow_peer_gets_control_messages_but_no_bulk_data(network, trio):
         taken += 1
     assert taken <= BULK_BYTES_MAX // MIB + 2
     assert not a.links.writable("b")
-    assert not a.send("b", Offer(b"x"))
-    assert not a.send("b", SnapshotPiece(1, 9, 1, bytes(32), 10, 0, b"x"))
+    assert not a.send("b", ForwardedProposal(b"x"))
+    assert not a.send("b", SnapshotChunk(1, 9, 1, bytes(32), 10, 0, b"x"))
     assert not a.send("b", Fetched(b"x", 9, 1))
     assert a.send("b", ResponseVote(1))
-    assert a.send("b", SnapshotWanted(1, bytes(32), 10))
+    assert a.send("b", SnapshotAck(1, bytes(32), 10))
     assert a.send("b", Fetch(9))
     assert a.send("b", AppendEntries(1, 0, 0, 0, 0, ()))
     assert a.send("c", entry)  # the limit applies per peer
@@ -342,7 +342,7 @@ def test_receiving_large_message_signals_liveness(trio):
     """Heartbeats are queued behind the message, so they cannot."""
     link = next(iter(trio["b"].links._open.values()))
     heard = trio["b"].heard
-    message = Offer(bytes(MIB))
+    message = ForwardedProposal(bytes(MIB))
     frame = encode_frame(encode_peer_message(message))
     before = len(heard.heard)
     for start in range(0, len(frame), 16 << 10):
@@ -364,7 +364,7 @@ def test_trickling_message_does_not_signal_liveness(trio):
 @pytest.fixture
 def stuck(trio):
     """The blocked connection from a to b, and a large message queued on it."""
-    wire, large = trio["a"].links._open["b"]._tcp_transport, Offer(bytes(MIB))
+    wire, large = trio["a"].links._open["b"]._tcp_transport, ForwardedProposal(bytes(MIB))
     wire.stuck = True
     assert trio["a"].send("b", large)
     return wire, large

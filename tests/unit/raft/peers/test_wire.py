@@ -22,7 +22,7 @@ from crowd.raft.wire import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     Hello,
     PeerMessage,
-    SnapshotPiece,
+    SnapshotChunk,
     decode_hello,
     decode_peer_message,
     encode_hello,
@@ -297,11 +297,11 @@ def test_removed_node_can_connect_to_member_that_missed_removal(make_hello):
 
 
 def test_snapshot_chunk_beyond_total_or_size_limit_is_rejected():
-    last = SnapshotPiece(1, 9, 1, bytes(32), 10, 7, b"abc")
+    last = SnapshotChunk(1, 9, 1, bytes(32), 10, 7, b"abc")
     assert decode_peer_message(encode_peer_message(last)) == last
-    beyond = SnapshotPiece(1, 9, 1, bytes(32), 10, 8, b"abc")
+    beyond = SnapshotChunk(1, 9, 1, bytes(32), 10, 8, b"abc")
     with pytest.raises(MalformedFrameError, match="up to 11 of its 10 bytes"):
         decode_peer_message(encode_peer_message(beyond))
-    large = SnapshotPiece(1, 9, 1, bytes(32), 2**40, 0, bytes(SNAPSHOT_CHUNK_BYTES_MAX + 1))
+    large = SnapshotChunk(1, 9, 1, bytes(32), 2**40, 0, bytes(SNAPSHOT_CHUNK_BYTES_MAX + 1))
     with pytest.raises(MalformedFrameError, match="no SnapshotPiece"):
         decode_peer_message(encode_peer_message(large))
